@@ -1,4 +1,4 @@
-"""What a run says about entries that are in the cache, but do not suit it."""
+"""A run's report explains why existing cache entries could not be reused."""
 
 import pytest
 from expected_warnings import warns_of_skipped

@@ -83,7 +83,7 @@ class Project:
         return "".join(f"{n:05} {'bad' if bad else f'{n:03}'}\n" for n in numbers)
 
     def run(self, kill_at=""):
-        """Return the lines that were mapped, and the report's sentence; None if it was killed."""
+        """Run the script. Return the mapped lines and the cache summary, or None if killed."""
         folder, comments = self.folder, "# a comment\n\n" * self.comments
         settings = {"reduce": REDUCERS[self.reduce], "slots": self.slots, "comments": comments}
         (folder / "job.py").write_text(SCRIPT.format(**self.code, **settings))
@@ -102,7 +102,8 @@ class Project:
             timeout=60,
             check=False,
         )
-        if kill_at and abs(done.returncode) == 9:  # Windows has it as the exit status
+        # The return code is -9 on POSIX, and 9 on Windows.
+        if kill_at and abs(done.returncode) == 9:
             return None
         assert done.returncode == 0, done.stderr
         cached, fresh, calls, said = json.loads(done.stdout)
@@ -114,7 +115,7 @@ class Project:
 
 
 class EditsAndRuns(RuleBasedStateMachine):
-    """After each edit, the run equals a fresh one, and maps only files that no run has mapped."""
+    """After each edit, a cached run must match an uncached run, and map only uncached files."""
 
     def __init__(self):
         super().__init__()

@@ -1,4 +1,4 @@
-"""The store of answers: which answer a key selects, and what merges, damage and eviction cost."""
+"""The store for cached call results: lookups, merging, corruption and eviction."""
 
 import os
 import random
@@ -53,7 +53,7 @@ def numbers_of(answers):
 
 
 def found(source, count, key=KEY):
-    """Return the number in the answer of each of the first items, or None."""
+    """Look up the first ``count`` items, and return the number in each result, or None."""
     own = source if isinstance(source, CallResultReader) else CallResultReader(source, key)
     keys, answers = [*map(key_of, range(count))], []
     while len(answers) < count:
@@ -236,7 +236,8 @@ class TestMerging:
             if len(turns) == turn + 1:
                 assert merge_all(other, tmp_path)
                 if method == "find":
-                    return {}  # a listing can miss both the parts and the merged file
+                    # A listing during a merge can miss both the input files and the merged file.
+                    return {}
             return real(*arguments, **options)
 
         setattr(store, method, merge_meanwhile)
@@ -268,7 +269,7 @@ class TestMerging:
     def test_merge_interrupted_at_any_point_loses_no_results(
         self, store, add, folder, tmp_path, monkeypatch
     ):
-        """After a loss of power, only what was synchronised is there, but any deletion can be."""
+        """A power failure can lose any unsynced write, while any deletion can persist."""
         add(store, *singles(3))
         shutil.copytree(folder, tmp_path / "before")
         parts = {*folder.iterdir()}
@@ -350,7 +351,7 @@ class TestMerging:
         ("calls", "files_max"), [(1500, 250), pytest.param(100_000, 1000, marks=pytest.mark.slow)]
     )
     def test_many_writers_of_single_results_create_few_files(self, monkeypatch, calls, files_max):
-        """Each call is so slow that it is stored alone, so this needs no clock."""
+        """This is the worst case: calls are so slow that each result is written separately."""
 
         def write_to_memory(builder, scratch):
             index = encode_index(builder._index, builder._token_sets)
@@ -367,7 +368,7 @@ class TestMerging:
 
 
 class MemoryStore:
-    """A store with one key, which takes bytes in place of files, and counts what it gets."""
+    """An in-memory store for one key, which tracks the bytes written and the peak file count."""
 
     def __init__(self):
         self.entries, self.files_max, self.written_bytes = {}, 0, 0

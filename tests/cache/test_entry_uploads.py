@@ -1,4 +1,4 @@
-"""A piece is stored after the journals that have its answers."""
+"""A partial output is uploaded only after the journals that contain its call results."""
 
 from pathlib import Path
 from types import SimpleNamespace

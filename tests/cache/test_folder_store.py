@@ -1,4 +1,4 @@
-"""The cache folder with damage, little room and other processes; and its commands."""
+"""The cache folder: corruption, size limits, concurrent processes and CLI commands."""
 
 import errno
 import json
@@ -30,7 +30,7 @@ A, B = map(derive_key, "ab")
 
 @pytest.fixture(autouse=True)
 def _quick_sync(monkeypatch):
-    """The look for leftovers waits for the thread that synchronises entries."""
+    """Shorten the fsync delay, because the leak check waits for the background fsync thread."""
     monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)
     # On Windows, an entry cannot be deleted while that thread has it open.
     monkeypatch.setattr(delayed_sync, "sync_path", lambda path: None)
@@ -52,7 +52,7 @@ def disk_bytes(folder):
     return sum(allocated_bytes(path.stat()) for path in (folder / "entries-1/keys").rglob("*"))
 
 
-@pytest.mark.posix  # modes
+@pytest.mark.posix  # uses file permissions
 def test_cache_folder_is_readable_only_by_owner(folder):
     store = FolderStore(folder, 1)
     assert store.find([A]) == {}
@@ -61,7 +61,7 @@ def test_cache_folder_is_readable_only_by_owner(folder):
     assert {path.stat().st_mode & 0o777 for path in [folder, *folder.rglob("*")]} == {0o700, 0o600}
 
 
-@pytest.mark.posix  # modes and owners
+@pytest.mark.posix  # uses file permissions and owners
 @pytest.mark.parametrize("problem", ["can write to it", "belongs to another user"])
 def test_foreign_or_world_writable_folder_is_rejected_with_one_warning(
     folder, problem, caplog, monkeypatch
@@ -236,7 +236,7 @@ def test_run_flags_set_cache_option(flags, cache):
     assert run._cache_from_flags(build_parser().parse_args(["run", "x", *flags.split()])) == cache
 
 
-@pytest.mark.posix  # Windows refuses the engines themselves
+@pytest.mark.posix  # external engines are not supported on Windows
 def test_cache_is_rejected_on_external_engine():
     with (
         ProcessPoolExecutor(1) as executor,

@@ -1,4 +1,4 @@
-"""A disk that is nearly full costs no stored answer, and a run says so before its first call."""
+"""On a nearly full disk, cached results are kept, and a run warns before its first call."""
 
 from functools import partial
 

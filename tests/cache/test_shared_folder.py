@@ -22,7 +22,7 @@ def test_shared_cache_path_must_be_absolute():
 
 
 @pytest.mark.long
-@pytest.mark.posix  # a ring
+@pytest.mark.posix  # starts a cluster
 def test_ring_and_script_resume_from_each_others_cached_results(tmp_path, monkeypatch):
     cache, early, late = tmp_path / "cache", tmp_path / "early", tmp_path / "late"
     early.mkdir()
@@ -39,7 +39,8 @@ def test_ring_and_script_resume_from_each_others_cached_results(tmp_path, monkey
             client.read([1], options=Options(cache=True)).map(str).collect()
 
         assert paid_calls.run(script, "no limits", early) == paid_calls.TOTAL
-        with monkeypatch.context() as patch:  # each host has its own number for a shared device
+        # A shared file system has a different device number on each host.
+        with monkeypatch.context() as patch:
             patch.setattr(
                 growing_files, "file_identity", lambda file: (file.st_dev + 1, file.st_ino)
             )

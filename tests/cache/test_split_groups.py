@@ -1,4 +1,4 @@
-"""Splits whose small outputs are in the cache share tasks, and keep their own entries."""
+"""Splits with small cached outputs are grouped into one task, but keep separate cache entries."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def pair_up(_, record):
 
 
 def run(server, data, options=CACHED):
-    """Return the values in their order, the map tasks, and the records that were reused."""
+    """Run a job, and return its values, its map task count and the number of reused records."""
     job = server.startup(data, pair_up, lambda key, values: values, options=options)
     return (
         job.result()[0],

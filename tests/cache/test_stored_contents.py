@@ -1,4 +1,4 @@
-"""The output of a job is known by its values, whatever their bytes are."""
+"""The digest of a job's output depends on its values, and not on how they are encoded."""
 
 from decimal import Decimal
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What both stores of the cache promise, and what a ring adds to that."""
+"""Contract tests for the folder and cluster cache stores, and tests of cache replication."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -31,7 +31,7 @@ def ring():
 
 @pytest.fixture(scope="module")
 def shares_a_ring():
-    """Makes the look for leftovers wait for the module's end: ``store`` asks for the ring late."""
+    """Defer the leak check to the end of the module, as ``store`` requests the ring lazily."""
 
 
 @pytest.fixture(
@@ -39,7 +39,8 @@ def shares_a_ring():
 )
 def store(request, tmp_path, monkeypatch):
     if request.param == "folder":
-        monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)  # its thread is waited for at the end
+        # Shorten the delay, because teardown waits for the fsync thread.
+        monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)
         yield FolderStore(tmp_path / "cache", 4)
     else:
         with request.getfixturevalue("ring").access() as session:
@@ -110,7 +111,8 @@ class TestBothStores:
             assert put(store, key, "n", bytes(1_500_000), key)
         store.find([A])
         assert put(store, C, "n", bytes(1_500_000), C)
-        eventually(lambda: len(store.listing().jobs) == 2)  # nodes evict at intervals
+        # Nodes evict periodically, and not on each write.
+        eventually(lambda: len(store.listing().jobs) == 2)
         assert {*store.find([A, B, C])} == {A, C}
 
     def test_read_ranges_returns_requested_bytes(self, store, put, monkeypatch):

@@ -1,4 +1,4 @@
-"""Whole jobs through the execution layer alone: no processes, no network."""
+"""Helpers that run tasks and whole jobs directly in the execution layer, without a node."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def attempt(
     skipping: Skipping | None = None,
     gauge: SpillGauge | None = None,
 ) -> tuple[Outcome, Path | None]:
-    """Run an attempt with these functions, which the client would have described."""
+    """Run an attempt, after detecting functions that only sum, as the client does."""
     reduce, combine = recognise_sum(functions.reduce), recognise_sum(functions.combine)
     functions = functions._replace(reduce=reduce, combine=combine)
     return run_attempt(
@@ -101,7 +101,7 @@ def attempt(
 
 @contextmanager
 def folder() -> Iterator[Path]:
-    """A fresh one for each example of a property; fixtures are for each test."""
+    """Yield a temporary directory. Unlike ``tmp_path``, it is new for each Hypothesis example."""
     with tempfile.TemporaryDirectory() as name:
         yield Path(name)
 
@@ -126,9 +126,10 @@ def run_job(
     bounds: bytes = b"",
     again: bool = False,
 ) -> list[list[tuple[Any, Any]]]:
-    """The results of each reduce task, which has ``per_task`` neighbouring partitions.
+    """Run a job, and return the results of each reduce task.
 
-    All begins anew, once, where a reduce task has no use for an output.
+    Each reduce task reads ``per_task`` adjacent partitions. The job restarts once if a reduce task
+    rejects a map output.
     """
     with folder() as here:
         mapped = []
@@ -169,7 +170,7 @@ def failure_of_map(
     items: list[Any] | None = None,
     combine: Callable[[Any, list[Any]], Any] | None = None,
 ) -> Failed:
-    """The failure of this map over these items, as a map task of its own."""
+    """Run a map task that is expected to fail, and return its failure."""
     functions = LoadedFunctions(map, lambda key, values: values, combine)
     split = items_split(["a", "b", "c"] if items is None else items)
     with folder() as here:
@@ -181,7 +182,7 @@ def failure_of_map(
 
 
 def failure_of_reduce(reduce: Callable[[Any, list[Any]], Any], items: list[Any]) -> Failed:
-    """The failure of this reduce, over items that are lists of pairs."""
+    """Run a job whose reduce function fails, and return the failure. Items are lists of pairs."""
     functions = LoadedFunctions(lambda index, pairs: pairs, reduce, None)
     with folder() as here:
         outcome, path = attempt(WholeWork(items_split(items)), functions, here / "out")
@@ -204,7 +205,7 @@ sys.stdout.buffer.write(pickle.dumps((outcome, path)))
 
 
 def in_child(code: str, given: bytes = b"", hash_seed: int = 0) -> bytes:
-    """Standard output of this code in another process, started as worker processes are."""
+    """Run code in a subprocess with a fixed hash seed, and return its stdout."""
     root = Path(map_reduce.__file__).parent.parent
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed), "PYTHONPATH": str(root)}
     return subprocess.run(

@@ -72,7 +72,7 @@ def flat_lists(groups):
 
 
 def segment_pairs(segment):
-    """Return the pairs of a segment, which can be encoded."""
+    """Return the pairs of a segment, decoding it first if necessary."""
     if isinstance(segment, bytes):
         segment = decode_own_segment(segment)[1]
     keys, counts, values = segment.lists
@@ -135,7 +135,7 @@ def collected_warnings():
 
 
 def probe_for(lookup):
-    """Return the probe of the join that a ``fusion.Lookup`` on one column describes."""
+    """Return a function that joins one row, as specified by a single-column ``fusion.Lookup``."""
 
     def probe(row):
         match = lookup.first.get(row[lookup.names[0]])

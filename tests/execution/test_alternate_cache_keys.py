@@ -1,4 +1,4 @@
-"""A stored answer is found whether the Decimals of its item have their own places or a file's."""
+"""Cache lookups match Decimals even if a file format has changed their number of decimal places."""
 
 from decimal import Decimal
 

@@ -50,7 +50,8 @@ def test_single_task_job_reports_map_and_reduce_counters(tmp_path: Path) -> None
 def test_remapped_records_are_counted_once(tmp_path: Path) -> None:
     def floats(index: int, item: Any) -> Iterator[tuple[Any, Any]]:
         counter("mapped").add()
-        yield item, 0.5  # sums of floats cannot be added up as they come: see summing.py
+        # Floats cannot be summed incrementally, so the split is mapped again.
+        yield item, 0.5
 
     functions = LoadedFunctions(floats, total, None)
     outcome, _ = attempt(WholeWork(items_split(["a"] * 5000)), functions, tmp_path / "m")

@@ -1,4 +1,4 @@
-"""What an attempt takes from its order, and what it reports in its outcome."""
+"""The options that an attempt accepts, and the fields that it reports in its outcome."""
 
 import gc
 from unittest.mock import Mock

@@ -1,4 +1,4 @@
-"""Skipped bad records: the missing results, the report of each, and that nothing else changes."""
+"""Bad records are skipped and reported without affecting the results of other records."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def told(outcome: Outcome) -> Tally:
 
 
 def of_good_ones(items: list[str]) -> tuple[dict[Any, Any], dict[str, int]]:
-    """What a plain loop gives that leaves out the bad ones."""
+    """Return the expected results and counters, from a plain loop over the good records."""
     groups: dict[Any, list[Any]] = {}
     with counting() as counted:
         for index, item in enumerate(items):
@@ -379,7 +379,8 @@ def test_probe_reruns_only_records_missing_from_the_output(tmp_path: Path) -> No
         LoadedFunctions(read, lambda key, values: 1, None),
     )
     output, _ = attempt(work, functions, tmp_path / "o", skipping=KEEPING)
-    assert output.tally.records_skipped == 3  # the limit does not hold for them yet
+    # Unconfirmed failures do not count against the skip limit yet.
+    assert output.tally.records_skipped == 3
     assert output.unconfirmed.numbers == (1, 3, 4)
     doubtful, probe = output.unconfirmed.failed.doubtful, Skipping(probe=(1, 3, 4))
     assert attempt(work, functions, tmp_path / "p", skipping=probe) == (

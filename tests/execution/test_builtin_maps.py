@@ -1,4 +1,4 @@
-"""Ready-made maps give the same on whole chunks of text as if they were called for each line."""
+"""Built-in map functions return the same results on whole text chunks as line by line."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def add(key: Any, values: Any) -> Any:
 
 @dataclass
 class Ended:
-    """What an attempt has given, in a form to be compared."""
+    """An attempt's outcome and results, in comparable form."""
 
     outcome: Outcome
     results: Any
@@ -131,7 +131,7 @@ def test_text_fast_path_matches_calling_map_per_line(
 
 @pytest.fixture
 def only_quickly(monkeypatch, with_compiled_part):
-    """The map loop is not used."""
+    """Fail the test if a task falls back from the fast path to the general map loop."""
 
     def fail(side):
         raise AssertionError("mapped in the ordinary way")

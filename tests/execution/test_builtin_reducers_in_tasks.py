@@ -1,4 +1,4 @@
-"""A ready-made reducer gives the same in a job as in a loop, however the job was cut."""
+"""Built-in reducers match a sequential run, however the job is split into tasks."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def in_job(splits, reduce, partitions=1):
 
 
 def spelt(results):
-    """Equal for equal results, types and NaN and order inside included."""
+    """Return the results as reprs, so that comparisons cover types, NaN and nested order."""
     return sorted((repr(key), repr(value)) for key, value in results.items())
 
 
@@ -108,7 +108,8 @@ def check_a_job(reducer, values, data):
     splits = data.draw(st.lists(split, max_size=3))
     partitions = data.draw(st.integers(1, 2))
     monkeypatch = pytest.MonkeyPatch()
-    with monkeypatch.context() as patch:  # so that parts are combined again, with further values
+    # Small thresholds make the combiner merge partial results with later values.
+    with monkeypatch.context() as patch:
         patch_everywhere(
             patch,
             PAIRS_PER_SWEEP=data.draw(st.sampled_from([1, 3, 1 << 18])),
@@ -174,7 +175,8 @@ def test_sum_and_count_are_accumulated_incrementally(combine):
         assert sums_values(functions)
     assert sums_values(LoadedFunctions(identity, max, reducers.sum))
     assert not sums_values(assemble(identity, reducers.min, None))
-    assert assemble(identity, reducers.sum, max).combine is max  # one's own goes before
+    # An explicit combiner takes precedence.
+    assert assemble(identity, reducers.sum, max).combine is max
 
 
 def broken_pairs(kind):

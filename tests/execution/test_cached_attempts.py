@@ -1,4 +1,4 @@
-"""Map attempts with a cache: any pieces, entries and divisions give the pairs of a plain run."""
+"""Cached map attempts match an uncached run, for any cache entries and task boundaries."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ CUTS = st.sets(st.integers(1, RECORDS - 1), max_size=5)
 
 
 class Runs:
-    """Runs of one split, which share their entries."""
+    """Runs the same split repeatedly with a shared cache."""
 
     def __init__(self, here, split):
         self.here, self.split = here, split
@@ -61,7 +61,7 @@ class Runs:
         return LocalEntry(None, path.read_bytes()) if in_memory else LocalEntry(path)
 
     def run(self, functions, cuts=(), partitions=2, lost=(), skipping=None, ranges=None):
-        """Map the split in tasks that are cut here, and return the results."""
+        """Divide the split into tasks at the record indices ``cuts``, and return the results."""
         ranges = self.ranges() if ranges is None else ranges
         files = {
             cached: None if number in lost else self.fetch(cached, in_memory=number % 2 == 0)

@@ -1,4 +1,4 @@
-"""Finding the results of earlier calls: under links, other forms of an item, and in journals."""
+"""Lookup of earlier call results through cache links, alternate cache keys and journals."""
 
 import pickle
 from collections import deque

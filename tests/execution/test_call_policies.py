@@ -1,4 +1,4 @@
-"""The decisions about calls that need no job: arguments, waits, and when to give up."""
+"""Rate limit and retry policies: argument validation, delays, and when to stop retrying."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ids by which a run notices that items share a stored answer."""
+"""Tracking of result ids, which detects that several items used the same cached result."""
 
 import msgspec
 
@@ -24,7 +24,8 @@ def test_only_smallest_result_ids_are_tracked_above_the_limit(monkeypatch):
 def test_rerun_task_does_not_trigger_shared_result_warning():
     job = JobTally()
     job.subtract("map", (0, 0), job.add("map", (0, 0), using(1, 2)))
-    assert job.add("map", (0, 0), using(1, 2)).answers is None  # the job's record has no room
+    # The ids are dropped to keep the job's stored state small.
+    assert job.add("map", (0, 0), using(1, 2)).answers is None
     assert not job.shown().warnings
     job.add("map", (1, 0), using(3, 2))
     assert job.shown().warnings

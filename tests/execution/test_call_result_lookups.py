@@ -1,4 +1,4 @@
-"""A worker looks its records up in groups, by asking its node."""
+"""A worker requests cached call results from its node in batches."""
 
 import pickle
 import threading
@@ -98,4 +98,5 @@ def test_items_of_several_batches_share_one_lookup():
     first, second = earlier_calls(find).restore(batches)
     assert (first.is_restored, first.item) == (False, ["0a"])
     assert (second.is_restored, second.result) == (True, [2, 3])
-    assert asked == [4, 1]  # the incomplete batch can have an answer as a whole
+    # The partly cached batch needs a second lookup, for a result of the whole batch.
+    assert asked == [4, 1]

@@ -17,7 +17,7 @@ from map_reduce.util.retry_after import is_throttled, read_http_status
 
 
 class Service(BaseHTTPRequestHandler):
-    """Gives the answer that its server has been told."""
+    """Replies to every request with the response that the test has set on the server."""
 
     def do_GET(self):
         status, headers = self.server.answer

@@ -1,4 +1,4 @@
-"""An ``aggregate`` by names gives the same on columns as on rows."""
+"""The columnar and row-based implementations of ``aggregate`` return the same results."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ TEXTS = {
 
 
 def run(key, figures, split, mapped):
-    """Return the results as text, which shows their types, and the bad records and keys."""
+    """Return the results as reprs, so that types are compared, and the bad records and keys."""
     sources = tuple(dict.fromkeys(column for column, _ in figures))
     reducer = FiguresReducer(
         (

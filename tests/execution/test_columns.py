@@ -1,4 +1,4 @@
-"""``maps.fields`` gives the same on columns as when it is called for each row."""
+"""The columnar and row-based implementations of ``maps.fields`` return the same results."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def split_of(path, rows):
 
 
 def run(function, reduce, split, skips=False, spills=False, sorts=False, block=None):
-    """Return the results as text, which shows their types, and what was counted; or the failure."""
+    """Run the job, and return either its failure, or the reprs of its results and its counts."""
     with folder() as here:
         outcome, path = attempt(
             WholeWork(split),
@@ -187,7 +187,8 @@ def compare(function, reduce, split, settings):
         on_columns = run(function, reduce, split, **settings)
         patch_everywhere(patch, FIELDS_MAX=0)
         on_rows = run(function, reduce, split, **settings)
-    if isinstance(on_rows, Failed):  # of several errors, a reader finds those in its batch first
+    # If the input has several errors, the two paths can report different ones first.
+    if isinstance(on_rows, Failed):
         assert isinstance(on_columns, Failed)
         return
     assert on_columns == on_rows
@@ -276,7 +277,7 @@ def test_decimals_are_rounded_as_in_a_sequential_run(tmp_path, reduce, context, 
 
 @pytest.fixture
 def mapped(monkeypatch, with_compiled_part):
-    """The records for which a function of ``fields`` is called."""
+    """Collect the records that ``maps.fields`` processes row by row."""
     records = []
 
     def make_picker(fields):

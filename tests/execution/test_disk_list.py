@@ -1,4 +1,4 @@
-"""The values of a key that are read from disk behave as a list does."""
+"""A key's disk-backed values behave like a list."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def small_pieces() -> Iterator[None]:
         patch.setattr(disk_list, "VALUES_MAX", 4)
         patch.setattr(disk_list, "INITIAL_BUFFER_VALUES", 3)
         patch.setattr(value_file, "CACHED_CHUNKS_MAX", 2)
-        patch.setattr(disk_list, "VALUE_CHUNK_BYTES_MAX", 0)  # so that no slice is a plain list
+        # Keep even small slices on disk.
+        patch.setattr(disk_list, "VALUE_CHUNK_BYTES_MAX", 0)
         patch.setattr(disk_list, "SORT_BATCH_VALUES", 5)
         patch.setattr(disk_list, "FAN_IN", 2)
         patch.setattr(disk_list, "RUNS_MAX", 6)
@@ -49,7 +50,8 @@ def values() -> Iterator[Any]:
 
 def stored(here: Any, items: Any) -> Any:
     file = ValueFile(here)
-    other = DiskValuesBuilder(file)  # whose pieces lie between
+    # Interleave the chunks of a second list in the same file.
+    other = DiskValuesBuilder(file)
     mine = DiskValuesBuilder(file)
     for number, item in enumerate(items):
         if number % 3:
@@ -103,7 +105,7 @@ STEPS: dict[str, Callable[..., Any]] = {
 def result_of(step: Callable[..., Any], *given: Any) -> Any:
     try:
         return step(*given)
-    except Exception as error:  # noqa: BLE001  both are to raise the same
+    except Exception as error:  # noqa: BLE001  the test compares the errors
         return type(error)
 
 
@@ -198,7 +200,8 @@ def test_mutations_of_stored_values_persist() -> None:
         values = stored(here, [{"n": n} for n in range(30)])
         for value in values:
             value["square"] = value["n"] ** 2
-        values[3]["lock"] = threading.Lock()  # which does not pickle
+        # A lock cannot be pickled.
+        values[3]["lock"] = threading.Lock()
         assert sum(value["square"] for value in values) == sum(n * n for n in range(30))
         assert "lock" in values[3]
         size = values._file.bytes

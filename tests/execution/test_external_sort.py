@@ -1,4 +1,4 @@
-"""Merging sorted runs sorts all pairs in one pass, in whatever order the keys come."""
+"""The external merge sort sorts all pairs in one pass, for any input order."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class Reduced(NamedTuple):
 def reduced(
     splits: list[list[tuple[Any, Any]]], reduce: Any, gauge: SpillGauge, size: int = 4
 ) -> Reduced:
-    """A reduce task that sorts, over these map outputs: pairs of different keys, in pieces."""
+    """Run a sorting reduce task on map outputs with ``size`` distinct keys per segment."""
     functions = LoadedFunctions(lambda *given: [], reduce, None, sorts=True)
     with folder() as here:
         mapped = []

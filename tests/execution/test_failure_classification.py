@@ -58,7 +58,7 @@ STEP = StepLabel(2, "step 2")
 
 
 def named(name, *arguments, base=Exception, **attributes):
-    """Return an error like those of libraries that are recognised by name."""
+    """Return a fake third-party exception, for code that recognises errors by class name."""
     error = type(name, (base,), {"__module__": "library"})(*arguments)
     vars(error).update(attributes)
     return error

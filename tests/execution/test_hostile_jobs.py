@@ -1,8 +1,8 @@
-"""Size, the compiled part and the type of a key never change an answer.
+"""Results do not depend on the input size, the C extension or the key type.
 
-Random jobs have keys and values that are mutable, shared, of subclasses, or changed later. All
-thresholds are small, so that a few hundred pairs reach every table, packed form and spill. The
-results are compared with those of a plain loop.
+Random jobs use keys and values that are mutable, shared, subclassed, or mutated after being
+emitted. All thresholds are small, so that a few hundred pairs exercise every buffer type and
+spilling. The results are compared with those of a plain loop.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def is_compiled(request, monkeypatch):
 
 
 class RandomGauge:
-    """Says at random that memory is short."""
+    """A memory gauge that reports low memory at random."""
 
     def __init__(self, draw):
         self._draw = draw
@@ -158,7 +158,8 @@ def constant(make):
 
 SHARED = {"rate": [19, 7]}
 
-VALUES = {  # each gives a new value, and a function that changes it
+# Each factory returns a new value, and a function that mutates it.
+VALUES = {
     "ints": constant(lambda n: n),
     "numbers": constant(lambda n: [n, n, True, n << 60, Number(n), n / 4][n % 6]),
     "text": constant(lambda n: [f"v{n}", Name(n), b"v", None][n % 4]),
@@ -207,7 +208,8 @@ def new_map(style, make_key, make_value):
             change(len(later) % 256)
 
     def filled_by_the_next_record(index, numbers):
-        if index % 2:  # splits begin at even records
+        # Splits start at even indices, so the previous record is in the same task.
+        if index % 2:
             for change in changes:
                 change(index % 256)
         made = [make_value(number) for number in numbers]
@@ -240,7 +242,7 @@ def lengths(key, values):
 
 
 def shifted(key, values):
-    """Changes the list ahead of its own loop."""
+    """A reduce function that mutates later elements of the list while iterating over it."""
     for at, value in enumerate(values):
         if at + 1 < len(values) and at % 3 == 0:
             values[at + 1] = (len(repr(value)), values[at + 1])
@@ -253,7 +255,7 @@ def sorted_in_place(key, values):
 
 
 def marked(key, values):
-    """Changes a value that it has held for long, before and after a sort."""
+    """A reduce function that mutates a value through a saved reference, also after a sort."""
     boxes = values if type(values[0]) is dict else []
     for mark in ("first", "second") if boxes else ():
         best = min(boxes, key=lambda box: (len(box), box["number"]))
@@ -264,7 +266,7 @@ def marked(key, values):
 
 
 class Texts(list):
-    """What the combiner has made of some values."""
+    """Marks a list as the output of the combiner."""
 
 
 def as_texts(key, values):
@@ -296,7 +298,8 @@ def draw_job(draw):
     if kind in ("ints", "floats"):
         ready_made = reducers.sum, reducers.mean, reducers.max, reducers.top(2), reducers.distinct
         functions += [(reducer, None) for reducer in ready_made]
-    if kind == "dicts" and style != "filled_after_yield":  # there, two keys share a value
+    # With "filled_after_yield", two keys share a value, so reduce must not mutate it.
+    if kind == "dicts" and style != "filled_after_yield":
         functions += [(marked, None)] * 6
     reduce, combine = draw.choice(functions)
     sort_values = repr if combine is None and draw.random() < 0.15 else False

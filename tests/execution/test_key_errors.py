@@ -1,4 +1,4 @@
-"""Keys whose own methods raise: reported as the user's error, with the record if it is known."""
+"""Exceptions from a key's methods are reported as user errors, with the record if it is known."""
 
 from __future__ import annotations
 
@@ -27,13 +27,16 @@ from map_reduce.messages.local_files import LocalInput
 
 ANY = Skipping()
 RAISING: set[str] = set()
-"""Methods that raise for all keys, as in another process."""
+"""Names of the methods that raise for every key, to simulate failures in another process."""
 
 
 @functools.total_ordering
 class Key:
-    """A key that collides with all others. ``bad``: which of its methods raises, for itself as well
-    or ("eq others") beside others only."""
+    """A key whose hash collides with that of every other ``Key``.
+
+    ``bad`` names the method that raises. With "eq others", ``__eq__`` raises only if the key is
+    compared with a different object.
+    """
 
     def __init__(self, number: int, bad: str = "") -> None:
         self.number = number
@@ -63,7 +66,7 @@ class Key:
 
 
 def keyed(number: int, bad: str) -> list[tuple[Any, int]]:
-    """Pairs with other new keys beside the one."""
+    """A map function that emits several ordinary keys, followed by a ``Key``."""
     others = [("all", number), (f"only {number}", number), ((number, None), number)]
     return [*others, (Key(number, bad), number)]
 
@@ -91,7 +94,10 @@ def run(
     skipping: Skipping | None = None,
     partitions: int = 0,
 ) -> tuple[Outcome, Path | None]:
-    """Of six records the third and the fifth give a bad key. A task of its own, or a map task."""
+    """Run a task on six records, of which the third and the fifth emit a bad key.
+
+    The task is a map task if ``partitions`` is given, and otherwise a single-task job.
+    """
     split = items_split([bad if number in BAD_ONES else "" for number in range(6)])
     work: Work = MapWork(split, partitions) if partitions else WholeWork(split)
     return attempt(work, functions, here / "out", skipping=skipping)
@@ -123,7 +129,7 @@ def test_records_with_unsortable_keys_are_skipped(partitions: int, tmp_path: Pat
 
 
 def half_ordered(number: int, bad: str) -> list[tuple[Any, int]]:
-    """A bad record has a key that no other can be compared with, besides one that raises."""
+    """Emit a string key and an int key, and for a bad record also a ``Key`` that raises."""
     return [("others", number), (number, number), (Key(number, bad), 0)][: 3 if bad else 1]
 
 

@@ -1,4 +1,4 @@
-"""Equal keys meet, whichever process hashed them. Here the processes are real."""
+"""Equal keys go to the same partition, even if different processes hash them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, canonic
 from map_reduce.messages import Failed, MapOutput, MapWork
 from map_reduce.pickling import dumps
 
-PARTITIONS = 1 << 20  # so many that no two hashes share one by chance
+# This many partitions make accidental collisions unlikely.
+PARTITIONS = 1 << 20
 
 _PARTITIONS_OF = f"""
 import os
@@ -61,7 +62,8 @@ print(partitions_of(hashes_of(keys, False), {PARTITIONS}))
 def test_partitions_are_the_same_in_every_process() -> None:
     seen = {in_child(_PARTITIONS_OF) for _ in range(3)}
     assert len(seen) == 1
-    assert in_child(_PARTITIONS_OF, hash_seed=1) not in seen  # the seed is what settles str
+    # String hashes depend on PYTHONHASHSEED.
+    assert in_child(_PARTITIONS_OF, hash_seed=1) not in seen
 
 
 class Level(enum.IntEnum):
@@ -101,7 +103,7 @@ class ByName:
 
 @dataclass(frozen=True)
 class Caseless:
-    """Its hash and equality are of its own making."""
+    """A key with custom, case-insensitive ``__eq__`` and ``__hash__`` methods."""
 
     name: str
     tag: Any = None
@@ -158,7 +160,6 @@ def test_different_keys_have_different_canonical_forms(different: list[Any]) -> 
 
 
 def test_ordinary_key_is_its_own_canonical_form() -> None:
-    # So that where a None stands deep in a tuple, equal tuples without any are not disturbed.
     for key in ["a", 1, 0.5, ("a", 1), Point(1, 2), (), frozenset({1}), Level.ONE, Caseless("A")]:
         assert canonical_form(key) is key
     assert hash(canonical_form((None, 1))) == hash((canonical_form(None), 1))
@@ -214,7 +215,7 @@ def test_partitioning_uses_largest_prime_below_2_to_the_30() -> None:
 def _through_processes(
     map: Any, items: list[Any], tmp_path: Path, hash_seeds: tuple[int, ...] = (0, 0, 0)
 ) -> list[Any]:
-    """Each half of the items mapped in a process of its own, each partition reduced in one."""
+    """Run two map tasks and two reduce tasks, each in a separate process."""
     pickled = dumps((map, lambda key, values: values, None))
     mapped = []
     half = len(items) // 2
@@ -239,7 +240,7 @@ def _through_processes(
 
 @pytest.mark.long
 def test_equal_keys_of_user_classes_are_grouped_across_processes(tmp_path: Path) -> None:
-    # Made here, so they are pickled by value, as the classes of a script are.
+    # Local classes are pickled by value, like the classes of a user's script.
     class Kind(enum.Enum):
         A = None
         B = 2
@@ -316,7 +317,8 @@ def test_workers_with_different_hash_seeds_are_detected(tmp_path: Path) -> None:
 def test_deeply_nested_keys_have_equal_canonical_forms(leaf: Any) -> None:
     def nested() -> Any:
         key = leaf
-        for _ in range(900):  # what the comparison of two allows
+        # Stay just below the recursion limit for comparing tuples.
+        for _ in range(900):
             key = (key, 1)
         return key
 
@@ -327,7 +329,7 @@ def test_deeply_nested_keys_have_equal_canonical_forms(leaf: Any) -> None:
 
 def test_pandas_style_na_value_is_a_valid_key() -> None:
     class Missing:
-        """Like NA of pandas."""
+        """Mimics ``pandas.NA``."""
 
         def __eq__(self, other: object) -> Any:
             return self

@@ -1,4 +1,4 @@
-"""Compiled code writes the same lines as Python, and names a result that is not a valid line."""
+"""The C extension writes the same lines as Python, and reports results that are invalid lines."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TEXTS = st.one_of(
 
 
 class Text(str):
-    """A str that is none of Python's own."""
+    """A subclass of ``str``, to cover results that are not exactly of that type."""
 
 
 RESULTS = st.one_of(
@@ -43,7 +43,10 @@ def few(request, loops: None):
 
 
 def saved(reduce, keys, careful=False, sorts=True):
-    """What a task gives that saves results as lines. A careful one goes key by key."""
+    """Run a task that saves its results as lines, and return its output or failure.
+
+    With ``careful``, the task processes one key at a time.
+    """
     functions = assemble(lambda index, key: [(key, index)], reduce, None, sorts, False, "lines")
     with folder() as here:
         tracker = ProgressTracker((lambda *noted: None) if careful else None)
@@ -77,7 +80,8 @@ def test_c_extension_and_python_write_identical_lines(wanted, again):
         assert isinstance(got, Failed)
         assert got.retry == expected.retry
         assert got.failure.kind == expected.failure.kind
-        if not again:  # the list that is told may be another by then
+        # A reused list may have been mutated by the time that the error is reported.
+        if not again:
             assert got.suspect == expected.suspect
             assert got.failure.message == expected.failure.message
         else:

@@ -355,7 +355,7 @@ def test_required_literal_is_the_longest_one_that_every_match_contains():
 
 
 def write_rows(path, key_count):
-    """Write a CSV file in which one row is too unusual to be scanned."""
+    """Write a CSV file in which one integer is too large for the columnar fast path."""
     generator = random.Random(key_count)
     rows = [{"k": f"k{n % key_count}", "v": generator.randrange(50), "w": n / 4} for n in range(60)]
     rows[33]["v"] = 10**30

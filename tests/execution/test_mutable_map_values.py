@@ -1,4 +1,4 @@
-"""A value that map changes after it has given it arrives with the change."""
+"""Reduce sees the mutations that map makes to a value after emitting it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The exception of user code that the script catches has the type and the attributes it had."""
+"""Exceptions from user code keep their type and attributes when re-raised in the script."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Holding(Exception):
 
 
 def brought(error: BaseException) -> Any:
-    """As the client raises it."""
+    """Pickle an exception as a worker does, and return the error that the client would raise."""
     data = pickle_exception(error)
     assert data
     assert len(data) <= BYTES_MAX
@@ -60,7 +60,7 @@ def brought(error: BaseException) -> Any:
 def raised(function: Callable[[], Any]) -> Exception:
     try:
         function()
-    except Exception as error:  # noqa: BLE001  any of them
+    except Exception as error:  # noqa: BLE001  the caller inspects it
         return error
     raise AssertionError("nothing was raised")
 
@@ -90,7 +90,8 @@ def test_exception_keeps_its_type_and_attributes(
     for name in attributes:
         assert getattr(caught, name) == getattr(error, name), name
         assert getattr(caught.original, name) == getattr(error, name), name
-    again = pickle.loads(pickle.dumps(caught))  # as a process pool in the script does it
+    # A process pool in the user's script would pickle the error again.
+    again = pickle.loads(pickle.dumps(caught))
     assert isinstance(again, type(error))
     assert str(again) == "in map"
 

@@ -35,7 +35,7 @@ SEGMENTS = [
 
 
 def read_partitions(output, path):
-    """Yield what the scheduler knows of a map output, and what reduce tasks get."""
+    """Yield a map output's partition sizes, and then its decoded segments."""
     stored = StoredOutput(Member(Address("node", 1), 1), output, Tally())
     yield stored.sizes()
     for number in range(len(SEGMENTS)):

@@ -1,4 +1,4 @@
-"""Functions that start and end in each task can give more pairs or results at the end."""
+"""Functions with per-task state can emit additional pairs or results when the task ends."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, Skipping, 
 
 
 class CountInMemory(PerTask):
-    """Gives the counts of a task at its end."""
+    """Counts words in memory, and emits the counts when the task ends."""
 
     def begin(self) -> TaskFunction:
         counts: Counter[str] = Counter()
@@ -30,7 +30,7 @@ class CountInMemory(PerTask):
 
 
 class SumsAndTotal(PerTask):
-    """Gives the sum of a key, and after the last key that of all."""
+    """Returns the sum for each key, and emits the grand total when the task ends."""
 
     def begin(self) -> TaskFunction:
         sums = []

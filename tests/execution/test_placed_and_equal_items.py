@@ -1,4 +1,7 @@
-"""Seed paths, samples, shared calls and result rules. Seed paths determine users' results."""
+"""Per-item random seeds, sampling, deduplicated calls, and the handling of call results.
+
+The format of seed paths must not change, because users' seeded results depend on it.
+"""
 
 import pickle
 from hashlib import blake2b

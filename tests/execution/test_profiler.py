@@ -28,7 +28,7 @@ USERS = "/home/me/job.py"
 
 
 def frame(*files):
-    """The innermost of frames of functions in these files, the outermost first."""
+    """Build a fake stack from file names, outermost first, and return its innermost frame."""
     made = None
     for file in files:
         made = SimpleNamespace(f_code=SimpleNamespace(co_filename=file), f_back=made)

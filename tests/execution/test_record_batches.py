@@ -72,7 +72,7 @@ def records(split: Split, block: Path | None = None) -> list[tuple[Any, Any]]:
 
 
 def lines_of(text: str) -> list[str]:
-    """The twin, letter by letter."""
+    """Split text into lines, one character at a time, as a reference implementation."""
     lines, line = [], ""
     end = "\n" if "\n" in text else "\r"
     for letter in text:
@@ -107,7 +107,8 @@ def test_lines_match_source_text_for_any_encoding_and_compression(
         assert records(split) == expected
         plain = here / "block"
         data = text.encode(encoding)
-        form, start = detect_encoding(data, TextFormat(encoding), "/f")  # as the client has done
+        # The client detects the encoding before it uploads a block.
+        form, start = detect_encoding(data, TextFormat(encoding), "/f")
         plain.write_bytes(data[start:])
         assert records(BlockText(REF, "/f", start, 0, form), plain) == expected
 
@@ -259,7 +260,8 @@ def test_file_replaced_by_directory_or_fifo_raises_unreadable_error(tmp_path: Pa
     with pytest.raises(InputUnreadableError, match="not a regular file"):
         records(split)
     path.rmdir()
-    os.mkfifo(path)  # opening it would wait for ever
+    # Opening a FIFO would block forever.
+    os.mkfifo(path)
     with pytest.raises(InputUnreadableError, match="not a regular file"):
         records(split)
 

@@ -1,4 +1,4 @@
-"""When a task releases records and which progress it reports, on a fake clock."""
+"""The timing of work stealing and progress reports in a map task, with a fake clock."""
 
 import math
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""A compressed segment has values that repeat its keys only once."""
+"""Segment compression avoids storing values that duplicate their keys."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ KEYS = [random.Random(n).randbytes(50).hex() for n in range(2000)]
 
 
 def measure(values):
-    """Return the compressed size of a segment, and check that it comes back whole."""
+    """Return the compressed size of a segment, after checking that it round-trips."""
     plain = segments.encode_segment(0, KEYS, [], values)
     body = plain[segments.HEADER.size :]
     header, compressed = segments.compress_segment(segments.read_header(plain, ""), body)

@@ -73,7 +73,8 @@ def test_slow_reduce_keys_are_reported_once_if_many_keys_remain(
     tracker, told = ProgressTracker(), []
 
     def reduce(key: int, values: list[int]) -> int:
-        soon_s = time.monotonic() + 0.05  # as if the key took that long
+        # Pretend that this key has taken 50 ms.
+        soon_s = time.monotonic() + 0.05
         told.append(tracker.share(soon_s))
         return 0
 
@@ -114,7 +115,8 @@ def test_traced_attempt_logs_each_record_before_processing(tmp_path: Path, caref
         f"reduce {key_position('a')}, key 'a': ",
         f"reduce {key_position('b')}, key 'b': ",
     ]
-    if careful:  # and nothing, while no record or key is worked on
+    # The trace says "nothing" while no record or key is being processed.
+    if careful:
         pairs = [text for both in zip(noted, done, strict=True) for text in both]
         assert said == ["nothing", *pairs[:4], "nothing", *pairs[4:], "nothing"]
     else:
@@ -164,7 +166,8 @@ def test_combiner_limits_values_buffered_for_frequent_key(monkeypatch: pytest.Mo
         lengths.append(len(values))
         return sum(values)
 
-    def map(index: int, item: str) -> Any:  # one record gives all the pairs
+    # A single record emits all pairs.
+    def map(index: int, item: str) -> Any:
         for n in range(10_000):
             yield n % 3, 1
 
@@ -244,7 +247,8 @@ def test_truncated_map_output_is_detected(tmp_path: Path) -> None:
 
 
 def test_segment_of_wrong_partition_is_detected(tmp_path: Path) -> None:
-    path, sizes = _mapped(tmp_path, " ".join(map(str, range(100))))  # so that none is empty
+    # Use enough keys to fill every partition.
+    path, sizes = _mapped(tmp_path, " ".join(map(str, range(100))))
     work, _ = reduce_work([(path, sizes)], 0, 1)
     outcome, _ = attempt(
         work,

@@ -1,4 +1,4 @@
-"""A divided task gets the same records as a full pass, without converting the earlier ones."""
+"""A task that starts mid-split reads the right records, without parsing the earlier ones."""
 
 import itertools
 import json

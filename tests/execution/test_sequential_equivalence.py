@@ -54,7 +54,7 @@ def is_nan(key: Any) -> bool:
 
 
 def same(a: Any, b: Any) -> bool:
-    """Whether two keys are to be one: equal, but for NaNs, which count as equal."""
+    """Return whether two keys belong to the same group. NaNs count as equal."""
     if is_nan(a) or is_nan(b):
         return is_nan(a) and is_nan(b)
     if type(a) is Point or type(b) is Point:
@@ -65,7 +65,7 @@ def same(a: Any, b: Any) -> bool:
 
 
 def spelt(key: Any) -> Any:
-    """What tells equal keys apart."""
+    """Return a representation that distinguishes equal keys, such as 1 and 1.0."""
     if isinstance(key, frozenset):
         return "frozenset", sorted(map(repr, key))
     if isinstance(key, tuple):
@@ -74,7 +74,7 @@ def spelt(key: Any) -> Any:
 
 
 def sequential(records: list[Pairs], functions: LoadedFunctions) -> Pairs:
-    """The twin: no hash, no dict, no combiner."""
+    """Compute the reference result, without hashing or a combiner."""
     groups: list[tuple[Any, list[Any]]] = []
     for index, record in enumerate(records):
         for key, value in functions.map(index, record):
@@ -160,7 +160,7 @@ jobs = st.one_of(plain_jobs, combining_jobs)
 
 @st.composite
 def inputs(draw: Callable[..., Any]) -> list[Pairs]:
-    """Records that are lists of pairs; each value, a list of one number, is there once."""
+    """Generate records that are lists of pairs. Each value is a list with one unique number."""
     drawn = draw(st.lists(st.lists(keys, max_size=6), max_size=8))
     numbers = iter(range(1000))
     return [[(key, [next(numbers)]) for key in record] for record in drawn]
@@ -174,7 +174,10 @@ def split_up(records: list[Pairs], cuts: list[int]) -> list[Any]:
 
 
 def check(found: list[Pairs], expected: Pairs, ordered: bool) -> None:
-    """The same keys, each once, spelt the same, with the same values; in order in each part."""
+    """Assert that each expected key occurs once, with the expected representation and value.
+
+    With ``ordered``, also check the order within each part.
+    """
     assert sum(map(len, found)) == len(expected)
     met = set()
     for part in found:
@@ -307,7 +310,7 @@ def test_reduce_receives_copies_of_values_in_single_task_job() -> None:
 
 
 def test_remapping_split_does_not_duplicate_values_or_counters() -> None:
-    """The split is mapped again then: nothing is there twice, and nothing is counted twice."""
+    """A late change of the pairs' type makes the task map its split again."""
     for other in (list, lambda pair: Entry(*pair)):
         for late in (3, 40, 99):
 

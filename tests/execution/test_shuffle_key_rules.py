@@ -35,7 +35,7 @@ class Crate(Box):
 
 
 def irregular_keys():
-    """Return distinct keys that need a stand-in, with new NaN objects on each call."""
+    """Return distinct keys that must be canonicalized, with new NaN objects on each call."""
     nan = float("nan")
     scalars = [
         None,

@@ -1,4 +1,4 @@
-"""A bad record costs only itself: what is called how often, and that nothing of it is left."""
+"""Skipping a bad record discards all of its output, and does not reprocess the good records."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Steps(DivisibleMap):
 
 
 def run(function, records, reduce=lambda key, values: values):
-    """Return the results of a task that skips, and its tally."""
+    """Run a task that skips bad records, and return its results and tally."""
     with folder() as here:
         functions, work = LoadedFunctions(function, reduce, None), WholeWork(items_split(records))
         outcome, path = attempt(work, functions, here / "output", skipping=Skipping())
@@ -140,7 +140,8 @@ def test_only_the_failing_batch_is_retried_item_by_item():
 @pytest.mark.long
 def test_items_of_large_record_do_not_accumulate_in_memory(monkeypatch):
     monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 100)
-    monkeypatch.setattr(fusion, "LIST_S_MAX", 1000)  # lists are as long as on the fastest machine
+    # Disable the time limit, so that list lengths do not depend on the machine's speed.
+    monkeypatch.setattr(fusion, "LIST_S_MAX", 1000)
     alive, most = weakref.WeakSet(), 0
 
     class Frame:

@@ -1,4 +1,4 @@
-"""A job that sorts gives the sequential run's results in the order of keys, whatever the cut."""
+"""A sorting job returns the sequential results in key order, for any splits and partitions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from map_reduce.util.ordering import in_order
 NAN = float("nan")
 
 few = settings(max_examples=max(1, (settings.default or settings()).max_examples // 3))
-"""As many as these take time for."""
+"""Run fewer Hypothesis examples, because these tests are slow."""
 
 KEYS = {
     "texts": st.text(alphabet="abé", max_size=3),
@@ -42,7 +42,7 @@ REDUCERS = [
 
 
 class Card:
-    """Compares by its suit alone, so that different cards may have no order."""
+    """A key that is ordered only by suit, so unequal cards can tie."""
 
     def __init__(self, suit, rank):
         self.suit, self.rank = suit, rank
@@ -58,7 +58,7 @@ class Card:
 
 
 class Beast:
-    """A key whose own methods raise."""
+    """A key whose ``__hash__`` or ``__lt__`` can be made to raise."""
 
     def __init__(self, hashes=True, compares=True):
         self.hashes, self.compares = hashes, compares
@@ -106,7 +106,8 @@ def test_sorted_job_matches_sequential_run(data):
     keys = KEYS[data.draw(st.sampled_from(sorted(KEYS)))]
     split = st.lists(st.lists(st.tuples(keys, st.integers(0, 9)), max_size=5), max_size=3)
     splits = data.draw(st.lists(split, max_size=3))
-    bounds = in_order(data.draw(st.lists(keys, max_size=3)))  # the same twice is no harm
+    # Duplicate bounds are allowed.
+    bounds = in_order(data.draw(st.lists(keys, max_size=3)))
     reduce = data.draw(st.sampled_from(REDUCERS))
     got = in_job(splits, reduce, bounds, data.draw(st.integers(1, 2)))
     assert repr(got) == repr(sequential(splits, reduce))
@@ -199,8 +200,9 @@ def test_chosen_ranges_have_nearly_equal_weights(weighted, ranges):
 
 def test_ranges_are_balanced_by_pair_count_unless_there_is_a_combiner():
     records = [[("a", 1)] * 97 + [("b", 1), ("c", 1), ("d", 1)]]
-    assert sampled(records) == ["b"]  # one key has nearly everything
-    assert sampled([*records, [("0", 1)]]) == ["a", "b"]  # and is a range of its own
+    # The key "a" has almost all pairs, so it gets its own range.
+    assert sampled(records) == ["b"]
+    assert sampled([*records, [("0", 1)]]) == ["a", "b"]
     assert sampled(records, reduce=reducers.sum) == ["b", "c", "d"]
 
 
@@ -232,7 +234,8 @@ def test_a_sample_is_bounded_in_time_pairs_and_bytes(monkeypatch):
         return [(item, 1)]
 
     assert sampled("abc", slow) == []
-    assert seen == ["a"]  # one in any case
+    # At least one record is always sampled.
+    assert seen == ["a"]
     monkeypatch.undo()
     patch_everywhere(monkeypatch, BOUNDS_BYTES_MAX=5000)
     letters = [[(letter * 1000, 1)] for letter in "abcdefgh"]

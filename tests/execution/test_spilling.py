@@ -1,4 +1,4 @@
-"""Map, grouping and reduce give the same results if memory is short."""
+"""Spilling to disk does not change the results of map, grouping or reduce."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ pytestmark = pytest.mark.long
 
 
 class Tight:
-    """A gauge by which memory is short at every ``every``-th look."""
+    """A memory gauge that reports low memory once per ``every`` checks."""
 
     bound_bytes = 1 << 20
 
@@ -63,12 +63,13 @@ class Tight:
         self.reliefs += 1
 
     def growth(self) -> float:
-        return 1 / 32  # keeps the pace as it is
+        # This growth rate leaves the batch size unchanged.
+        return 1 / 32
 
 
 @pytest.fixture(autouse=True, scope="module")
 def often():
-    """Looks after every other pair, and segments of a few values."""
+    """Lower the thresholds, so that memory checks are frequent and segments are tiny."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("FIRST_CHUNK_PAIRS", "FIRST_BATCH_RECORDS"):
             patch.setattr(mapper, name, 2)
@@ -95,7 +96,7 @@ def run(
     skipping: Skipping | None = None,
     bounds: bytes = b"",
 ) -> list[tuple[Any, Any]]:
-    """A whole job with this gauge in each of its attempts; the results in order."""
+    """Run a job whose attempts all use this memory gauge, and return its results in order."""
     results = []
     with folder() as here:
         if len(splits) == 1:
@@ -121,7 +122,7 @@ def run(
 
 
 def as_set(results: list[tuple[Any, Any]]) -> list[str]:
-    """Without their order, but with the spelling of each key."""
+    """Return sorted reprs, which ignore order but distinguish equal keys such as 1 and 1.0."""
     return sorted(map(repr, results))
 
 
@@ -182,7 +183,8 @@ def test_spilling_to_disk_does_not_change_the_results(
 def test_random_spilling_job_matches_sequential_run(records, functions, cuts, every):
     bounds = [0, *sorted({cut % (len(records) + 1) for cut in cuts} - {0}), len(records)]
     splits = [records[first:last] for first, last in itertools.pairwise(bounds)]
-    if functions.reduce is last:  # which takes from the list
+    # ``last`` mutates its list, so use an equivalent function that does not.
+    if functions.reduce is last:
         functions = functions._replace(reduce=lambda key, values: values[-1])
     found = run(functions, splits, 3, Tight(every))
     check([found], sequential(records, functions), ordered=False)
@@ -249,7 +251,7 @@ def test_record_that_yields_many_pairs_spills_while_yielding():
 
 
 def reduced_tightly(items: list[Any], reduce: Any, every: int = 2) -> list[tuple[Any, Any]]:
-    """Of one partition, whose groups do not fit; the map output is made with room enough."""
+    """Run a one-partition job in which only the reduce task is low on memory."""
     functions = LoadedFunctions(lists, reduce, None)
     with folder() as here:
         outcome, path = attempt(MapWork(items_split(items), 1), functions, here / "m")
@@ -282,7 +284,7 @@ def test_hot_key_gets_disk_backed_values():
 
 
 class Alike:
-    """Keys whose hashes are all the same: nothing tells them apart."""
+    """A key with a constant hash, so that hash partitioning cannot separate instances."""
 
     def __init__(self, n: int) -> None:
         self.n = n
@@ -361,7 +363,8 @@ def test_process_above_memory_limit_does_not_spill_constantly():
     gauge = MemoryGauge(8_000, process)
     spills = 0
     for _ in range(100):
-        process.taken += 100  # and nothing of it is ever given back
+        # Memory usage only grows, even after a spill.
+        process.taken += 100
         if gauge.is_over():
             gauge.record_spill()
             spills += 1
@@ -380,8 +383,10 @@ def test_process_that_starts_above_limit_does_not_spill_immediately():
 @pytest.mark.slow
 @pytest.mark.parametrize(("combine", "sorts"), [(None, False), (total, False), (None, True)])
 def test_memory_use_stays_near_its_limit(monkeypatch, combine, sorts):
-    """Measured by the interpreter's count of objects, which is the same in every run. What is put
-    on disk is so about once by the map tasks, and once by the reduce task."""
+    """Memory is measured by counting allocated blocks, which is deterministic.
+
+    The data should be spilled about once by the map tasks, and once by the reduce task.
+    """
     patch_everywhere(monkeypatch, VALUES_MAX=256)
     monkeypatch.setattr(external_sort, "FAN_IN", 64)
     bound, peak, on_disk = 1_500_000, 0, 0
@@ -394,7 +399,8 @@ def test_memory_use_stays_near_its_limit(monkeypatch, combine, sorts):
         on_disk += runs.bytes
 
     monkeypatch.setattr(RunFile, "add", counted)
-    gc.collect()  # what others left, which would else be given back in the middle
+    # Free the garbage of earlier tests now, so that it does not distort the measurement.
+    gc.collect()
     blocks_before, tables_before = sys.getallocatedblocks(), table_memory_bytes()
 
     def held() -> int:
@@ -444,7 +450,8 @@ def test_process_spills_when_machine_is_low_on_memory():
     assert not any(gauge.is_over() for _ in range(100))
     short[0] = True
     assert any(gauge.is_over() for _ in range(100))
-    gauge.record_spill()  # and nothing of it is given back
+    # This spill frees no memory.
+    gauge.record_spill()
     assert not any(gauge.is_over() for _ in range(100))
     process.taken += 10_001
     assert any(gauge.is_over() for _ in range(100))
@@ -469,7 +476,8 @@ def test_batch_size_adapts_to_memory_growth():
     process.taken += 20_000
     pace.advance(pace.size)
     assert pace.size == 25
-    process.taken += 2_000  # neither little nor much
+    # Moderate growth leaves the batch size unchanged.
+    process.taken += 2_000
     pace.advance(pace.size)
     assert pace.size == 25
     for _ in range(9):
@@ -531,7 +539,7 @@ def test_sorted_results_stay_sorted_if_memory_is_short(
 
 
 def test_sorted_job_with_spilled_hot_key_keeps_key_order() -> None:
-    """The largest share is in the middle, and goes to disk first; the others follow as ranges."""
+    """The hot key is in the middle of the key range, so other keys sort on both sides of it."""
     pairs = [(key, n) for n in range(40) for key in (5, 5, 5, n % 10)]
     functions = assemble(lists, lambda key, values: list(values), None, sort=True)
     gauge = Tight(2)

@@ -1,4 +1,4 @@
-"""Several files in one split: records, positions, and the message about the file at fault."""
+"""Splits that span several files: records, positions, and errors that name the right file."""
 
 from __future__ import annotations
 
@@ -247,7 +247,7 @@ def test_progress_tracker_reports_current_file_and_line(three: list[Path], tmp_p
 def test_skipping_suspect_line_does_not_affect_other_files(
     three: list[Path], tmp_path: Path
 ) -> None:
-    """Line 2 is in each of them; that of the second file is left out, by its position."""
+    """Every file has a line 2, so the suspect must be identified by its position in the split."""
     functions = LoadedFunctions(lambda n, line: [(line, n)], lambda key, values: values[0], None)
     bad = BadRecord(f"line 2 of {three[1]}", "", "died", kind="died")
     skipping = Skipping(-1, (Suspect("map", 3, bad),))

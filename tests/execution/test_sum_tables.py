@@ -1,4 +1,4 @@
-"""A job that adds up gives the same results with and without the compiled table."""
+"""A summing job returns the same results with and without the C extension's hash table."""
 
 from __future__ import annotations
 

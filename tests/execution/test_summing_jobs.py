@@ -1,4 +1,4 @@
-"""Adding values as they come gives the same results as collecting them, or is not done."""
+"""Values are summed incrementally only if the result equals that of summing the complete list."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def total(key, values):
 
 
 def documented(word: str, counts: list[int]) -> int:
-    """How often the word stands there."""
+    """Sum the counts. This docstring must not prevent the function from being recognised."""
     return sum(counts)
 
 
@@ -129,7 +129,8 @@ keys = st.sampled_from(["a", "b", 1, 1.0, True, None, float("nan"), (1, None), b
     combines=st.booleans(),
 )
 def test_incremental_sums_match_general_collector(splits, partitions, combines):
-    exact = [  # what is added in parts must not depend on the parts, as sums of floats do
+    # Omit floats if there is a combiner, because their sum depends on how they are grouped.
+    exact = [
         [[(k, v) for k, v in pairs if not combines or type(v) is not float] for pairs in split]
         for split in splits
     ]
@@ -159,7 +160,7 @@ split_values = st.one_of(
 @example([[2**62, True], [2**62, -(2**62)], [0.1] * 10])
 @example([[1e16, *[0.1] * 3], [2**63], [-(2**63)], [0.1] * 10])
 def test_result_is_bit_identical_to_builtin_sum(splits):
-    """From Python 3.12 on ``sum`` corrects errors of floats, unless ints have left 64 bits."""
+    """Since Python 3.12, ``sum`` compensates for rounding errors, unless ints overflow 64 bits."""
     expected = sum(value for split in splits for value in split)
     items = [[[("a", value)] for value in split] for split in splits]
     if any(splits):
@@ -181,11 +182,11 @@ def test_float_after_many_ints_is_summed_correctly(monkeypatch):
 
 
 LARGE = 1e16
-"""To which 1 cannot be added; 2 can."""
+"""A float so large that adding 1 is lost to rounding, while adding 2 is not."""
 
 
 def mapped(here, splits, again=False, combine=None):
-    """The map outputs of some lists of pairs, and a reduce task's work on them."""
+    """Map the splits and reduce their outputs. Return the reduce task's work and its result."""
     outputs = []
     functions = LoadedFunctions(identity, total, combine)
     for at, split in enumerate(splits):
@@ -248,7 +249,7 @@ def yielded(number, pairs):
 
 
 class Best:
-    """A value whose ``sum`` is an int, the largest, and must not be added to another's."""
+    """A value for which ``sum`` returns the maximum, so partial sums must not be added."""
 
     def __init__(self, value):
         self.value = value
@@ -258,7 +259,7 @@ class Best:
 
 
 class Capped(int):
-    """The same of an int's own kind."""
+    """An int subclass whose addition saturates at 10, so it must not be summed as a plain int."""
 
     def __radd__(self, other):
         return min(10, int(other) + int(self))
@@ -288,7 +289,7 @@ def test_identity_hashed_key_after_plain_key_raises_bad_key_error():
 
 
 class Short:
-    """A gauge by which memory is short from the ``after``-th look on."""
+    """A memory gauge that reports low memory once it has been checked ``after`` times."""
 
     bound_bytes = 1 << 20
 
@@ -313,7 +314,7 @@ class Short:
 
 
 def reduced(segments, gauge=None, sorts=False, added=False, combine=total):
-    """What a reduce task makes of (keys, counts, values), and what it had to reduce key by key."""
+    """Reduce (keys, counts, values) segments. Return the results and the keys passed to reduce."""
     asked = []
 
     def reduce(key, values):

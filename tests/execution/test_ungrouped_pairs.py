@@ -1,4 +1,4 @@
-"""Collectors of ungrouped pairs give the same results and failures as the general one."""
+"""Collectors of ungrouped pairs produce the same results and failures as the general collector."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ PLAIN = ["texts", "many texts", "bytes", "numbers", "tuples"]
 
 @pytest.fixture(autouse=True, scope="module")
 def often():
-    """Looks after every other record, and segments of a few values."""
+    """Lower the thresholds, so that memory checks are frequent and segments are tiny."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("FIRST_CHUNK_PAIRS", "FIRST_BATCH_RECORDS"):
             patch.setattr(mapper, name, 2)
@@ -79,14 +79,14 @@ def often():
 
 
 def refuse(segments, context):
-    """A merger that is suited to nothing."""
+    """A merger that declines all segments, which forces the fallback."""
     yield from ()
     return segments
 
 
 @contextmanager
 def ordinary():
-    """With only the general collector and merger."""
+    """Disable the fast paths, so that only the general collector and merger run."""
     with pytest.MonkeyPatch.context() as patch:
         patch_everywhere(
             patch, TableCollector=lambda context, **_: GroupCollector(context), merge_packed=refuse
@@ -96,11 +96,12 @@ def ordinary():
 
 
 def shown(outcome, path):
-    """All that is to be the same: results, or the failure with what it names."""
+    """Return an attempt's results or failure details in comparable form."""
     if isinstance(outcome, Failed):
         suspect = outcome.suspect
         call = suspect and suspect.bad.call and repr(pickle.loads(suspect.bad.call))
-        if suspect:  # equal calls may be pickled in different ways
+        # Ignore the pickled call, because equal calls can have different pickles.
+        if suspect:
             suspect = replace(suspect, bad=replace(suspect.bad, call=b""))
         return [outcome.failure.kind, outcome.failure.message, outcome.retry, suspect, call]
     part = outcome.part
@@ -110,7 +111,7 @@ def shown(outcome, path):
 
 
 def run(splits, functions, bounds, gauge, per_task):
-    """What each task gives, up to the first map that fails."""
+    """Run a job, and return the outcome of each task. Stop at the first failed map task."""
     told, mapped = [], []
     partitions = len(bounds) + 1
     with folder() as here:
@@ -130,7 +131,7 @@ def run(splits, functions, bounds, gauge, per_task):
 
 
 def failing_at(n, map):
-    """The same, but for the records whose first pair's value is ``n``."""
+    """Wrap a map function so that it raises for records whose first pair has the value ``n``."""
 
     def map_or_fail(number, record):
         if record and record[0][1] == n:
@@ -153,7 +154,8 @@ def kept(key, values):
 
 
 def changed(key, values):
-    values.append(0)  # its own list
+    # A reduce function is allowed to mutate its list.
+    values.append(0)
     return values
 
 
@@ -225,8 +227,7 @@ def test_results_match_general_collector_when_spilling(records):
 
 @pytest.fixture
 def taken(monkeypatch):
-    """The form in which map tasks held their pairs at the end, how often they restarted, and how
-    often a reduce task sorted pairs."""
+    """Record the map tasks' final buffer types, and count map restarts and reduce-side sorts."""
     seen = {"map": [], "restarts": 0, "reduce": 0}
 
     def spy(owner, name, note):
@@ -252,7 +253,8 @@ def taken(monkeypatch):
         ([(n // 2, str(n)) for n in range(99)], Pairs, True),
         ([0.5, True, 2, 3], Pairs, True),
         (["a"] * 99, Groups, True),
-        (["a"] * 7, PackedPairs, True),  # not looked at before the sort
+        # There are too few pairs to sample before the sort.
+        (["a"] * 7, PackedPairs, True),
         (["a", None], Groups, False),
         ([*map(str, range(50)), "a", NAN, *map(str, range(50))], Groups, False),
         ([1.0, NAN], Groups, False),

@@ -1,4 +1,4 @@
-"""The message that a person reads if user code fails, and the exception that a program gets."""
+"""The error messages and exceptions that result from failures in user code."""
 
 from __future__ import annotations
 
@@ -195,7 +195,8 @@ def test_system_exit_and_keyboard_interrupt_are_reported_as_user_errors() -> Non
     failed = failure_of_map(lambda index, item: sys.exit("enough"))
     assert failed.failure.kind == "MapError"
     assert failed.failure.message.startswith("SystemExit: enough\n")
-    assert failed.failure.exception == b""  # raised in the client it would end the client
+    # SystemExit is not sent, because re-raising it would terminate the client.
+    assert failed.failure.exception == b""
 
     def interrupted(index: int, item: str) -> Any:
         raise KeyboardInterrupt
@@ -206,7 +207,8 @@ def test_system_exit_and_keyboard_interrupt_are_reported_as_user_errors() -> Non
 
 
 def test_stop_iteration_in_user_code_is_not_mistaken_for_end_of_input() -> None:
-    for bad in ("a", "b", "c"):  # the first record, one amidst, the last one
+    # Fail at the first, the middle and the last record.
+    for bad in ("a", "b", "c"):
 
         def map(index: int, item: str, bad: str = bad) -> Any:
             return [(item, 1)] if item != bad else next(iter([]))

@@ -1,4 +1,4 @@
-"""Records that an attempt gives back, while it maps, are mapped by others: all once, in order."""
+"""Work stealing: other tasks map the records that an attempt releases, once each and in order."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.readers import split_reader
 
 LATER_S = 1000.0
-"""By a clock that is so far ahead, every record has been heavy."""
+"""A clock offset that makes every record appear slow."""
 
 
 class Giving:
-    """A map function that has records given back while it is at some of them."""
+    """Wraps a map function, and releases the remaining records during the calls numbered ``at``."""
 
     def __init__(self, function: Callable[[Any, Any], Any], at: set[int]) -> None:
         self.tracker = ProgressTracker()
@@ -53,7 +53,10 @@ class Giving:
 def parted(
     functions: LoadedFunctions, split: Split, partitions: int, at: set[int], **how: Any
 ) -> tuple[list[tuple[Any, Any]], list[MapOutput]]:
-    """The job's results, each attempt having left to the next one what it had not begun."""
+    """Run a job in which each attempt maps the records that the previous attempt released.
+
+    Return the results and the map outputs.
+    """
     outcomes: list[MapOutput] = []
     with folder() as here:
         first, last, mapped = 0, None, []
@@ -262,7 +265,7 @@ def test_no_records_are_released_during_reduce(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["lists", "generator", "combined", "sorted", "added up"])
 def test_concurrent_release_neither_loses_nor_duplicates_records(kind: str, tmp_path: Path) -> None:
-    """One maps, the other takes back the rest at any moment."""
+    """One thread maps, while another releases the remaining records at an arbitrary moment."""
     items = [*range(3000)]
     split = items_split(items)
     functions = assemble(*KINDS[kind])
@@ -323,7 +326,7 @@ def test_fast_records_are_not_released() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_slow_records_are_mapped_once_for_any_kind_of_output(kind: str) -> None:
-    """Also where the quickest way turns out not to be possible."""
+    """Falling back from the fast path must not map slow records again."""
     functions = assemble(*KINDS[kind])
     seen = []
 
@@ -334,7 +337,8 @@ def test_slow_records_are_mapped_once_for_any_kind_of_output(kind: str) -> None:
         return KINDS[kind][0](key, value)
 
     slow = assemble(map, *KINDS[kind][1:])
-    split = items_split([*range(70)])  # more than the first stretch
+    # Use more records than fit in the first batch.
+    split = items_split([*range(70)])
     with folder() as here:
         outcome, path = attempt(MapWork(split, 1), slow, here / "o")
         assert isinstance(outcome, MapOutput), outcome
@@ -370,7 +374,7 @@ def test_arrow_batch_is_released_later_than_single_row(seconds, is_given_back, m
 
 
 def test_no_records_are_released_while_reading_input() -> None:
-    """Others would have to read it, too, from the beginning."""
+    """Releasing would not help: other tasks would have to read the input from the start too."""
     window = RecordWindow(patience_s=0.0, size_bytes=100)
     while_reading: list[Rest | None] = []
 
@@ -476,7 +480,8 @@ def test_no_records_are_released_during_function_startup() -> None:
         (40, 8, 100.0, 8),
         (40, 9, 0.5, 16),
         (7, 3, 0.1, None),
-        (40, 1, 1.0, None),  # it can have loaded a model
+        # The first record may be slow only because it loads a model.
+        (40, 1, 1.0, None),
         (40, 1, 3.0, 1),
         (7, 3, 9.0, 3),
     ],

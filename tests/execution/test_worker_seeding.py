@@ -1,4 +1,4 @@
-"""Seeds and seed paths, and the warnings about random numbers that no seed reaches."""
+"""Seeding of random generators in workers, and warnings about generators that stay unseeded."""
 
 import dataclasses
 import enum

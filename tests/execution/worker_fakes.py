@@ -1,4 +1,4 @@
-"""Virtual time, a fake cache and other stand-ins for the surroundings of a worker's code."""
+"""Virtual time, a fake cache and a fake node, for running worker code in the test process."""
 
 import asyncio
 import io

@@ -1,4 +1,4 @@
-"""Fingerprints and pickles of one run of a script, in the processes of another run."""
+"""Fingerprints and pickles from one run of a script stay valid in later runs."""
 
 import os
 import pickle

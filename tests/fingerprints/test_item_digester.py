@@ -1,4 +1,4 @@
-"""The digester gives the digests of ``fingerprint_items``, which are the keys of paid answers."""
+"""The item digester must match ``fingerprint_items``, because its digests are cache keys."""
 
 import dataclasses
 import datetime

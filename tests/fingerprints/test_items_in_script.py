@@ -1,4 +1,4 @@
-"""Loops and pipelines share the answers for all kinds of items, with the script's classes."""
+"""Loops and pipelines share cached call results, even for instances of the script's classes."""
 
 import json
 import os
@@ -212,10 +212,11 @@ def run(folder, program, number, *arguments):
 
 @pytest.fixture
 def run_kinds(tmp_path):
-    """Maps all kinds of items in a new script, and returns the answers and the items sent."""
+    """A function that maps all kinds of items in a script, returning results and items sent."""
     versions = Versions(tmp_path)
     (versions.home / "shapes.py").write_text(SHAPES.replace("§", "1"))
-    for name in ("records.py", "unused.py"):  # the function uses only the first
+    # The mapped function uses only records.py.
+    for name in ("records.py", "unused.py"):
         (versions.home / name).write_text(RECORDS)
 
     def run_script(way, calls_max, release=None, extra=""):

@@ -1,4 +1,4 @@
-"""An item's digest ignores the changes of its stage's calls, but not those of other code."""
+"""Item digests ignore state changes made by the stage's own calls, but detect other changes."""
 
 import datetime
 import importlib.util

@@ -1,4 +1,4 @@
-"""Functions with large arrays are packed, and the result is still a pickle."""
+"""Functions with large arrays use out-of-band buffers, but still load with plain pickle."""
 
 import pickle
 

@@ -1,4 +1,4 @@
-"""Classes that are sent by value arrive as the script has left them."""
+"""Classes that are pickled by value keep the state that they had in the script."""
 
 import abc
 import ctypes
@@ -31,7 +31,7 @@ class Reader(Plugin, key="r"):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Writer(Plugin):
-    """This decorator makes the class a second time."""
+    """A class that is created twice, because ``dataclass(slots=True)`` rebuilds it."""
 
     size: int
 
@@ -291,7 +291,7 @@ SEEN = {
 
 @pytest.fixture(scope="module")
 def elsewhere():
-    """What the functions return in a process that has none of these classes."""
+    """Call the functions in a new process that lacks these classes, and return their results."""
     load = "import pickle, sys; print({k: f() for k, f in pickle.load(sys.stdin.buffer).items()})"
     pickled = dump_bytes(SEEN, ValuePickler)
     run = subprocess.run([sys.executable, "-c", load], input=pickled, capture_output=True)

@@ -1,4 +1,4 @@
-"""Changes of installed packages wait for the import of these packages."""
+"""The script's patches to an installed package are applied when that package is imported."""
 
 import importlib
 import importlib.util
@@ -38,7 +38,8 @@ def test_package_is_patched_after_its_import_completes(tmp_path, monkeypatch):
 
 def test_package_is_patched_on_import_even_after_find_spec(tmp_path, monkeypatch):
     (tmp_path / "depot").mkdir()
-    (tmp_path / "depot/north.py").write_text("COUNT = 1\n")  # in a namespace package
+    # Without an __init__.py, this is a namespace package.
+    (tmp_path / "depot/north.py").write_text("COUNT = 1\n")
     (tmp_path / "rates.py").write_text("TAX = 1\n")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
@@ -117,7 +118,8 @@ def test_patch_detection_does_not_evaluate_lazy_objects(monkeypatch):
 def test_self_referential_object_is_encoded_once():
     class Client:
         def __init__(self):
-            self.connection = sys._getframe()  # does not pickle
+            # A frame cannot be pickled.
+            self.connection = sys._getframe()
             self.data = "its data"
             self.itself = self
 
@@ -151,7 +153,8 @@ def test_attributes_set_by_script_are_detected_with_their_values(monkeypatch):
     slots.level = 5
     held = {"EMPTY": b"", "slots": slots, "names": Names(a=6), "__getattr__": import_more}
     for name, value in held.items():
-        monkeypatch.setattr(wave, name, value, raising=False)  # as in an installed package
+        # The ``wave`` module stands in for an installed package.
+        monkeypatch.setattr(wave, name, value, raising=False)
     text = "wave.EMPTY = wave.slots.level = wave.names.a = 0\ndel wave.gone\nfrom wave import More"
     code = compile(text, "<script>", "exec")
     monkeypatch.setattr(sys.modules["__main__"], "wave", wave, raising=False)

@@ -26,7 +26,7 @@ VIEWS = {
 
 @pytest.fixture
 def stored(sandbox, tmp_path, monkeypatch):
-    """The script's memmap. The process is a worker that compares blocks of two rows."""
+    """A memmap of the script. This process acts as a worker that checks it two rows at a time."""
     monkeypatch.setattr(memmaps, "_watched", [])
     monkeypatch.setattr(memmaps, "BLOCK_BYTES", 40)
     PROCESS.become_worker()

@@ -1,4 +1,4 @@
-"""Which objects are markers, and when a pickled marker keeps its identity."""
+"""Which objects count as sentinels (markers), and when they keep their identity after pickling."""
 
 import abc
 import dataclasses

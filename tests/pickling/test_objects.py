@@ -1,4 +1,4 @@
-"""Objects of classes that plain pickle cannot put together."""
+"""Pickling of objects that the standard pickle module cannot reconstruct."""
 
 import ctypes
 import dataclasses
@@ -84,7 +84,7 @@ class Items(list):
 
 
 class Alone:
-    """Says itself how it is made."""
+    """A class that supplies its own ``__new__`` arguments for unpickling."""
 
     def __new__(cls, name):
         return super().__new__(cls)
@@ -253,7 +253,8 @@ def test_library_object_keeps_identity_even_if_attributes_cannot_be_unpickled(mo
     pickled = dump_bytes(context, Pickler)
     context.digits, shared[0] = 15, 15
     assert pickle.loads(pickled) is context
-    assert (context.digits, shared) == (15, [15])  # results change nothing in the script
+    # Unpickling in the script must not overwrite the object's state.
+    assert (context.digits, shared) == (15, [15])
     monkeypatch.setattr(process_state.PROCESS, "is_worker", True)
     assert pickle.loads(pickled) is context
     assert (context.digits, context.shared, context.pi) == (40, [40], pi)

@@ -52,7 +52,7 @@ def test_user_module_is_recognised_by_file_path(name, file, own):
 
 
 def install(folder: Path, name: str) -> types.ModuleType:
-    """As ``pip install --target`` leaves a package."""
+    """Create a package with the layout of ``pip install --target``, and return its module."""
     record = folder / f"{name}-1.0.dist-info" / "RECORD"
     record.parent.mkdir(parents=True)
     record.write_text(f"{name}/__init__.py,sha256=x,0\n{name}-1.0.dist-info/RECORD,,\n")

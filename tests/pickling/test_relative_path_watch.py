@@ -1,4 +1,4 @@
-"""A worker outside the script's folder warns about the first relative path that matters."""
+"""A worker outside the script's folder warns once if user code depends on a relative path."""
 
 import contextlib
 import os

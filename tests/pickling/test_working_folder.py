@@ -1,4 +1,4 @@
-"""A folder is the script's only if it is the very same one."""
+"""A worker enters the script's working folder only if the path refers to the same directory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.system import machine
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    """The working folder. It and the variable that names it are restored afterwards."""
+    """A temporary working folder. The original folder and ``PWD`` are restored afterwards."""
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
     monkeypatch.setenv("PWD", "/")

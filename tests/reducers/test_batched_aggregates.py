@@ -1,4 +1,4 @@
-"""The figures of many groups at once are those that a call for each group gives."""
+"""Aggregating many groups in one batch gives the same results as one call per group."""
 
 import decimal
 import math

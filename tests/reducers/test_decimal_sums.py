@@ -1,4 +1,4 @@
-"""Sums of Decimals that are combined early have the digits of the sequential sum."""
+"""Decimal sums have the same digits with a combiner as in a sequential run."""
 
 import decimal
 import pickle

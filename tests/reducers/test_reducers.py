@@ -1,4 +1,4 @@
-"""Ready-made reducers by themselves; what they do in jobs is in ``tests/execution``."""
+"""Direct calls of the built-in reducers. ``tests/execution`` tests them in jobs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from map_reduce.pickling import dumps
 
 
 class Scalar:
-    """Adds like a number of 8 bits of numpy, without which the tests do."""
+    """Mimics an overflowing 8-bit NumPy integer, so that the tests do not need NumPy."""
 
     def __init__(self, value):
         self.value = value
@@ -36,7 +36,7 @@ Bool = type("bool", (Scalar,), {"__module__": "numpy", "__add__": lambda one, ot
 
 
 class Narrow:
-    """Adds like a float of few bits: the sum is rounded to a multiple of 16."""
+    """Mimics a low-precision float, by rounding each sum to a multiple of 16."""
 
     def __init__(self, value):
         self.value = value

@@ -60,7 +60,8 @@ def test_stdev_matches_statistics_module_for_any_combining_order(name):
     for values in samples(name):
         result = stdev("k", values)
         assert repr(stdev("k", combine_at_random(stdev, values, draw))) == repr(result)
-        if sys.version_info >= (3, 11):  # earlier versions round twice
+        # Before Python 3.11, ``statistics.stdev`` rounds twice and can differ.
+        if sys.version_info >= (3, 11):
             expected = statistics.stdev(values)
             assert (result, type(result)) == (expected, type(expected))
 

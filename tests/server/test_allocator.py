@@ -1,4 +1,4 @@
-"""Unused memory of the C library goes back to the system from time to time."""
+"""Free memory in the C allocator is periodically returned to the operating system."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests which node creates the ring if all nodes are started alike."""
+"""Which node creates the ring if all nodes start with the same configuration."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ A, B, C = (Address(f"10.0.0.{number}", 9000) for number in (2, 9, 10))
 
 
 class Story:
-    """A node that looks for a ring; ``ring_at_s``: when somebody else begins one."""
+    """Simulates a node's bootstrap. Another node creates a ring at the time ``ring_at_s``."""
 
     def __init__(self, ring_at_s: float = float("inf")) -> None:
         self.now = 0.0
@@ -140,7 +140,8 @@ def test_node_waits_for_unresolved_name_until_timeout(caplog: pytest.LogCaptureF
 
 def test_node_waits_while_own_name_resolves_to_another_machine() -> None:
     story = Story()
-    elsewhere = "192.0.2.1"  # reserved for documentation: no machine has it
+    # This address is reserved for documentation, so it is never local.
+    elsewhere = "192.0.2.1"
 
     def resolve(host: str) -> Sequence[str]:
         return resolve_own_host(host, lambda host: ["127.0.0.1" if story.now > 20 else elsewhere])

@@ -1,4 +1,4 @@
-"""A node that is the first process of its container has a parent that reaps orphans."""
+"""A node that starts as PID 1 in a container forks, so that the parent can reap orphans."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-# As process 1 does, a subreaper gets the orphans of those below it.
+# The program simulates PID 1 by becoming a subreaper, which adopts orphaned descendants.
 PROGRAM = """
 import ctypes, os, signal, sys, time
 from map_reduce.cli.init_process import fork_if_init_process as let_node_be_second

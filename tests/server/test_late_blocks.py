@@ -1,4 +1,4 @@
-"""A block that is being written while its job is deleted does not stay."""
+"""Deleting a job also deletes a block that is still being written."""
 
 from types import SimpleNamespace
 

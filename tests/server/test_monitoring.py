@@ -1,4 +1,4 @@
-"""A node's answers to supervisors and Prometheus, over real requests to loopback."""
+"""A node's HTTP endpoints for health checks and Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def server() -> Iterator[MonitoringServer]:
 
 
 def figures(text: str) -> dict[str, float]:
-    """By name and the values of the labels, in the order of their names."""
+    """Parse metrics into a dict keyed by name and label values, with labels sorted by name."""
     return {
         " ".join(
             [sample.name, *(sample.labels[label] for label in sorted(sample.labels))]
@@ -93,9 +93,6 @@ def figures(text: str) -> dict[str, float]:
         for family in text_string_to_metric_families(text)
         for sample in family.samples
     }
-
-
-# ------------------------------------------------------------------ health
 
 
 def test_health_endpoint_lists_problem_codes(server: MonitoringServer) -> None:
@@ -160,9 +157,6 @@ def test_unknown_paths_and_methods_are_rejected(server: MonitoringServer) -> Non
     assert ask(server.address, "/").status == 404
     assert ask(server.address, "/health", "HEAD") == (503, "application/json", "")
     assert ask(server.address, "/health", "POST").status == 501
-
-
-# ------------------------------------------------------------------ metrics
 
 
 @pytest.mark.parametrize("accept", ["", "application/openmetrics-text; version=1.0.0"])
@@ -230,9 +224,6 @@ def test_dashboard_and_documentation_name_the_published_metrics(server: Monitori
     assert set(name.findall(alerts)) == {"map_reduce_problem"}
     written = set(name.findall((ROOT / "docs/operating/metrics.md").read_text(encoding="utf-8")))
     assert written == {one for one in there if one.startswith("map_reduce")}
-
-
-# ------------------------------------------------------------------ the address
 
 
 def test_metrics_port_without_host_defaults_to_loopback() -> None:

@@ -1,4 +1,4 @@
-"""The problems that a node reports about itself, and the number of nodes that it misses."""
+"""A node's health report, and its count of missing nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MIB = 1 << 20
 
 
 def health_of(**parts: Any) -> NodeHealth:
-    """The health of a node that has no problem, except those of the given parts."""
+    """Return a ``NodeHealth`` with healthy fake components, overridden by ``parts``."""
     well: dict[str, Any] = {
         "own": SimpleNamespace(failure=""),
         "repair": SimpleNamespace(describe_delay=lambda: ""),
@@ -49,11 +49,8 @@ class Clock:
         return self.now
 
 
-# ------------------------------------------------------------------ nodes
-
-
 def ports(members: Iterable[Member]) -> dict[Member, int]:
-    """Identities of nodes that have never moved."""
+    """Use each member's port as its identity."""
     return {member: member.address.port for member in members}
 
 
@@ -64,7 +61,8 @@ def asked(logged: dict[Member, int]) -> Callable[[Iterable[Member]], dict[Member
 def test_lost_node_counts_as_missing_until_replaced(tmp_path: Path) -> None:
     count = NodeCounter({C}.__contains__, tmp_path)
     count.update([A, B, C])
-    count.update([A, B])  # also one that was stopped: its data is still there
+    # Even a cleanly stopped node counts as missing, because it still holds data.
+    count.update([A, B])
     assert count.count()[:4] == (2, 3, (C.address,), {A.address, B.address})
     count.update([A, B, D])
     assert count.count()[:3] == (3, 3, ())
@@ -183,9 +181,6 @@ def test_node_count_file_without_addresses_is_readable(tmp_path: Path) -> None:
     assert count.count()[:3] == (2, 3, ())
 
 
-# ------------------------------------------------------------------ disks
-
-
 def test_full_disk_rejects_data_until_enough_space_is_free() -> None:
     disk = DiskSpace(100_000 * MIB, 50_000 * MIB)
     room = DiskSpaceMonitor([Path("data")], 256, lambda folder: disk)
@@ -229,9 +224,6 @@ def test_small_disk_has_smaller_free_space_reserve() -> None:
     assert not room.refusal()
     disk = disk._replace(free_bytes=6 * MIB)
     assert room.refusal()
-
-
-# ------------------------------------------------------------------ all of it
 
 
 def test_each_problem_has_code_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,4 +1,4 @@
-"""Temporary folders, and those of processes that were killed."""
+"""Scratch folders, and the cleanup of those that killed processes leave behind."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_scratch_folder_avoids_macos_temporary_file_cleaner(tmp_path, monkeypatc
 
 
 def imitate_machine(monkeypatch, host, boot, file_system):
-    """On this machine, every lock is free."""
+    """Fake the host name, boot id and file system, and make every lock attempt succeed."""
     monkeypatch.setattr("map_reduce.util.scratch.host_name", lambda: host)
     monkeypatch.setattr("map_reduce.util.scratch.lock_file", lambda descriptor: None)
     monkeypatch.setattr(machine, "identity", lambda: boot)

@@ -1,4 +1,4 @@
-"""The list of members that frequent callers share."""
+"""A session shares one lookup of the ring's members between concurrent callers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def test_concurrent_callers_share_failure_of_member_lookup(monkeypatch):
         monkeypatch.setattr(access, "members", members)
         with pytest.raises(Unreachable, match="frozen"):
             access.recent_members()
-        monkeypatch.setattr(access, "_survey_failed_s", math.inf)  # while a thread waited
+        # Pretend that the lookup failed while this caller was waiting for it.
+        monkeypatch.setattr(access, "_survey_failed_s", math.inf)
         with pytest.raises(Unreachable, match="frozen"):
             access.recent_members()
         assert len(asked) == 1

@@ -1,4 +1,4 @@
-"""A node without neighbours: its few lines do what the ring and the repair do in a ring of one."""
+"""A standalone node's simplified ring and repair services behave like a one-node ring."""
 
 from __future__ import annotations
 
@@ -80,7 +80,6 @@ def whole(store: MemoryBlockStore, end_job: Any, changed: Any) -> BlockRepair:
 def test_blocks_of_finished_job_are_rejected(
     repair_of: Callable[..., StandaloneRepair | BlockRepair],
 ) -> None:
-    """With neighbours and without: the same answers to the same requests."""
     ended: list[tuple[str, bool]] = []
     changed: list[str] = []
     store = MemoryBlockStore()

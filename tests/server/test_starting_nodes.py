@@ -1,4 +1,4 @@
-"""Nodes that start at the same time: one waits for the other, or begins a ring."""
+"""A starting node either waits for its seed node or creates a new ring."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Start = Callable[..., Node]
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Starts a node at a port of this machine; all are closed at the end."""
+    """A factory for nodes on local ports, which are closed after the test."""
     with ExitStack() as closers:
 
         def begin(port: int = 0, **how: Any) -> Node:

@@ -1,4 +1,4 @@
-"""A script's jobs are written to a file while somebody watches, for this user alone."""
+"""A script writes its jobs' status to a private file, but only while a dashboard is open."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ JOB = "0" * 64
 
 
 def answer(request: Request) -> Message:
-    """As a node does that has one job."""
+    """Respond to status requests like a node with one job."""
     kind = {GetNode: NodeStatus, GetJob: JobStatus, GetTasks: JobTasks}[type(request.body)]
     status_file = sample(kind)
     if isinstance(status_file, NodeStatus):
@@ -52,7 +52,7 @@ def answer(request: Request) -> Message:
 
 
 def printed() -> PrintedLines:
-    """By the tasks of that job."""
+    """Return sample task output for the fake job."""
     outputs = PrintedLines()
     lines = [WrittenLine("map", 0, 0, 0, n, 0.0, f"<b>{n}", True) for n in range(LINES_MAX + 9)]
     outputs.add(JOB, lines)
@@ -68,7 +68,8 @@ def test_nothing_is_written_without_a_dashboard(tmp_path: Path) -> None:
     showing.step()
     assert files(tmp_path) == []
     (tmp_path / VIEWER_FILE).touch()
-    os.utime(tmp_path / VIEWER_FILE, (0, 0))  # somebody did, long ago
+    # The last dashboard visit was long ago.
+    os.utime(tmp_path / VIEWER_FILE, (0, 0))
     showing.step()
     assert files(tmp_path) == []
 
@@ -114,7 +115,8 @@ def test_a_missing_home_folder_is_looked_up_only_once() -> None:
 def test_dashboard_shows_jobs_of_scripts_without_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # without the jobs of other tests
+    # Hide the jobs of other tests.
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     shown = ScriptSource(None)
     assert shown.get_data("jobs")["jobs"] == []
     showing = StatusFileWriter(answer, printed(), scripts_folder)
@@ -150,7 +152,8 @@ def test_current_command_is_shell_quoted(monkeypatch: pytest.MonkeyPatch) -> Non
     assert current_command() == "python jobs.py --count=3"
     monkeypatch.setattr(sys, "argv", ["jobs.py", "x" * 5000])
     assert current_command() == ""
-    monkeypatch.setattr(sys, "argv", [""])  # a shell of Python's
+    # This is the value in an interactive interpreter.
+    monkeypatch.setattr(sys, "argv", [""])
     assert current_command() == ""
 
 
@@ -160,7 +163,8 @@ def test_short_script_leaves_status_file_for_open_dashboard(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     folder = scripts_folder()
-    assert not [*read_status_files(folder)]  # the page is open from here on
+    # Reading the status files marks the dashboard as open.
+    assert not [*read_status_files(folder)]
     with ServerInterface(quiet=True, slots=1) as server:
         job = server.startup(["a b"], lambda n, text: [(text, n)], lambda text, numbers: numbers)
         assert job.result(60) == {"a b": [0]}

@@ -1,4 +1,4 @@
-"""A node that is told to stop ends in time, even if a part of it waits for ever."""
+"""A node shuts down within its timeout, even if a component hangs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ NODE = (sys.executable, "-m", "map_reduce", "node", "--port", "0")
 
 
 def test_node_shuts_down_cleanly_on_sighup() -> None:
-    def as_in_a_terminal() -> None:  # even if the tests themselves run under nohup
+    # Restore the default handler, in case the tests run under nohup.
+    def as_in_a_terminal() -> None:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
     started = subprocess.Popen(NODE, stdout=subprocess.PIPE, text=True, preexec_fn=as_in_a_terminal)

@@ -1,4 +1,4 @@
-"""The token of a user: made once, read by that user alone."""
+"""The user's authentication token is created once, and is readable only by its owner."""
 
 from __future__ import annotations
 

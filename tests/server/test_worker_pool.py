@@ -21,7 +21,8 @@ def test_every_worker_setting_is_passed_to_workers() -> None:
         worker_memory_mb_max=300,
         worker_variables="A, B C",
     )
-    assert len(Limits._fields) == 4  # a new one is to be in this test
+    # If you add a limit, cover it in this test.
+    assert len(Limits._fields) == 4
     with contextlib.closing(
         start_workers_early("127.0.0.1:1", ClusterConfig(hash_seed=5), config)
     ) as begun:

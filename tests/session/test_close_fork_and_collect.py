@@ -1,4 +1,4 @@
-"""When things are closed, forked, joined or collected at an unlucky time."""
+"""Edge cases in closing, forking, connecting and garbage-collecting sessions."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_job_is_lost_when_embedded_node_closes():
 
 
 def test_workers_exit_while_large_results_are_still_being_fetched(monkeypatch):
-    # The rounds of the master and of the job's watcher would also end them, but later.
+    # Disable the periodic cleanup by the master and the watcher, which would also stop the workers.
     has_told, tell = threading.Event(), JobMaster.announce_end
     monkeypatch.setattr(MasterRegistry, "announce_ends", lambda masters: None)
     monkeypatch.setattr(JobMaster, "announce_end", lambda master: (tell(master), has_told.set()))
@@ -149,7 +149,7 @@ print(sorted(server.startup(["a b a"] * 100, words, count).result(30).items()))
 
 
 class SlowToBeHeard(MemoryTransport):
-    """Whose first requests reach a node that is too busy to answer them."""
+    """A transport whose first two requests time out, as if the node were overloaded."""
 
     unheard = 2
 
@@ -195,7 +195,8 @@ def test_close_continues_after_component_fails(capsys):
     node._closers.callback(fail)
     with pytest.raises(RuntimeError, match="stubborn"):
         node.close()
-    node.close()  # and nothing is left, as is looked at after each test
+    # Closing again is harmless. The leak check after the test verifies the cleanup.
+    node.close()
 
 
 def test_job_runs_with_closed_stderr(tmp_path):

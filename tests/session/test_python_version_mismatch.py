@@ -1,4 +1,4 @@
-"""A ring that another minor version of Python runs: passed over, named, looked at and stopped."""
+"""A cluster with another Python version cannot run our jobs, but can be inspected and stopped."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PRETEND = "import map_reduce._version\nmap_reduce._version.PYTHON = '3.99'\n"
 
 @pytest.fixture
 def address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[str]:
-    """Of a node of the ring that the cluster file names."""
+    """Start a cluster that claims to run Python 3.99, and yield the address of one node."""
     (tmp_path / "sitecustomize.py").write_text(PRETEND)
     path = os.pathsep.join([str(tmp_path), *filter(None, sys.path)])
     command = [sys.executable, "-m", "map_reduce", "cluster", "--nodes", "2", "--detach"]

@@ -1,6 +1,6 @@
-"""How a tunnel chooses its way, and what its failures look like, with a stand-in for ssh.
+"""The choice between direct connections and ssh tunnels, and tunnel errors, with a fake ssh.
 
-``cli/ssh_setup/test_tunnel_over_ssh.py`` has real ssh servers.
+``cli/ssh_setup/test_tunnel_over_ssh.py`` uses real ssh servers.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ from map_reduce.session.tunnel import Tunnel
 
 
 class Site:
-    """A node, and clients that reach it through hosts."""
+    """A node, and a factory for clients that connect to it through fake ssh hosts."""
 
     def __init__(self, folder, stack):
         self.folder, self.stack = folder, stack
@@ -118,7 +118,8 @@ def test_blocked_port_and_failing_ssh_raise_generic_unreachable_error(site, monk
         return site.hosts().count("off") >= 2
 
     eventually(has_tried_twice, PATIENCE_S)
-    assert site.hosts().count("locked") == 1  # a server bans clients that insist
+    # A rejected login is not retried, because servers ban clients after repeated failures.
+    assert site.hosts().count("locked") == 1
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ LONG_S = 60.0
 
 
 class Event(threading.Event):
-    """Notes how long it was waited for, and does not wait."""
+    """An event that records each timeout instead of waiting."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,7 +65,8 @@ def test_expired_long_poll_is_repeated_immediately() -> None:
     eventually(lambda: hearing.did_poll_time_out)
     hearing.pause(1.0, 2.0)
     assert event.waited_s == []
-    hearing.listen(LONG_S)  # and is answered earlier: the node has no room
+    # This poll returns early, as it does if the node is at its long-poll limit.
+    hearing.listen(LONG_S)
     hearing.pause(1.0, 2.0)
     assert event.waited_s == [1.0]
 

@@ -1,4 +1,4 @@
-"""Functions that change outer variables are found, wherever a plan has them."""
+"""Functions that mutate outer variables are detected anywhere in a plan."""
 
 import itertools
 import operator

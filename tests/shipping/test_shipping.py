@@ -1,4 +1,4 @@
-"""Functions and items that do not pickle are explained; pickling changes nothing in the script."""
+"""Unpicklable functions and items get clear errors, and pickling has no side effects."""
 
 import contextvars
 import functools
@@ -190,7 +190,8 @@ UNPICKLABLE = {
     ),
     "socket": (
         functools.partial(fine, socket.socket),
-        None,  # the class alone travels
+        # The socket class can be pickled, unlike its instances.
+        None,
     ),
     "module": (
         uses_a_module,
@@ -305,7 +306,7 @@ class Owner:
 
 
 def test_locks_and_thread_locals_are_recreated_when_unpickled():
-    """As after a fork, which gives a script's functions all that they use."""
+    """These objects work in forked processes, so users expect them to work in workers too."""
     lock, again, condition = threading.Lock(), threading.RLock(), threading.Condition()
     event = threading.Event()
     waiting: queue.Queue[str] = queue.Queue()
@@ -366,7 +367,7 @@ def started_with():
 
 @pytest.fixture
 def forks():
-    """Pools fork. Since Python 3.14 they otherwise start servers that outlive them."""
+    """Use the fork start method. Python 3.14's default leaves a fork server running."""
     multiprocessing.set_start_method("fork", force=True)
     yield
     multiprocessing.set_start_method(None, force=True)
@@ -432,7 +433,8 @@ def test_too_deep_linked_list_raises_error_naming_its_class():
         InputTypeError, match=r"^item 0 .* it is a [\w.<>]*Node, which is nested too"
     ):
         pickle_items([first])
-    while first is not None:  # so that it does not end by a long recursion
+    # Free the nodes one at a time, to avoid deep recursion during deallocation.
+    while first is not None:
         first = first.following
 
 
@@ -504,7 +506,7 @@ def measures_much(key, value):
 
 
 def test_oversized_module_data_is_rejected(monkeypatch):
-    """It must not be left out: map would then see what the module had on import."""
+    """Silently omitting the data would make map see the module's import-time values."""
     monkeypatch.setattr(shipping, "FUNCTIONS_BYTES_MAX", 1 << 19)
     with pytest.raises(FunctionError, match="take more than"):
         pickle_functions(Job(measures_much, measures_much))
@@ -529,7 +531,8 @@ def test_unpickling_does_not_register_classes_again(monkeypatch):
 
     base = types.new_class("Base", exec_body=lambda body: body.update(__module__="string"))
     base.__init_subclass__ = classmethod(init_subclass)
-    monkeypatch.setattr("string.Base", base, raising=False)  # as in an installed package
+    # The ``string`` module stands in for an installed package.
+    monkeypatch.setattr("string.Base", base, raising=False)
     mine = type("Mine", (base,), {})
     data = dump_bytes([mine()], ValuePickler)
     (result,) = unpickle(data)
@@ -545,7 +548,8 @@ def test_unpickling_does_not_call_the_metaclass_of_a_package_again(monkeypatch):
             made.append(name)
 
     Meta.__module__, Meta.__qualname__ = "string", "Meta"
-    monkeypatch.setattr("string.Meta", Meta, raising=False)  # as in an installed package
+    # The ``string`` module stands in for an installed package.
+    monkeypatch.setattr("string.Meta", Meta, raising=False)
     mine = Meta("Mine", (), {})
     (result,) = unpickle(dump_bytes([mine()], ValuePickler))
     assert type(result) is mine
@@ -560,7 +564,8 @@ def test_unpickling_recreates_classes_missing_in_this_process():
 
         return Local()
 
-    data = pickling.dumps(make())  # the class is forgotten with its only instance
+    # No reference to the class or its instance is kept.
+    data = pickling.dumps(make())
     first = unpickle(data)
     assert first == unpickle(data)
     assert type(first).__name__ == "Local"

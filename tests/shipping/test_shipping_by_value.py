@@ -1,8 +1,8 @@
-"""What a script ships works in a process that has none of the script's modules.
+"""Shipped code works in a process that has none of the script's modules.
 
-One script, written into a temporary folder with modules of every kind beside it, pickles its
-jobs and items as the client does. A second process, elsewhere, unpickles and runs them as a
-node does, and its pickled results are opened by the script. Each check is a line of the report.
+A script with several kinds of local modules pickles its jobs and items, as the client does. A
+second process, in another folder, unpickles and runs them, as a node does. The script then loads
+the results, and reports one line for each check.
 """
 
 import json

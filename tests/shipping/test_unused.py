@@ -1,4 +1,4 @@
-"""Objects whose methods are a job's functions, and which hold more than can be sent."""
+"""A bound method can be a job's function even if its object has unused, unpicklable attributes."""
 
 import pickle
 import select
@@ -62,7 +62,7 @@ def test_unpicklable_attribute_used_by_method_is_named_in_the_error(method):
 
 @pytest.mark.long
 class Cases(unittest.TestCase):
-    """A test whose functions use it. While it runs, it holds what belongs to this process."""
+    """A test case whose job functions capture ``self``, which has unpicklable runner state."""
 
     def runTest(self):
         self.app, self.factor = App(), 2

@@ -1,4 +1,4 @@
-"""Blocks under faults: seeds hold, seeds repeat, and a broken block layer is found out."""
+"""The block simulator passes under faults, is deterministic, and detects injected bugs."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from simulation.blocks.plan import draw_plan
 from simulation.blocks.run import run_plan
 
 DIGEST = "c3bf9539a34a7f4067ee485de0477607"
-"""Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
+"""The trace digest of seed 1 on any Python version. Protocol or simulator changes alter it."""
 
 SEEDS_MAX = 100
-"""So many seeds must be enough to find a broken block layer."""
+"""An injected bug must be detected within this many seeds."""
 
 RARE = {"mark-nothing", "take-after-hand-over"}
-"""Mutants that 3,000 seeds did not show: ``tests/dht/blocks`` has tests of their rules."""
+"""Mutants that 3,000 seeds did not detect. Unit tests in ``tests/dht/blocks`` cover them."""
 
 LATE = {"leave-without-hand-over", "keep-unchecked"}
-"""Found, but not within a few seeds."""
+"""Mutants that are detected only after many seeds."""
 
 
 @pytest.mark.parametrize(

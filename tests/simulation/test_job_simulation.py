@@ -1,4 +1,4 @@
-"""Whole jobs in virtual time, and that their judge sees what is wrong."""
+"""Simulated jobs are correct under faults, and the invariant checker detects injected bugs."""
 
 import pytest
 
@@ -23,10 +23,10 @@ FOUND_BY = {
     "the-ledger-is-not-read": 246,
     "a-cancel-is-not-passed-on": 4,
 }
-"""A seed that finds each."""
+"""For each mutant, a seed that detects it."""
 
 RARE = {"any-master-may-take-a-report"}
-"""Mutants that thousands of seeds did not show: ``tests/scheduling`` has tests of their rules."""
+"""Mutants that thousands of seeds did not detect. Tests in ``tests/scheduling`` cover them."""
 
 
 @pytest.mark.long

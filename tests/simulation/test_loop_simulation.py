@@ -1,4 +1,4 @@
-"""A few seeds of the simulator of loops, and rules whose absence it must notice."""
+"""The loop simulator passes on sample seeds, and detects injected bugs."""
 
 import math
 
@@ -45,7 +45,7 @@ def do_nothing(*_):
 
 EARLY_FAILURE = property(lambda ledger: ledger._failure and ledger._failure[1])
 
-# For each rule: what takes it out, the check that notices that, and a seed to begin with.
+# For each rule: the patch that disables it, the check that must fail, and the first seed to try.
 MUTANTS = {
     "errors follow earlier results": (LoopLedger, "failure", EARLY_FAILURE, "L3", 10),
     "lost batches wait again": (BatchScheduler, "_requeue", do_nothing, "L4", 6),

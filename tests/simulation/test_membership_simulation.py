@@ -1,4 +1,4 @@
-"""The detector and the view under faults: what they are worth, and each guard missing."""
+"""Failure detection and membership under simulated faults, with and without each safeguard."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ PAUSED_WATCHER = (
     PlanEvent(10 * S, RingActKind.CRASH, (1,)),
     *(PlanEvent(11_500_000, RingActKind.PAUSE, (node,), 9 * S) for node in (0, 2, 3, 4)),
 )
-"""Everybody is stopped when they have seen a death for a second, and goes on."""
+"""One node crashes, and all others are paused shortly afterwards for nine seconds."""
 
 STOPPED = (*START, PlanEvent(5 * S, RingActKind.PAUSE, (2,), 45 * S))
 
 CALLED_DEAD_JUST_NOW = (*START, PlanEvent(5 * S, RingActKind.PAUSE, (2,), 23_500_000))
-"""It goes on while the news of its death still goes round."""
+"""A paused node resumes while gossip about its death is still spreading."""
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Every order in which a few proposers and replicas can act."""
+"""Exhaustive model checking of Paxos with a few proposers and replicas."""
 
 import pytest
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 
 
 class OneIsEnough(Proposer):
-    """Any replica counts as a majority."""
+    """A deliberately broken proposer that treats a single replica as a quorum."""
 
     def _is_quorum(self, agreeing, configs):
         return bool(agreeing)
@@ -35,7 +35,8 @@ def test_invariants_hold_in_every_interleaving(name):
 def test_state_counts_are_deterministic_and_match_manual_count():
     first, again = (Explorer(SCENARIOS["two-writers"]).explore(5).new for _ in range(2))
     assert first == again
-    assert first[:3] == [1, 8, 35]  # by hand: 6 requests and 2 ends of patience, and so on
+    # These were counted by hand. For example, the first step is one of 6 requests or 2 timeouts.
+    assert first[:3] == [1, 8, 35]
 
 
 def test_exploration_detects_minority_quorums():

@@ -1,4 +1,4 @@
-"""Records under faults: seeds hold, seeds repeat, and a broken protocol is found out."""
+"""The record simulator passes under faults, is deterministic, and detects injected bugs."""
 
 import subprocess
 import sys
@@ -11,13 +11,13 @@ from simulation.records.plan import draw_plan
 from simulation.records.run import run_plan
 
 DIGEST = "34cd8cd60db1cb1b58274d404dbef133"
-"""Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
+"""The trace digest of seed 1 on any Python version. Protocol or simulator changes alter it."""
 
 HARMLESS_ALONE = {"no-epoch-in-ballots"}
-"""Why, stands in docs/internals/records.md."""
+"""Mutants that violate no invariant on their own. See docs/internals/records.md."""
 
 SEEDS_MAX = 150
-"""So many seeds must be enough to find a broken protocol."""
+"""An injected bug must be detected within this many seeds."""
 
 
 @pytest.mark.parametrize("seed", [11126, 12636])

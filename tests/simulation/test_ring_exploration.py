@@ -1,4 +1,4 @@
-"""Every interleaving of small rings, to the end where that is near."""
+"""Model checking of small rings, which is exhaustive if the state space is small enough."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def after(ring: SmallRing, state: SmallState, told: str) -> SmallState:
 
 
 def double_loop(kind: type[RingMember]) -> tuple[SmallRing, SmallState]:
-    """Everybody drops its live successor, which takes the one before for dead: a c a, b d b."""
+    """Split a ring into the cycles a-c and b-d, through false failure detections."""
     ring = SmallRing(in_ring_order(4), 2, wrong_drops=True, crashes=False, settled=True, kind=kind)
     state = ring.start()
     for name in "acbd":

@@ -1,4 +1,4 @@
-"""A quick slice of the simulator, and proof that its judge can fail."""
+"""The ring simulator passes on sample seeds, and its invariant checker detects violations."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ from simulation.ring.run import run_plan
 from simulation.verdict import Verdict
 
 TRACES = {True: "19f229b42b70c9ae43b5dda92d9eaa38", False: "018a8f0942b347c2a2df661ba293c5bd"}
-"""Of seed 7: equal on every version of Python."""
+"""The trace digests of seed 7, which are the same on every Python version."""
 
 REGRESSIONS = [
-    # A joiner used an answer from before a timeout.
+    # A joining node used a stale response from before a timeout.
     RingRunSettings(91, members=8, successors_max=4, faults=12, accurate=True),
-    # Lookups gave a wrongly suspected member's keys to the next one.
+    # Lookups assigned a wrongly suspected member's keys to its successor.
     RingRunSettings(121, members=5, successors_max=2, faults=20),
     RingRunSettings(199, members=5, successors_max=2, faults=20),
     RingRunSettings(223, members=5, successors_max=2, faults=20),
-    # The ring was ideal while a member still took its live successor for dead.
+    # The ring counted as converged while a member still considered its live successor dead.
     RingRunSettings(20117, members=8),
-    # Members that were dropped by mistake were remembered, asked, and not taken back.
+    # Wrongly dropped members were contacted again, but never readmitted.
     RingRunSettings(20163, members=12),
-    # Clocks that drift: what a witness had heard long ago seemed to become younger.
+    # Clock drift made a witness's last contact appear more and more recent.
     RingRunSettings(108, members=8),
-    # Gossip of an earlier life was believed while the later one was just about to join.
+    # Gossip about an old incarnation was accepted just before the new incarnation joined.
     RingRunSettings(801128, members=12),
-    # Two members and one that was still joining waited for its word on two deaths, and it for them.
+    # Two members and a joining node deadlocked, waiting for each other to confirm two deaths.
     RingRunSettings(5000257, members=5, seconds=10, faults=5),
-    # An earlier life was believed in again, when the later one had been forgotten.
+    # An old incarnation was accepted again after the newer one had been forgotten.
     RingRunSettings(5004480, members=7, seconds=10, faults=5),
     RingRunSettings(5000655, members=9, seconds=10, faults=5),
-    # The judge overlooked that a list on its way can bring back what its sender has replaced.
+    # The checker missed that an in-flight successor list can restore entries that were replaced.
     RingRunSettings(5001407, members=7, seconds=10, faults=5, accurate=True),
-    # A member that had the place of an earlier incarnation was counted as in every list.
+    # A restarted member was wrongly counted as present in every successor list.
     RingRunSettings(6, members=8, successors_max=4, faults=12, accurate=True),
-    # So was, for as long as that member lived, one that a list skips to end at the earlier life.
+    # The same miscount affected a member skipped by a list that ended at an old incarnation.
     RingRunSettings(5043193, members=4, seconds=10, faults=5, accurate=True),
 ]
 

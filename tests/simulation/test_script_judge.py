@@ -1,4 +1,4 @@
-"""The judge of real scripts notices each broken rule in a log. The chaos suite runs the scripts."""
+"""The checker for the chaos suite's scripts detects each kind of violation in an event log."""
 
 import zlib
 from dataclasses import replace
@@ -16,7 +16,7 @@ RESULTS = "got 0, got 1, outcome 0 done"
 
 
 def judge(log, plan=PLAN, **more):
-    """The events are a second apart, and each item has a process of its own."""
+    """Return the violations in a log, with events one second apart and one process per item."""
     events = []
     for at_s, line in enumerate(log.split(", ")):
         name, number, *given = line.split()

@@ -1,4 +1,4 @@
-"""A ring that was put up settled is what one becomes that joined and was left alone."""
+"""The simulator's prebuilt ring equals a ring that was built by joins and then stabilized."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def settled(members: int, successors_max: int, view_max: int = MEMBERS_MAX) -> R
 
 
 def known(world: RingWorld) -> dict[str, tuple[object, ...]]:
-    """What each member knows of its place, without the incarnations."""
+    """Return each member's routing state, ignoring incarnation numbers."""
     return {
         str(ring.me): (
             str(ring.predecessor),

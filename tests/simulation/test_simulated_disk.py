@@ -34,7 +34,7 @@ steps = st.one_of(
 
 
 class Real:
-    """A DiskBlockStore with a data folder, and what people do to its files."""
+    """Wraps a real ``DiskBlockStore``, with methods to reopen it and corrupt its files."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -68,7 +68,7 @@ def spoiled(data, cut):
 
 
 def perform(one, step):
-    """What a step answers, or the kind of error that it raises."""
+    """Run one operation, and return its result or the type of its exception."""
     kind, *arguments = step
     try:
         if kind == "put":

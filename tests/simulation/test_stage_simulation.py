@@ -1,4 +1,4 @@
-"""A pipeline outlives the nodes that hold the data between its stages, with no copy to spare."""
+"""A pipeline survives node losses with the minimum replication of its intermediate data."""
 
 import pytest
 
@@ -24,5 +24,6 @@ def test_node_losses_cause_no_lost_items_or_stage_reruns(seed):
 )
 def test_pipeline_fails_if_intermediate_data_has_too_few_replicas(monkeypatch, module, seed):
     monkeypatch.setattr(module, "intermediate_copies", lambda members: 2)
-    monkeypatch.setitem(judge.INTERMEDIATE_COPIES, 5, 2)  # so only the pipeline can notice
+    # Relax the checker's replica count too, so that the violation comes from the failed job.
+    monkeypatch.setitem(judge.INTERMEDIATE_COPIES, 5, 2)
     assert "J2: the job has failed" in stages.run_plan(stages.draw_plan(seed)).violation

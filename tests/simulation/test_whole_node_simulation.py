@@ -1,4 +1,4 @@
-"""Jobs on whole nodes: the ring, blocks and records under them are simulated, and judged, too."""
+"""Jobs on fully simulated nodes, with invariant checks for the ring, blocks and records too."""
 
 import pytest
 

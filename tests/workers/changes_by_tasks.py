@@ -1,9 +1,12 @@
-"""What tasks do to their process in test_worker_reuse.py: small, as each imports it."""
+"""Tasks that change process state, for test_worker_reuse.py.
+
+This module is kept small, because every worker in those tests imports it.
+"""
 
 from __future__ import annotations
 
 import decimal
-import json  # noqa: F401  it is there when a task clears the import path
+import json  # noqa: F401  must be loaded before a task clears the import path
 import os
 import random
 import signal
@@ -95,8 +98,8 @@ CHANGES = [
 
 
 def state(index: int, item: Any) -> Any:
-    """Of the process, as far as a task can see and change it."""
-    import json  # noqa: F811  as a task does that has not changed it
+    """Emit the process-wide state that a task can observe and change."""
+    import json  # noqa: F811  picks up any replacement in sys.modules
 
     os.umask(umask := os.umask(0))
     random_state = hash(random.getstate())

@@ -1,8 +1,8 @@
-"""A process with a worker pool, for tests that end it: ``miniature_node.py WORK GATE SCRATCH``.
+"""A process with a worker pool, for tests that kill it: ``miniature_node.py WORK GATE SCRATCH``.
 
-The work is a function of ``worker_orders``; that it runs is told at the gate. On "fork" from
-standard input it forks and prints the child's number; after Ctrl-C it closes the pool and
-prints "closed"; else it is there until it is killed.
+WORK names a function in ``worker_orders``, whose start is signalled through GATE. On reading "fork"
+from stdin, the process forks and prints the child's pid. On Ctrl-C, it closes the pool and prints
+"closed". Otherwise it runs until it is killed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from map_reduce.workers.pool.spawner import WorkerSpawner
 
 
 def main(work: str, gate: str, scratch: str) -> None:
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
+    # Restore the handler, because a shell's background jobs ignore SIGINT.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     worker_spawner = WorkerSpawner(LaunchSettings(NODE, 0, Path(scratch)))
     pool = ProcessWorkerPool(2, worker_spawner, tasks_per_worker_max=100, warm=2)
     start(pool, order(telling(Gate(gate), getattr(worker_orders, work)), [0]))

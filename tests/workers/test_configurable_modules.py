@@ -1,4 +1,4 @@
-"""A configurable package is preloaded only for jobs that cannot configure it before its import."""
+"""Preloading a package must not prevent a job from configuring it before importing it."""
 
 from __future__ import annotations
 

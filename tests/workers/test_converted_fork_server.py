@@ -1,4 +1,4 @@
-"""A general fork server that starts to preload packages behaves like a new preloading server."""
+"""A running fork server that is converted to preload packages behaves like a newly started one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(not HAS_FORK_SERVER, reason="
 
 @pytest.fixture
 def idle_pool(scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """A pool with an idle general server, and with a missing folder on its import path."""
+    """A pool with an idle fork server, and a nonexistent folder on its import path."""
     for name in filter(looks_secret, [*os.environ]):
         monkeypatch.delenv(name)
     monkeypatch.syspath_prepend(tmp_path / "later")

@@ -1,4 +1,4 @@
-"""Which job gets the next slot."""
+"""The fair queue decides which job gets the next free slot."""
 
 from collections import Counter
 
@@ -14,13 +14,13 @@ from map_reduce.workers.pool.fair_queue import TIME_SLICE_S, FairQueue
 
 
 class Slots:
-    """A few slots, virtual time, and a queue; every task takes as long as its job says."""
+    """Simulates slots that take tasks from a fair queue, in virtual time."""
 
     def __init__(self, slots):
         self.now_s = 0.0
         self.queue = FairQueue(lambda: self.now_s)
         self.free = slots
-        self.running = []  # (end, task)
+        self.running = []  # (end time, task)
         self.numbers = iter(range(10**6))
         self.begun = []
 
@@ -41,7 +41,7 @@ class Slots:
             )
 
     def run(self, until_s, seconds):
-        """``seconds``: of a task, by job."""
+        """Run tasks until ``until_s``. ``seconds`` maps each job to its task duration."""
         while self.now_s < until_s:
             while self.free and (task := self.queue.take()) is not None:
                 job = task.order.attempt.job_id
@@ -194,7 +194,7 @@ def test_job_state_is_removed_when_last_prefetched_task_is_discarded():
 
 
 def test_slot_switches_jobs_about_once_per_time_slice():
-    """Each change of the job takes another process."""
+    """Switching jobs is expensive, because it needs a different worker process."""
     slots = Slots(1)
     for job in "abcd":
         slots.add(job, 20)

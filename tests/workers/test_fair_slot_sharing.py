@@ -1,4 +1,4 @@
-"""A job gets its share of a node, however long the tasks of others are."""
+"""A job gets its fair share of a node's slots, even if other jobs have long tasks."""
 
 import itertools
 import math
@@ -27,8 +27,11 @@ ORDER = order(endless, [0])
 
 
 class Node:
-    """A node in virtual time. The master of each job keeps some tasks there: when one has ended,
-    the next arrives a tick later. A task that is preempted ends at the next tick."""
+    """Simulates a node in virtual time.
+
+    When a task finishes, its job's next task arrives one tick later. A preempted task stops at the
+    next tick.
+    """
 
     def __init__(self, slots=4, gpus=0, has_memory=True):
         self.now_s, self.slots, self.has_memory = 0.0, slots, has_memory
@@ -55,7 +58,7 @@ class Node:
         self._start(None)
 
     def run(self, seconds):
-        """Returns how many tasks each job runs afterwards."""
+        """Advance the clock, and return the number of running tasks for each job."""
         for _ in range(round(seconds / TICK_S)):
             self._tick()
         return Counter(task.job.job_id for task in self.ends_s)
@@ -106,7 +109,8 @@ def test_new_job_gets_its_fair_share_within_two_seconds(priority, shares, task_s
     node.slot_s.clear()
     node.run(20)
     assert node.slot_s["long"] == 20 * shares.get("long", 0)
-    assert node.slot_s["new"] >= 0.8 * 20 * shares["new"]  # its next task is not always there
+    # Allow for the gaps between the new job's tasks.
+    assert node.slot_s["new"] >= 0.8 * 20 * shares["new"]
     assert node.preemptions == {"long": shares["new"]}
 
 
@@ -224,7 +228,8 @@ def test_rebalancing_continues_until_preempted_task_resumes():
     while not task.is_preempted:
         node.run(TICK_S)
     [other] = node.ends_s.keys() - {task}
-    node.queue.end(other)  # its slot is kept for a moment, for a next task that does not come
+    # The slot stays reserved briefly for the job's next task, which never arrives.
+    node.queue.end(other)
     while node.queue.is_contested:
         node.queue.rebalance()
         node.now_s += TICK_S

@@ -1,5 +1,4 @@
-"""Workers that are forked from a fork server are as good as fresh interpreters, and end as they
-do."""
+"""Workers from a fork server behave and exit like freshly started interpreters."""
 
 from __future__ import annotations
 
@@ -52,15 +51,19 @@ pytestmark = [
 
 @contextmanager
 def two_workers(scratch: Path) -> Iterator[ProcessWorkerPool]:
-    """A pool with two, both ready. Not a fixture: while those are made, pytest has another
-    environment than later, and so there would be two fork servers."""
+    """Yield a pool with two ready workers.
+
+    This is not a fixture, because pytest changes the environment between setup and the test, which
+    would start a second fork server.
+    """
     with process_pool(scratch, slots=2, warm=2) as pool:
         assert len(spare_pids(pool)) == 2
         yield pool
 
 
 def _describe_process(index: int, item: Any) -> Any:
-    with open(item, "w") as file:  # the other end opens it when both have come this far
+    # Block on the FIFO until the test opens it, which it does after submitting both tasks.
+    with open(item, "w") as file:
         file.write("\n")
     yield "parent", os.getppid()
     yield "own", os.getpid() == os.getpgrp() == os.getsid(0)
@@ -87,7 +90,8 @@ def test_workers_fork_from_one_process_and_share_no_state(scratch: Path, tmp_pat
     for about in one, other:
         assert about["own"] == about["SIGCHLD"] == [True]
         assert (about["wakeup"], about["threads"]) == ([-1], [1])
-        assert sorted(about["open"]) == ["pipe", "socket"]  # its lifeline and its connection
+        # Only the pipe that detects the node's exit and the connection to the node are open.
+        assert sorted(about["open"]) == ["pipe", "socket"]
 
 
 def test_a_new_worker_has_the_current_environment_folder_and_umask(
@@ -104,7 +108,8 @@ def test_a_new_worker_has_the_current_environment_folder_and_umask(
         monkeypatch.setenv("OF_THE_TEST", "here")
         monkeypatch.chdir(tmp_path)
         kill_idle(pool)
-        assert is_alive(former)  # as long as it has a worker
+        # The old fork server stays alive while it still has a worker.
+        assert is_alive(former)
         kill_idle(pool)
         os.umask(restored := os.umask(0o27))
         assert run(pool, around, [0]) == {"here": [("here", str(tmp_path), restored)]}
@@ -136,7 +141,8 @@ def test_killed_fork_server_is_replaced_and_its_workers_survive(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(idle, "REFILL_DELAY_S", 1e3)  # the second worker is taken before any other
+    # Disable refills, so that the next task uses the existing second worker.
+    monkeypatch.setattr(idle, "REFILL_DELAY_S", 1e3)
     with two_workers(scratch) as pool:
         worker = process_of(pool)
         former = fork_server_pid(worker)
@@ -210,7 +216,8 @@ def test_paused_worker_resumes_when_its_fork_server_dies(scratch: Path, gate: Ga
         start(pool, order(telling(gate, forever), [0]))
         worker = psutil.Process(int(gate.wait()))
         former = fork_server_pid(worker.pid)
-        os.killpg(worker.pid, signal.SIGSTOP)  # as it does when memory runs out
+        # Pause the worker, as the fork server does when memory is low.
+        os.killpg(worker.pid, signal.SIGSTOP)
         eventually(lambda: worker.status() == psutil.STATUS_STOPPED)
         os.kill(former, signal.SIGKILL)
         eventually(lambda: worker.status() != psutil.STATUS_STOPPED)
@@ -218,7 +225,8 @@ def test_paused_worker_resumes_when_its_fork_server_dies(scratch: Path, gate: Ga
 
 def test_suspended_fork_server_is_replaced(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handle, "REAP_WAIT_S", 0.1)
-    monkeypatch.setattr(idle, "REFILL_DELAY_S", 1e3)  # none is asked of the fork server meanwhile
+    # Disable refills, so that the fork server gets no background requests.
+    monkeypatch.setattr(idle, "REFILL_DELAY_S", 1e3)
     with process_pool(scratch) as pool:
         assert spare_pids(pool)
         former = fork_server_pid(process_of(pool))
@@ -279,7 +287,7 @@ def test_exit_status_of_spawned_worker_is_reported_as_for_forked_worker(
 
 
 class Filling(CgroupMemory):
-    """A container in which this test's workers are."""
+    """A fake 300 MiB cgroup that contains this test's workers."""
 
     def measure_headroom(self) -> MemoryHeadroom:
         used = sum(read_process_memory(worker.pid) for worker in workers_of())
@@ -301,7 +309,7 @@ def test_oom_guard_also_monitors_spawned_workers(
 
 
 def test_a_worker_without_its_own_process_group_is_killed_too() -> None:
-    """A worker that is to be killed as it is forked, before it leaves its parent's group."""
+    """A newly forked worker can be killed before it has left its parent's process group."""
     process = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
     assert os.getpgid(process.pid) == os.getpgrp()
     ours, theirs = socket.socketpair()
@@ -311,7 +319,8 @@ def test_a_worker_without_its_own_process_group_is_killed_too() -> None:
 
 
 def test_fork_server_works_without_memfd_create(scratch, monkeypatch):
-    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's
+    # Some conda builds of Python do not have this function.
+    monkeypatch.delattr(os, "memfd_create", raising=False)
     with two_workers(scratch) as pool:
         assert len({*(psutil.Process(pid).ppid() for pid in spare_pids(pool))}) == 1
 

@@ -1,4 +1,4 @@
-"""The end of a process is noticed at its socket, and its last messages are not lost."""
+"""A process's exit is detected through its socket, without losing its last messages."""
 
 import select
 import socket
@@ -13,7 +13,7 @@ KINDS = [socket.SOCK_STREAM, *([socket.SOCK_SEQPACKET] if sys.platform == "linux
 
 
 class PollOfGevent:
-    """Reports only what it was asked for. A hangup counts as something to read."""
+    """Mimics gevent's ``poll``, which reports a hangup only as POLLIN, and only if requested."""
 
     def register(self, sock, events):
         self._read = [sock] if events & select.POLLIN else []

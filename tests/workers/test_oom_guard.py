@@ -1,4 +1,4 @@
-"""When a worker process is ended because the memory of its container runs out."""
+"""The OOM guard kills workers before their container runs out of memory."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LIMIT = 2048 * MIB
 
 
 class Worker:
-    """A worker in simulated time that fills memory up to a size, or without end."""
+    """A simulated worker that allocates memory up to ``most_bytes``."""
 
     def __init__(self, pid: int, most_bytes: float = math.inf) -> None:
         self.pid = pid
@@ -47,8 +47,10 @@ class Worker:
 
 
 class Crowd(CgroupMemory, ProcessorPinning):
-    """Such workers, each replaced as it ends, in a container on a busy machine: the guard looks
-    late, but not if all share its processor."""
+    """Simulates a container of workers on a busy machine. Killed workers are replaced.
+
+    The guard's checks are delayed by ``late_s``, unless the workers are pinned to its CPU.
+    """
 
     def __init__(self, workers: int, limit_mb: int, gib_per_s: float, late_s: float) -> None:
         super().__init__(groups=Path("/nowhere"))
@@ -102,7 +104,7 @@ class Crowd(CgroupMemory, ProcessorPinning):
 
 
 SLICE_S = 0.004
-"""So long another process can keep the processor that is shared."""
+"""The scheduler time slice: how long another process can occupy a shared CPU."""
 
 
 def _use(worker: Worker) -> int:
@@ -185,7 +187,7 @@ Start = Callable[..., int]
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Starts a process that holds some MiB, in its own group or in another's."""
+    """A factory for processes that hold ``size_mb`` MiB, in a new or given process group."""
     started = []
 
     def start(size_mb: int, kind: str = "worker", group: int = 0) -> int:
@@ -225,7 +227,8 @@ def test_workers_and_their_children_are_pinned_to_one_cpu_and_restored(start: St
     worker, other = start(1), start(1, "script")
     child = start(1, "script", group=worker)
     if len(usual) > 1:
-        os.sched_setaffinity(child, {min(usual)})  # as user code may have chosen
+        # Simulate user code that has set its own CPU affinity.
+        os.sched_setaffinity(child, {min(usual)})
     before = [os.sched_getaffinity(pid) for pid in (worker, child)]
     processor = ProcessorPinning()
     processor.pin([worker], [worker, other, child])

@@ -1,4 +1,4 @@
-"""Packages that the jobs of a script need again and again are imported before a worker begins."""
+"""The fork server preloads the packages that a script's jobs repeatedly import."""
 
 from __future__ import annotations
 
@@ -70,7 +70,8 @@ def test_fork_server_preloads_packages_only_after_two_jobs(scratch: Path) -> Non
         eventually(is_ahead_twice)
     assert was_ahead[:2] == [False, False]
     for numbers in zip(*drawn, strict=True):
-        assert len(set(numbers)) == len(drawn)  # a fork that begins with packages has its own seeds
+        # Workers get different random seeds, even if they inherit preloaded packages.
+        assert len(set(numbers)) == len(drawn)
 
 
 @pytest.mark.long
@@ -260,7 +261,7 @@ def test_failed_preload_does_not_break_later_patched_import(
 
 
 def importers_of(pool: Any, *packages: str) -> list[int | None]:
-    """Run a job with these packages. Returns the fork server that has imported each, if any."""
+    """Run a job with these packages, and return the pid that preloaded each one, or None."""
 
     def about(index: int, item: Any) -> Any:
         return [("pids", getattr(sys.modules.get(name), "PID", None)) for name in packages]
@@ -289,7 +290,8 @@ def test_fork_server_preloads_more_packages_only_while_it_has_no_workers(
         pool.expect()
         eventually(lambda: pool._idle._spares)
         assert importers_of(pool, "first", "second") == [server.pid] * 2
-        assert importers_of(pool, "second") == [server.pid]  # the older spare one lacks it
+        # The older spare worker does not have this package, so it must not be used.
+        assert importers_of(pool, "second") == [server.pid]
         assert importers_of(pool, "third") not in ([server.pid], [None])
 
 

@@ -31,7 +31,11 @@ DRAWS = {
 """For each package, an expression that draws random numbers and uses its thread pool, if any."""
 
 UNUSED_GENERATORS = {"sklearn": 2}
-"""Default arguments of the private ``TreeGrower`` and ``Splitter``, which estimators override."""
+"""The number of random generators whose state can be equal across workers, by package.
+
+In sklearn, these are default arguments of ``TreeGrower`` and ``Splitter``, which estimators
+override.
+"""
 
 DEPENDENCIES = {
     *("bottleneck", "charset_normalizer", "cloudpickle", "dateutil", "joblib", "lz4", "narwhals"),

@@ -1,4 +1,4 @@
-"""Worker processes survive the faults of user code, and leave nothing behind."""
+"""The process pool survives crashes in user code, and leaks no processes or files."""
 
 from __future__ import annotations
 
@@ -50,10 +50,8 @@ from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 pytestmark = pytest.mark.long
 
-# ------------------------------------------------------------------ how it is started
 
-
-@pytest.mark.linux  # others need psutil
+@pytest.mark.linux  # workers on other platforms import psutil
 def test_worker_imports_no_unneeded_modules(pool: ProcessWorkerPool) -> None:
     def loaded(index: int, item: Any) -> Any:
         return [("modules", list(sys.modules))]
@@ -98,7 +96,7 @@ def test_file_in_cwd_does_not_shadow_worker_modules(
     for name in ("socket", "threading", "map_reduce"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('the wrong module')")
     monkeypatch.chdir(tmp_path)
-    # "map-reduce run" adds the current folder on purpose, in tests that run in this process, too.
+    # Earlier in-process tests of "map-reduce run" can have added the current folder to sys.path.
     monkeypatch.setattr(sys, "path", [entry for entry in sys.path if entry])
     with process_pool(scratch) as pool:
         assert run(pool, lambda index, item: [(item, os.getcwd())], [0]) == {0: [str(tmp_path)]}
@@ -125,9 +123,6 @@ def test_cpu_time_is_reported(pool: ProcessWorkerPool) -> None:
     outcome = start(pool, order(work, [0])).outcome()
     assert isinstance(outcome, ReduceOutput)
     assert 0 < outcome.counts.user_s < 10
-
-
-# ------------------------------------------------------------------ how it ends
 
 
 def test_timeout_fires_while_user_code_holds_the_gil(pool: ProcessWorkerPool) -> None:
@@ -281,7 +276,8 @@ def test_worker_death_is_detected_while_its_forked_child_is_alive(
 
     def fork_and_die(index: int, item: Any) -> Any:
         if os.fork() == 0:
-            os.setsid()  # out of reach of whoever ends the group
+            # Leave the process group, so that killing the group does not kill this child.
+            os.setsid()
             with open(path, "w") as file:
                 file.write(str(os.getpid()))
             signal.pause()
@@ -302,12 +298,14 @@ def test_finished_task_is_discarded_if_stopped_before_it_is_reported(
     plain, ended = pool._finished, threading.Event()
 
     def finished(task: Assignment, outcome: Outcome | None, made: OutputData) -> None:
-        if task.order.attempt.phase == "map":  # it has ended, and nobody has heard of it
+        # The task has finished, but has not been reported yet.
+        if task.order.attempt.phase == "map":
             pool.stop("job", "map")
             ended.set()
         plain(task, outcome, made)
 
-    monkeypatch.setattr(pool, "_finished", finished)  # slots are opened when they are needed
+    # Slots are created lazily, so they use the patched method.
+    monkeypatch.setattr(pool, "_finished", finished)
     late = start(pool, order(lambda index, item: [], [], phase="map"))
     assert ended.wait(WAIT_S)
     process_of(pool)
@@ -428,11 +426,8 @@ def test_a_process_that_dies_while_idle_is_reaped_and_replaced(pool: ProcessWork
     assert process_of(pool) != pid
 
 
-# ------------------------------------------------------------------ when it does not start
-
-
 def _python_that(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> Path:
-    """Have worker processes be this shell script; it may count its calls in the file given."""
+    """Replace the workers' interpreter with a shell script. Return the file that logs its runs."""
     program, calls = folder / "python", folder / "calls"
     program.write_text(f"#!/bin/sh\necho call >> {calls}\n{script}\n")
     program.chmod(0o755)
@@ -450,9 +445,8 @@ def test_worker_start_failure_is_reported_after_limited_retries(
     for part in ("no worker process could be started", "no memory for that", "status 9", NODE):
         assert part in failed.failure.message
     assert (failed.failure.kind, failed.retry) == ("JobError", True)
-    calls_max = (
-        1 + 2 * pool_slot.START_TRIES
-    )  # a fork server; each time one to use, and one in reserve
+    # Allow one fork server, plus a worker and a spare for each try.
+    calls_max = 1 + 2 * pool_slot.START_TRIES
     assert 1 < len(calls.read_text().split()) <= calls_max
 
 

@@ -1,4 +1,4 @@
-"""An attempt that begins anew within its process leaves no half of an output behind."""
+"""An attempt that restarts within its worker deletes its partial output."""
 
 from __future__ import annotations
 

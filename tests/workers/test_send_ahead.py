@@ -1,4 +1,4 @@
-"""A process that receives its next attempt before the current one has ended."""
+"""Prefetching: a worker receives its next attempt before the current one has finished."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ order = partial(worker_orders.order, together=True, timeout_s=AGES_S)
 
 @pytest.fixture(autouse=True)
 def _whatever_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No attempt is too long to have another wait behind it, so that no test depends on time."""
+    """Treat every attempt as fast enough for prefetching, so that no test depends on timing."""
     monkeypatch.setattr(pool_slot, "FAST_ATTEMPT_S", AGES_S)
     monkeypatch.setattr(pool_slot, "SLOW_ATTEMPT_S", AGES_S)
 
@@ -51,7 +51,7 @@ def way_on(tmp_path: Path) -> Gate:
 
 
 def held(gate: Gate, way_on: Gate, then: Callable[[], Any] = list) -> Callable[[int, Any], Any]:
-    """A map that tells its process at the gate, and goes on when it is let on."""
+    """Return a map function that writes its pid to ``gate``, and then blocks on ``way_on``."""
     here, on = gate.path, way_on.path
 
     def hold(index: int, item: Any) -> Any:
@@ -86,10 +86,15 @@ def line_up(
     behind: int = 4,
     **more: Any,
 ) -> tuple[int, Ends, list[Ends]]:
-    """The process, its present attempt, which is held and then does ``then``, and those behind it,
-    of the first of which the process has been told. That one is ordered with ``more``."""
+    """Block a worker in one attempt, with ``behind`` more attempts queued after it.
+
+    The blocked attempt calls ``then`` when it is released. The first queued attempt has been
+    prefetched, and gets the options in ``more``. Return the worker's pid, and the callbacks of the
+    blocked attempt and the queued attempts.
+    """
     start(pool, order(held(gate, way_on), [0], task=100))
-    gate.wait()  # or else what follows would be over before there are many
+    # Keep the worker blocked until all other attempts are queued.
+    gate.wait()
     present = start(pool, order(held(gate, way_on, then), [0], task=101))
     ends = [start(pool, order(where, [0], task=0, **more))]
     ends += [start(pool, order(where, [0], task=number)) for number in range(1, behind)]
@@ -186,8 +191,10 @@ def test_prefetched_attempt_stopped_just_as_it_starts_is_killed(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The slot's thread comes late: it finds the bell rung and the end of the one before at once.
-    Nothing wakes it again, as what has begun never lets go of the interpreter."""
+    """The slot's thread sees the stop request and the previous outcome in the same wakeup.
+
+    There is no second wakeup, because the new attempt never releases the worker's GIL.
+    """
     begun = Gate(tmp_path / "begun")
     here = begun.path
 
@@ -266,7 +273,8 @@ def test_prefetched_attempt_moves_to_another_worker_if_current_one_is_slow(
         ends = [start(pool, order(where, [0], task=number)) for number in range(10)]
         let_on(way_on)
         pid_of(first.outcome())
-        pid = int(gate.wait())  # in the long one, behind which the next one has been put
+        # The worker is now running the slow attempt, and has prefetched the next one.
+        pid = int(gate.wait())
         eventually(lambda: all(slot.ahead is None for slot in pool._tasks.slots))
         assert pool.busy() == 2 + 10
         let_on(other_way)
@@ -292,7 +300,7 @@ def test_prefetching_respects_maximum_tasks_per_worker(
 def test_every_attempt_gets_exactly_one_outcome_despite_message_races(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, long_s: float
 ) -> None:
-    """With 0 s all that a process was told of is asked for at once, as it begins perhaps."""
+    """With a limit of 0 s, each prefetched attempt is recalled at once, racing with its start."""
     monkeypatch.setattr(pool_slot, "SLOW_ATTEMPT_S", long_s)
 
     def now_and_then(index: int, item: int) -> Any:

@@ -1,4 +1,4 @@
-"""Without a fork server, a script's workers start ahead and import its packages."""
+"""Without a fork server, spare workers start early and preload the script's packages."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def no_fork_server(monkeypatch):
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Makes a preloadable package ``large`` with this code, as if the script had imported it."""
+    """A factory for a preloadable module ``large``, which the script appears to have imported."""
 
     def write(code):
         (tmp_path / "large.py").write_text(code)

@@ -1,4 +1,4 @@
-"""Parquet files that tasks write: complete, with columns that all of their results fit into."""
+"""A task's Parquet file has all of its results, with a schema that fits every row."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.execution.reduce.formatting import FormattingReduce, create_resu
 
 
 def written(folder: Path, *parts: dict[Any, Any]) -> Any:
-    """The table that is made of some results at a time."""
+    """Write each dict of results as one chunk, and read back the Parquet table."""
     writer = create_result_writer(FormattingReduce(max, "parquet"), folder / "out")
     for part in parts:
         writer.keys.extend(part)

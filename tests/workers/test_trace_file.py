@@ -54,8 +54,8 @@ def test_torn_write_keeps_previous_text(tmp_path: Path) -> None:
     note.write("third, and longer")
     after = path.read_bytes()
     note.close()
-    # As if the process had ended after any number of the bytes that differ, in any order in
-    # which the byte that says "whole" comes last.
+    # Simulate a crash after each changed byte, but before the first byte marks the write as
+    # complete.
     changed = [place for place in range(1, len(before)) if before[place] != after[place]]
     for count in range(len(changed) + 1):
         torn = bytearray(before)

@@ -1,4 +1,4 @@
-"""The secrets and files that a worker process does not get, and the limits that it cannot raise."""
+"""Workers do not inherit the node's secrets or open files, and cannot raise resource limits."""
 
 from __future__ import annotations
 
@@ -69,7 +69,8 @@ def _descriptors(index: int, item: Any) -> Any:
         try:
             yield os.readlink(f"{folder}/{number}").partition(":")[0], int(number)
         except OSError:
-            continue  # that of the listing itself
+            # The descriptor that ``listdir`` used is already closed.
+            continue
 
 
 @pytest.mark.long
@@ -87,7 +88,8 @@ def test_user_code_does_not_inherit_file_descriptors_of_node(scratch: Path, tmp_
         seen = run(pool, _descriptors, ["x"])
     assert str(secret) not in seen
     assert seen["/dev/null"] == [0]
-    assert len(seen["socket"]) == 1  # the connection to its node
+    # The only socket is the worker's connection to its node.
+    assert len(seen["socket"]) == 1
 
 
 def _limits(index: int, item: Any) -> Any:

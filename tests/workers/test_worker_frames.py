@@ -38,7 +38,7 @@ MESSAGES: st.SearchStrategy[FromWorker] = st.one_of(
 
 
 def received(data: bytes, pieces: list[int]) -> list[FromWorker]:
-    """What the daemon's side reads from ``data`` when it arrives in pieces of these sizes."""
+    """Send ``data`` in chunks of these sizes, and return the messages that the node decodes."""
     reader = node_frame_reader()
     found: list[FromWorker] = []
     ours, theirs = socket.socketpair()
@@ -97,7 +97,7 @@ def test_encoding_lone_surrogate_raises_protocol_error() -> None:
         encode_frame(Report(1, 2, 3, "\udcff"))
 
 
-@pytest.mark.posix  # on Windows, a path is text
+@pytest.mark.posix  # Windows paths are Unicode, not bytes
 def test_run_message_preserves_non_utf_8_paths() -> None:
     strange = Path(os.fsdecode(b"/tmp/\xff strange"))
     local = LocalInput(strange, strange / "split", (LocalSource(strange / "source", 3, 4),))

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.long
 def written(
     pool: ProcessWorkerPool, map: Any, items: list[Any], **more: Any
 ) -> tuple[Ends, list[WrittenLine]]:
-    """The end of an attempt, and what it wrote."""
+    """Run an attempt, and return its outcome callback and the lines that it printed."""
     ends = Ends()
     lines: list[WrittenLine] = []
 
@@ -31,7 +31,7 @@ def written(
         lines.extend(some)
 
     wanted = order(map, items, **more)
-    # However slow the machine is, it leaves no records to others.
+    # Prevent work stealing, even on a slow machine.
     work = msgspec.structs.replace(wanted.work, patience_s=3600.0)
     wanted = msgspec.structs.replace(wanted, work=work)
     pool.submit(Assignment(wanted, LocalInput(), ends, wrote=wrote))
@@ -69,7 +69,8 @@ def test_each_line_is_attributed_to_its_attempt(pool: ProcessWorkerPool) -> None
         print(item)
         return []
 
-    for task in range(20):  # short ones: the process is told of the next one ahead
+    # These attempts are short enough to enable prefetching.
+    for task in range(20):
         _, [line] = written(pool, say, [f"of {task}"], task=task, together=True)
         assert (line.task, line.text, line.place) == (task, f"of {task}", 0)
 

@@ -1,4 +1,4 @@
-"""Changes that a task makes in its process reach the next task of its job, and no other job."""
+"""A task's changes to process state persist within its job, but never leak into another job."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def shared_pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessWor
 
 @pytest.fixture
 def pool(shared_pool: ProcessWorkerPool) -> Iterator[ProcessWorkerPool]:
-    """The tests share a fork server, but no worker."""
+    """The shared pool, with its jobs stopped after each test so that workers are not reused."""
     yield shared_pool
     for job_id in ("job", "before", "after", "a"):
         shared_pool.stop(job_id)
@@ -105,7 +105,8 @@ def _leave_children() -> None:
         _close_descriptor_1,
         _leave_files_open,
         _leave_threads,
-        pytest.param(_leave_children, marks=pytest.mark.linux),  # others count only at times
+        # Other platforms check for leaked child processes only periodically.
+        pytest.param(_leave_children, marks=pytest.mark.linux),
     ],
 )
 def test_worker_is_replaced_after_task_closes_stdout_or_leaks_resources(

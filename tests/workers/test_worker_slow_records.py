@@ -1,4 +1,4 @@
-"""A worker process that is at a heavy record leaves those behind it to others, and says so."""
+"""A worker that is busy with a slow record releases its remaining records to other workers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.long
 
 
 def keeping_all(wanted: StartAttempt) -> StartAttempt:
-    """The same attempt, which is to give back nothing."""
+    """Return a copy of the order with work stealing disabled."""
     work = msgspec.structs.replace(wanted.work, patience_s=math.inf)
     return msgspec.structs.replace(wanted, work=work)
 

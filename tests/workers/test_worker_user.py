@@ -1,4 +1,4 @@
-"""Worker processes as another user than their node, if the node runs as root."""
+"""A node that runs as root can run its workers as a different user."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ needs_python = pytest.mark.skipif(
 @pytest.fixture
 def nobody(tmp_path: Path) -> WorkerUser:
     for folder in (tmp_path, *tmp_path.parents, Path(tempfile.gettempdir())):
-        if "pytest" in str(folder):  # pytest's own, which it closes to others
+        # By default, other users cannot enter pytest's temporary folders.
+        if "pytest" in str(folder):
             folder.chmod(0o711)
     user = WorkerUser.named(NOBODY)
     assert user is not None
@@ -102,7 +103,7 @@ def test_output_that_is_a_link_or_not_owned_by_worker_is_rejected(
         output.mkdir()
     else:
         output.write_text("x")
-    with pytest.raises(OSError):  # noqa: PT011  whichever way it is none
+    with pytest.raises(OSError):  # noqa: PT011  the error depends on the case
         nobody.reclaim(output)
     assert secret.read_text() == "x"
     assert secret.stat().st_uid == 0
@@ -160,7 +161,8 @@ def test_user_code_runs_as_configured_user(
         assert seen["ids"] == [(nobody.uid, nobody.uid, nobody.gid, ())]
         assert seen["home"] == [nobody.home]
         assert seen["read"] == ["PermissionError", "input"]
-        large = "x" * (1 << 20)  # a small output is no file
+        # Only large outputs are written to a file.
+        large = "x" * (1 << 20)
         started = start(pool, order(lambda index, item: [(item, large)], [1], phase="map"))
         outcome, path = started.next()
         assert isinstance(outcome, MapOutput), outcome
@@ -173,7 +175,7 @@ def test_user_code_runs_as_configured_user(
 def test_full_job_succeeds_with_workers_running_as_another_user(
     tmp_path: Path, nobody: WorkerUser
 ) -> None:
-    """A whole job, with input and map outputs in files."""
+    """The input and the map outputs are stored in files, which the workers must be able to read."""
     from map_reduce.client.server_interface import ServerInterface
 
     config = NodeConfig(

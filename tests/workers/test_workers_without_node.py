@@ -1,4 +1,4 @@
-"""No worker process outlives its node, however that ends."""
+"""Workers never outlive their node, regardless of how the node exits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NODE_PROGRAM = Path(__file__).with_name("miniature_node.py")
 
 @contextmanager
 def node(work: str, gate: Gate, scratch: Path) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
-    """A running node in a process group of its own, and the numbers of all that it started."""
+    """Start a node in its own process group, and yield it with the pids of its descendants."""
     process = subprocess.Popen(
         [sys.executable, str(NODE_PROGRAM), work, gate.path, str(scratch)],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
@@ -35,7 +35,8 @@ def node(work: str, gate: Gate, scratch: Path) -> Iterator[tuple[subprocess.Pope
         try:
             gate.wait()
             found = psutil.Process(process.pid)
-            eventually(lambda: len(workers_of(process.pid)) == 3)  # one at work, and two in reserve
+            # Wait for one busy worker and two spares.
+            eventually(lambda: len(workers_of(process.pid)) == 3)
             yield process, [child.pid for child in found.children(recursive=True)]
         finally:
             process.kill()

@@ -1,4 +1,4 @@
-"""Attempts to give to worker pools, and what to look at afterwards."""
+"""Helpers for submitting attempts to worker pools, and inspecting their outcomes and processes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def the_list(key: Any, values: list[Any]) -> list[Any]:
 
 
 def carry_out(index: int, item: tuple[bytes, Any]) -> Any:
-    """A map that does what its records say, so that the attempts of one job can differ."""
+    """Call the map function pickled in the record, so that one job can run different functions."""
     map, its_item = item
     return pickle.loads(map)(index, its_item)
 
@@ -69,7 +69,7 @@ def functions_of(
 
 
 def by_value(functions: Any) -> bytes:
-    """Pickled as a user's own modules travel; worker processes are not to import this one."""
+    """Pickle functions by value, so that workers do not need to import this module."""
     here = sys.modules[__name__]
     cloudpickle.register_pickle_by_value(here)
     try:
@@ -93,10 +93,10 @@ def order(
     functions: Functions | None = None,
     together: bool = False,
 ) -> StartAttempt:
-    """An attempt at mapping ``items``; with phase "map" its output is a file.
+    """Return an order to map ``items``. With the phase "map", the attempt does not reduce.
 
-    ``together``: all attempts of the job that are ordered so have the same functions, whatever
-    their ``map``, and so can run in one process.
+    With ``together``, the map function is sent inside the records. Such attempts share the same job
+    functions, so they can run in the same worker.
     """
     if together:
         pickled = by_value(map)
@@ -119,7 +119,7 @@ def order(
 
 
 class Ends:
-    """A callback for submit that keeps what it is called with."""
+    """A completion callback that queues the outcomes of attempts."""
 
     def __init__(self) -> None:
         self._ends: SimpleQueue[tuple[Outcome, OutputData]] = SimpleQueue()
@@ -150,7 +150,7 @@ def start(pool: WorkerPool, wanted: StartAttempt, local: LocalInput | None = Non
 
 
 def run(pool: WorkerPool, map: Callable[[Any, Any], Any], items: list[Any], **more: Any) -> Any:
-    """The dict that a whole task gives."""
+    """Run a single-task job, and return its results as a dict."""
     return result_of(start(pool, order(map, items, **more)).outcome())
 
 
@@ -161,7 +161,7 @@ def result_of(outcome: Outcome) -> dict[Any, Any]:
 
 
 def process_of(pool: WorkerPool) -> int:
-    """The process that attempts of "job" run in that are ordered to run together."""
+    """Return the pid of the worker that runs the default job's ``together=True`` attempts."""
 
     def tell(index: int, item: Any) -> list[tuple[str, int]]:
         return [("pid", os.getpid())]
@@ -171,7 +171,7 @@ def process_of(pool: WorkerPool) -> int:
 
 
 def children_of(node: int | None = None) -> list[psutil.Process]:
-    """The child processes, without the resource tracker that ``multiprocessing`` keeps for good."""
+    """Return the child processes, except the resource tracker of ``multiprocessing``."""
     found = []
     for child in psutil.Process(node).children():
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -186,7 +186,8 @@ def workers_of(node: int | None = None) -> list[psutil.Process]:
     """The worker processes of a node (this process by default), without their fork server."""
     found = []
     for child in children_of(node):
-        with contextlib.suppress(psutil.NoSuchProcess):  # just ended, or not reaped yet
+        # The child may have just exited, or be a zombie.
+        with contextlib.suppress(psutil.NoSuchProcess):
             is_fork_server = any("forkserver" in word for word in child.cmdline())
             found += child.children() if is_fork_server else [child]
     return found
@@ -198,7 +199,7 @@ def fork_server_pid(worker: int) -> int:
 
 
 def kill_idle(pool: ProcessWorkerPool) -> int:
-    """Kill the process that :func:`process_of` would tell of next, and wait for its end."""
+    """Kill the idle worker that :func:`process_of` finds, wait for it, and return its pid."""
     pid = process_of(pool)
     [child] = [child for child in pool._idle._assigned if child.pid == pid]
     psutil.Process(pid).kill()
@@ -207,8 +208,7 @@ def kill_idle(pool: ProcessWorkerPool) -> int:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether the process lives, or is a zombie of ours or of our fork server; others' zombies are
-    init's to reap."""
+    """Return whether a process is running, or is a zombie that we or our fork server must reap."""
     try:
         found = psutil.Process(pid)
         if found.status() != psutil.STATUS_ZOMBIE:
@@ -224,7 +224,7 @@ def wait_until_gone(*pids: int) -> None:
 
 
 class SlotClock:
-    """The time of the slots. Tests move it on, so that no time limit has to be short."""
+    """A clock for the pool's slots that tests can advance, so that they need no short timeouts."""
 
     def __init__(self) -> None:
         self._ahead_s = 0.0
@@ -239,14 +239,19 @@ class SlotClock:
                 slot.wake()
 
     def run_out(self, pool: ProcessWorkerPool, ends: Ends) -> Failed:
-        """Move on until an attempt has failed. A report that is under way renews its time."""
+        """Advance the clock until the attempt times out, and return its failure.
+
+        One step may not be enough, because an in-flight progress report resets the timeout.
+        """
         eventually(lambda: not ends.is_empty or self.advance(pool, TIMEOUT_S))
         return ends.failed()
 
 
 class Gate:
-    """A named pipe by which a test and user code in another process wait for each other. On
-    Windows it is a file, and only the reader waits."""
+    """A named pipe that synchronizes a test with user code in another process.
+
+    On Windows it is a regular file, and only the reader blocks.
+    """
 
     def __init__(self, path: Path | str) -> None:
         self.path = str(path)
@@ -254,7 +259,7 @@ class Gate:
             os.mkfifo(self.path)
 
     def wait(self) -> str:
-        """What the user code wrote, once it has (with :func:`pass_gate`)."""
+        """Wait until the user code writes to the gate, and return what it wrote."""
         return read_gate(self.path)
 
 
@@ -264,7 +269,8 @@ def read_gate(path: str) -> str:
         return Path(path).read_text()
 
     def take() -> bool:
-        with contextlib.suppress(FileNotFoundError, PermissionError):  # the writer has it open
+        # Windows raises PermissionError while the writer has the file open.
+        with contextlib.suppress(FileNotFoundError, PermissionError):
             os.replace(path, f"{path}.read")
             return True
         return False
@@ -281,12 +287,12 @@ SLEEP = (
 
 
 def kill_self() -> None:
-    """End as if another program had killed this process."""
+    """Terminate this process as if another program had killed it."""
     os.kill(os.getpid(), getattr(signal, "SIGKILL", 1))
 
 
 def telling(gate: Gate, then: Callable[[], Any]) -> Callable[[int, Any], Any]:
-    """A map that tells its process at the gate, and goes on with ``then``."""
+    """Return a map function that writes its pid to the gate, and then calls ``then``."""
     path = gate.path
 
     def tell(index: int, item: Any) -> Any:
@@ -303,7 +309,7 @@ def forever() -> None:
 
 
 def without_the_lock() -> None:
-    """Runs for as good as ever without letting go of the interpreter lock."""
+    """Run practically forever without releasing the GIL."""
     re.match(r"(a+)+$", "a" * 60 + "b")
 
 
@@ -315,18 +321,20 @@ def descriptors() -> set[str]:
     """The open files of this process."""
     found = set()
     if sys.platform != "linux":
-        for number in range(3, 256):  # pytest swaps the first ones
+        # Skip the standard streams, which pytest redirects.
+        for number in range(3, 256):
             with contextlib.suppress(OSError):
                 found.add(f"{number} {os.fstat(number).st_ino}")
         return found
     for entry in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):  # the listing's own is closed by now
+        # The descriptor that ``listdir`` used is already closed.
+        with contextlib.suppress(OSError):
             found.add(f"{entry} {os.readlink(f'/proc/self/fd/{entry}')}")
     return found
 
 
 def spare_pids(pool: ProcessWorkerPool) -> list[int]:
-    """The processes that are ready for the next jobs, once there are as many as are wanted."""
+    """Wait until all spare workers are ready, and return their pids."""
     idle_workers = pool._idle
     eventually(lambda: len(idle_workers._spares) >= idle_workers._spares_wanted)
     eventually(lambda: all(child.is_alive() and child.ready for child in idle_workers._spares))
@@ -334,8 +342,10 @@ def spare_pids(pool: ProcessWorkerPool) -> list[int]:
 
 
 def files_in(scratch: Path) -> list[Path]:
-    """What is left there besides the folders of worker processes, which are theirs for life. On
-    Windows, so are the files with their output, which keep their names while they are open."""
+    """Return the files left in the scratch folder.
+
+    On Windows, ignore the files that capture workers' output: they cannot be deleted while open.
+    """
     files = [path for path in scratch.rglob("*") if not path.is_dir()]
     return [
         path
@@ -346,7 +356,7 @@ def files_in(scratch: Path) -> list[Path]:
 
 @contextlib.contextmanager
 def process_pool(scratch: Path, slots: int = 1, **more: Any) -> Iterator[ProcessWorkerPool]:
-    """A pool; that it leaves nothing is checked at the end."""
+    """Yield a process pool, and check for leaked resources after closing it."""
     before = descriptors()
     pool_processes = {
         name: more.pop(name) for name in ("tasks_per_worker_max", "warm") if name in more

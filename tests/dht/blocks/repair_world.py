@@ -1,4 +1,4 @@
-"""A ring at rest whose members answer at once, and a brute-force idea of where blocks belong."""
+"""A synchronous model of a stable ring for repair tests, with brute-force block placement."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ def members(count: int) -> list[Member]:
 
 
 class World:
-    """Members in ring order, each with its blocks; moves bytes as the plans say.
+    """Holds each member's blocks, and applies repair plans to them.
 
     Attributes:
-        moved: (block, from, to) of every transfer.
-        shortest: for each deletion of a surplus copy, how many of its group held the block.
+        moved: (block, source, destination) for each transfer.
+        shortest: for each surplus copy deleted, the number of copies in its replica group.
     """
 
     def __init__(self, ring: Iterable[Member], replicas: int) -> None:
@@ -67,8 +67,6 @@ class World:
         self.shortest: list[int] = []
         self.asked = 0
         self._inventories: dict[Member, tuple[set[BlockRef], Inventory]] = {}
-
-    # -------------------------------------------------------------- the ring, by brute force
 
     def behind(self, member: Member) -> tuple[Member, ...]:
         at = self.ring.index(member)
@@ -97,13 +95,11 @@ class World:
         return set().union(*self.held.values())
 
     def missing(self) -> int:
-        """(block, member) pairs that a whole ring would have more."""
+        """Return the number of copies that are missing for full replication."""
         return sum(len(self.group(ref) - self.holders(ref)) for ref in self.everywhere())
 
     def holders(self, ref: BlockRef) -> set[Member]:
         return {member for member, refs in self.held.items() if ref in refs}
-
-    # -------------------------------------------------------------- messages
 
     def ask(self, ask: Ask) -> Message:
         self.asked += 1
@@ -128,8 +124,6 @@ class World:
     def perform(self, procedure: Procedure[T]) -> T:
         return perform(procedure, self.ask)
 
-    # -------------------------------------------------------------- what members do
-
     def copy(self, ref: BlockRef, source: Member, target: Member) -> None:
         assert ref in self.held[source], "sends what it has not"
         assert ref not in self.held[target], "a block travels to who has it"
@@ -143,7 +137,7 @@ class World:
         }
 
     def mend_arc(self, member: Member) -> bool:
-        """The first rule; whether there was anything to do."""
+        """Repair the blocks that a member owns. Return whether there was anything to do."""
         plan = self.perform(
             plan_arc(
                 member,
@@ -170,7 +164,7 @@ class World:
             self.copy(ref, member, peer)
 
     def settle_strays(self, member: Member) -> bool:
-        """The second rule; whether there was anything to do."""
+        """Hand off or discard misplaced blocks. Return whether there was anything to do."""
         plan = self.perform(
             plan_misplaced_blocks(
                 member,
@@ -191,7 +185,7 @@ class World:
         return bool(plan.ended or plan.discards or plan.sends or plan.problems)
 
     def leave(self, member: Member) -> None:
-        """The third rule, and then be gone."""
+        """Hand off a member's blocks, and remove the member from the ring."""
         plan = self.perform(plan_leave(member, self.inventory(member), replicas=self.replicas))
         for ended in plan.ended:
             self.end_job(member, ended)
@@ -210,7 +204,7 @@ class World:
         self.surplus[member] = set()
 
     def repair(self, order: Iterable[Member] | None = None, rounds_max: int = 6) -> int:
-        """Rounds until nobody has anything to do; each member in turn does both."""
+        """Run repair on all members until no work remains, and return the number of rounds."""
         turn = list(order) if order is not None else list(self.ring)
         for number in range(rounds_max):
             busy = [

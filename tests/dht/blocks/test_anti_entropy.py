@@ -1,4 +1,4 @@
-"""Digests of arcs, and comparing by them, against plain sets."""
+"""Comparing block inventories by their range digests agrees with plain set operations."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_inventory_excludes_map_outputs():
 
 
 class Pair:
-    """Two inventories that are compared, and what it took."""
+    """Compares two inventories, and counts the requests and the listed blocks."""
 
     def __init__(self, here, there):
         self.here, self.there, self.asked, self.listed = Inventory(here), Inventory(there), 0, 0

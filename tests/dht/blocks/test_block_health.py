@@ -1,4 +1,4 @@
-"""The number of blocks that lack copies, against a count over all members."""
+"""The reported number of under-replicated blocks matches a brute-force count."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import identifier_of
 
 
 def world_with(size: int, replicas: int, blocks: int, draw: random.Random) -> World:
-    """Blocks with a random part of their copies, and some where they don't belong."""
+    """Return a ring in which random blocks are under-replicated or misplaced."""
     world = World(members(size), replicas)
     for number in range(blocks):
         ref = block(f"job/input/{number}")
@@ -76,7 +76,7 @@ def test_health_is_estimated_if_there_are_too_many_blocks_to_list(monkeypatch):
 
 @pytest.mark.parametrize(("copies", "short"), [(2, 10), (3, 0)])
 def test_estimate_includes_intermediate_blocks(monkeypatch, copies, short):
-    """A ring that has grown from four nodes to five needs a third copy of each."""
+    """After a ring grows from four nodes to five, each intermediate block needs a third copy."""
     monkeypatch.setattr(blocks_health, "COUNTED_MAX", 0)
     world = World(members(5), 5)
     refs = (block(f"job/result/{number}.inter") for number in range(1000))

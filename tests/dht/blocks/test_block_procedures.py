@@ -1,4 +1,4 @@
-"""Storing, reading and fetching blocks from members that can have any fault."""
+"""Storing, reading and fetching blocks when replicas fail in various ways."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def block(content):
 
 
 class Ring:
-    """Members of the given natures, and the bytes here.
+    """A fake ring and local store. ``natures`` selects the behaviour of each member.
 
     Attributes:
-        got: pieces that each member was sent.
-        told: members that were told of damage.
-        here: what was kept here.
-        asked: members that were asked for pieces, in order.
+        got: the bytes that each member has received.
+        told: the members that were notified of a damaged copy.
+        here: the bytes that were stored locally.
+        asked: the members from which chunks were requested, in order.
     """
 
     def __init__(self, natures, content):
@@ -91,7 +91,7 @@ class Ring:
         return None
 
     def perform(self, procedure):
-        """What it returns, or the error that it ends with."""
+        """Run a procedure, and return its result or the ``ClusterError`` that it raises."""
         try:
             return perform(procedure, self.carry_out)
         except ClusterError as error:
@@ -155,7 +155,8 @@ def test_store_succeeds_only_if_majority_of_replica_group_has_block(
         assert (stored.group, set(stored.holders)) == (group, holders)
     else:
         assert isinstance(stored, Unreachable)
-        others = holders - {me}  # I would have kept it last, and only to make a majority
+        # The local copy is written last, and only if that results in a majority.
+        others = holders - {me}
         assert f"on only {len(others)} of {len(group)} nodes" in str(stored)
         assert str(stored).count("node:") >= len(group) - len(holders)
     for member in ring.line:

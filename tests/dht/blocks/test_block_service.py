@@ -1,4 +1,4 @@
-"""Blocks of the ring: majorities, damaged copies, replicas that do not answer."""
+"""The block service: write quorums, damaged copies and unresponsive replicas."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MEMBERS = tuple(Member(Address("n", port), 1) for port in range(1, 8))
 
 
 class Replicas:
-    """A Transport to nodes that have nothing but a store; some may be dead or out of space."""
+    """A fake transport to in-memory block stores, which can be marked as dead or full."""
 
     def __init__(self) -> None:
         self.stores = {member.address: MemoryBlockStore() for member in MEMBERS}
@@ -39,7 +39,8 @@ class Replicas:
         self.full: set[Address] = set()
         self.asked: list[tuple[Address, type[Message]]] = []
         self.begun: list[Address] = []
-        self.series: list[int] = []  # their lengths
+        # The length of each series of requests.
+        self.series: list[int] = []
 
     def call_series(self, peer: Address, requests, should_continue, timeout_s: float):
         self.series.append(len(requests))
@@ -199,7 +200,7 @@ def test_first_node_to_store_specification_starts_job(blocks, replicas):
 
 
 class ClosingRing:
-    """A lookup that names the dead, until it has been asked so often."""
+    """A fake lookup that keeps returning dead members until call number ``rounds``."""
 
     def __init__(self, replicas, rounds):
         self.asked = 0

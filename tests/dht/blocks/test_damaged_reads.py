@@ -1,4 +1,4 @@
-"""Readers of blocks notice damage, tell the holder, and find copies where the ring has changed."""
+"""Block reads detect and report damaged copies, and find copies after a membership change."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REF = BlockRef("job/x", 5, digest_of(b"hello"))
 
 
 class Copies:
-    """A Transport to nodes that give what they are said to hold."""
+    """A fake transport whose nodes serve the bytes that the test puts in ``held``."""
 
     def __init__(self):
         self.held = {}

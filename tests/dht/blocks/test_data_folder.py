@@ -25,7 +25,8 @@ def test_new_data_folder_is_accessible_only_to_owner(tmp_path: Path) -> None:
     folder = tmp_path / "new" / "data"
     make_private(folder)
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
-    make_private(folder)  # and is there when the node comes back
+    # An existing folder is accepted, as after a restart.
+    make_private(folder)
 
 
 def test_world_writable_folder_is_rejected_with_chmod_hint(tmp_path: Path) -> None:
@@ -34,7 +35,8 @@ def test_world_writable_folder_is_rejected_with_chmod_hint(tmp_path: Path) -> No
     folder.chmod(0o777)
     with pytest.raises(ConfigError, match=f"chmod o-w {folder}"):
         make_private(folder)
-    folder.chmod(0o775)  # as a volume of Kubernetes has it
+    # Kubernetes volumes are group-writable, so this mode must be accepted.
+    folder.chmod(0o775)
     make_private(folder)
 
 
@@ -42,16 +44,16 @@ def test_world_writable_volume_gets_private_subfolder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tmp_path.chmod(0o2777)
-    assert (
-        choose_data_folder(tmp_path) == tmp_path
-    )  # no volume: refused, as its mode can be changed
+    # Only a mount point gets a subfolder. Users can change the mode of an ordinary folder.
+    assert choose_data_folder(tmp_path) == tmp_path
     monkeypatch.setattr(os.path, "ismount", lambda path: path == tmp_path)
     inner = choose_data_folder(tmp_path)
     assert inner.parent == tmp_path
     make_private(inner)
     assert stat.S_IMODE(inner.stat().st_mode) & 0o777 == 0o700
     tmp_path.chmod(0o770)
-    assert choose_data_folder(tmp_path) == inner  # it has the data, whatever the mode is now
+    # The subfolder holds the data, so it stays in use after the mode changes.
+    assert choose_data_folder(tmp_path) == inner
 
 
 def test_world_writable_volume_with_existing_data_is_rejected(
@@ -72,7 +74,8 @@ def test_folder_owned_by_another_user_is_rejected(
 ) -> None:
     owner = tmp_path.stat().st_uid or os.geteuid() + 1
     if owner != tmp_path.stat().st_uid:
-        os.chown(tmp_path, owner, -1)  # we are root, whose folders anybody may be given
+        # The test is running as root. Root's folders are always accepted, so change the owner.
+        os.chown(tmp_path, owner, -1)
     monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
     with pytest.raises(ConfigError, match=f"belongs to user {owner}, and this node runs as user"):
         make_private(tmp_path)
@@ -127,7 +130,8 @@ def test_partial_files_are_deleted_on_startup_unless_folder_is_in_use(tmp_path: 
     assert left.exists(), "it belongs to the other node"
     first.close()
     left.unlink()
-    left.mkdir()  # a folder cannot be deleted like a file
+    # A directory with this name makes the deletion fail.
+    left.mkdir()
     with pytest.raises(ConfigError, match="cannot keep records"):
         open_records(tmp_path)
     left.rmdir()
@@ -168,7 +172,8 @@ def test_incomplete_uploads_reserve_disk_space_until_timeout(
         blocks.put_chunk(third, 0, bytes(20))
     later_s = time.time() + disk_store.RESERVATION_S
     monkeypatch.setattr(time, "time", lambda: later_s)
-    blocks.put_chunk(third, 0, bytes(20))  # nobody sends the second one any more
+    # The second upload's reservation has expired.
+    blocks.put_chunk(third, 0, bytes(20))
 
 
 def test_startup_on_full_disk_fails_with_hint(

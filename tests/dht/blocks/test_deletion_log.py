@@ -23,7 +23,8 @@ def test_deleted_jobs_and_their_age_survive_restart(tmp_path):
     now_s[0] += 5
     again = DiskDeletionLog(tmp_path / "data", wall_s=lambda: now_s[0])
     assert again.known() == ((ONE, 15.0), (TWO, 5.0))
-    now_s[0] = 900.0  # the clock was set back
+    # Set the clock back.
+    now_s[0] = 900.0
     assert again.known() == ((ONE, 0.0), (TWO, 0.0))
 
 

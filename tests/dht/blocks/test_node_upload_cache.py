@@ -1,4 +1,4 @@
-"""How long a node keeps the parts of a script's uploads."""
+"""Retention and eviction in a node's upload cache."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SCRIPT, OTHER = "a" * 64, "b" * 64
 
 
 class Keeper:
-    """A node whose disk of 1,000 bytes is nearly full at 950."""
+    """An upload cache on a fake 1,000-byte disk, which counts as nearly full at 950 bytes."""
 
     def __init__(self, folder):
         self.now_s = 0.0

@@ -1,4 +1,4 @@
-"""Whatever the members hold, repair ends with every block on exactly its replica group."""
+"""From any initial placement, repair leaves every block on exactly its replica group."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from map_reduce.messages import EndedJob
 pytestmark = pytest.mark.long
 
 few = settings(max_examples=40)
-"""Each builds rings and repairs them many times over."""
+"""Run few Hypothesis examples, because each one repairs a ring many times."""
 
 sizes = st.integers(1, 12)
 replicas = st.sampled_from([1, 2, 3, 5])
@@ -22,7 +22,7 @@ blocks = st.lists(names, max_size=40, unique=True)
 
 @st.composite
 def worlds(draw):
-    """A ring with blocks anywhere, each somewhere."""
+    """Generate a ring in which each block is on one or more arbitrary members."""
     world = World(members(draw(sizes)), draw(replicas))
     for name in draw(blocks):
         holders = st.lists(st.sampled_from(world.ring), min_size=1, unique=True)

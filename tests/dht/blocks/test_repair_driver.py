@@ -1,4 +1,4 @@
-"""The driver of repair: when it compares blocks, its speed, and failures."""
+"""The block repair loop: scheduling, rate limiting and failure handling."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Clock:
 
 
 class Node:
-    """What of a node repair needs."""
+    """A minimal node with a block store and a repair service."""
 
     def __init__(self, net, me, pace):
         self.net, self.me = net, me
@@ -127,7 +127,7 @@ class Node:
 
 
 class Net:
-    """A Transport between three nodes on a ring; all that was asked is kept."""
+    """A fake transport that connects three nodes, and records all requests."""
 
     def __init__(self, pace=PACE):
         self.clock = Clock()
@@ -140,7 +140,7 @@ class Net:
         self.delay_s = 0.0
 
     def show(self):
-        """Everybody sees who is alive."""
+        """Update each member's view of its neighbours to match ``alive``."""
         for at, member in enumerate(self.alive):
             others = (*self.alive[at + 1 :], *self.alive[:at])
             self.views[member] = (self.alive[at - 1], others or (member,))
@@ -161,7 +161,7 @@ class Net:
         return sum(isinstance(body, kind) for _, body in self.asked)
 
     def look(self, member=ME):
-        """Have a node look now."""
+        """Advance the clock past the repair interval, and run a repair step on one node."""
         self.clock.seconds += PACE.interval_s + 1
         self[member].repair.step()
 
@@ -314,7 +314,8 @@ def test_peer_that_rejects_blocks_is_skipped_for_rest_of_pass(net):
 
 
 def test_persistent_repair_failure_is_reported_until_resolved(net):
-    for number in range(50):  # some of them are for this node to hand out
+    # Store enough blocks that this node owns some of them.
+    for number in range(50):
         net[ME].put(f"a/input/{number}")
     net.replies[PutPiece] = No("the disk is full")
     for looks in range(LATE_INTERVALS + 2):
@@ -462,7 +463,8 @@ def test_rate_limit_bounds_bytes_per_second():
     for _ in range(11):
         clock.seconds += pace.take(500)
     assert clock.seconds == pytest.approx(5.0)
-    clock.seconds += 100  # time that was not used is not saved up
+    # Idle time does not allow a later burst.
+    clock.seconds += 100
     for _ in range(3):
         clock.seconds += pace.take(1000)
     assert clock.seconds == pytest.approx(107.0)
@@ -506,7 +508,7 @@ def test_stopped_repair_sends_and_logs_nothing(net, caplog):
 
 
 class Remembered:
-    """DeletionLog of two lives."""
+    """A fake deletion log that has entries from before a restart, and whose writes fail."""
 
     def __init__(self):
         self.added = []
@@ -558,5 +560,6 @@ def test_blocks_received_during_handoff_are_handed_off_or_rejected(net, puts):
     net[ME].repair.hand_over()
     assert isinstance(net[ME].answer(PutPiece(block("a/input/last"), 0, b"hello")), No)
     assert kept
-    if puts < 1000:  # else there is no end of it, and time or patience is over at last
+    # If blocks keep arriving, the handoff eventually stops before it is complete.
+    if puts < 1000:
         assert set(kept) <= set(net[SECOND].store.refs()) & set(net[THIRD].store.refs())

@@ -1,4 +1,4 @@
-"""The rules of repair, one by one."""
+"""Unit tests for the individual block repair rules."""
 
 from __future__ import annotations
 

@@ -12,7 +12,8 @@ PLACES = [(None, (number,)) for number in range(3)]
 SETTLE_S, INTERVAL_S = 1.0, 30.0
 
 moments = st.tuples(
-    st.floats(0.1, 5.0),  # seconds since the last one
+    # Seconds since the previous event.
+    st.floats(0.1, 5.0),
     st.sampled_from(["nothing", "nothing", "change", "soon", "busy", "failed"]),
 )
 

@@ -1,4 +1,4 @@
-"""Locks of the block stores that the tests of their contract do not reach."""
+"""Locking in the block stores, on code paths that the contract tests do not cover."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No surplus copy is deleted below full replication, whatever members believe about the ring."""
+"""Deleting surplus copies preserves full replication, even with inconsistent views of the ring."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REF = block("job/input/0")
 
 
 class Stray:
-    """A member that holds the block, and believes that others should."""
+    """A member that holds the block, but believes that it is outside the replica group."""
 
     def __init__(self, world, me, group):
         self.world, self.me, self.group = world, me, group
@@ -30,7 +30,7 @@ class Stray:
         )
 
     def step(self):
-        """Take the next step, and have its question answered at once; False after the last."""
+        """Advance the plan by one request. Return False once the plan has finished."""
         try:
             ask = self.plan.send(self.reply)
         except StopIteration as end:
@@ -52,7 +52,7 @@ class Stray:
 
 @st.composite
 def beliefs(draw):
-    """Members that all hold the block; what each believes its group to be; who does a step when."""
+    """Generate holders with conflicting views of the replica group, and an order of steps."""
     everybody = members(draw(st.integers(3, 6)))
     replicas = draw(st.integers(1, 3))
     world = {}

@@ -1,8 +1,8 @@
-"""A folder in memory that can be full, and that loses in a crash what a disk may lose.
+"""An in-memory folder that simulates a full disk, and the loss of unsynced data in a crash.
 
-After a crash a file has what it had when it was last synchronised, and of each write since then all
-of it, nothing, or some of its bytes. A write within one sector is there or not. Names are as they
-were when the folder was last synchronised, or as the renames since then left them, in their order.
+After a crash, a file keeps its contents as of the last fsync. Each later write survives fully,
+partly or not at all, but a write within one sector is atomic. File names revert to the folder's
+last fsync, plus any prefix of the later renames.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 SECTOR_BYTES = 512
 
 Pick = Callable[[int, int], int]
-"""A whole number between two, both included: chance, or hypothesis."""
+"""Chooses an integer between two inclusive bounds, at random or through Hypothesis."""
 
 
 class FaultyFile:
@@ -31,7 +31,8 @@ class FaultyFile:
             self._folder.operate()
         except OSError:
             if not _is_in_one_sector(offset, data):
-                self._write(offset, data[: len(data) // 2])  # what there was room for
+                # Simulate a partial write to a full disk.
+                self._write(offset, data[: len(data) // 2])
             raise
         self._write(offset, data)
 
@@ -57,8 +58,7 @@ class FaultyFile:
 
 
 class FaultyFolder:
-    """See the module's text. After ``operations_max`` operations it is full; writes then fail
-    half done."""
+    """A fake folder that fills up after ``operations_max`` operations, causing partial writes."""
 
     def __init__(self, files: dict[str, bytes] | None = None) -> None:
         self.files = {name: FaultyFile(self, data) for name, data in (files or {}).items()}
@@ -96,7 +96,7 @@ class FaultyFolder:
         pass
 
     def crash(self, pick: Pick) -> FaultyFolder:
-        """What is there afterwards."""
+        """Simulate a crash, and return a new folder with the surviving data."""
         names = dict(self._durable_names)
         for new, old in self._renames[: pick(0, len(self._renames))]:
             names[new] = self.files[new]

@@ -1,4 +1,4 @@
-"""A few replicas without a network: a test says which of them can be reached."""
+"""In-memory Paxos replicas, where each test controls which replicas are reachable."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def member(number: int, incarnation: int = 1) -> Member:
 
 
 class Cluster:
-    """Replicas n1 … n``size``, and a record born with the first ``members`` of them."""
+    """Holds ``size`` replicas (n1, n2, ...), and a record on the first ``members`` of them."""
 
     def __init__(self, size: int = 5, members: int = 3) -> None:
         self.replicas = tuple(replica(number) for number in range(1, size + 1))
@@ -37,9 +37,9 @@ class Cluster:
         return effects[-1].message
 
     def run(self, procedure, reach=None, backed_off=None):
-        """Perform it where only the replicas with numbers in ``reach`` are reached.
+        """Run a procedure, delivering requests only to the replica numbers in ``reach``.
 
-        ``reach`` may also be a function from a request to such numbers.
+        ``reach`` can also be a function that returns these numbers for a request.
         """
 
         def ask_all(ask: AskAll):

@@ -1,4 +1,4 @@
-"""A replica's answers, and the order in which its steps are carried out."""
+"""The Paxos acceptor's replies, and that it persists its state before replying."""
 
 import pytest
 from register_cluster import member, replica

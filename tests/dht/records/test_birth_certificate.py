@@ -1,4 +1,4 @@
-"""Birth certificates certify themselves."""
+"""A record's name is derived from its birth certificate, so tampering is detectable."""
 
 import msgspec
 import pytest

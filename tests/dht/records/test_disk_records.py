@@ -40,9 +40,6 @@ def compacts_often(monkeypatch):
     monkeypatch.setattr(disk_store, "COMPACT_BYTES_MIN", ENTRIES_AT + 500)
 
 
-# ------------------------------------------------------------------ crashes
-
-
 @pytest.mark.long
 @given(data=st.data())
 def test_synced_records_survive_any_crash(data):
@@ -52,7 +49,8 @@ def test_synced_records_survive_any_crash(data):
     folder = FaultyFolder()
     store = DiskRecordStore(folder)
     identity, incarnation = store.identity, store.incarnation
-    possible = {name: [Held(name)] for name in "abc"}  # the last one synchronised, and later ones
+    # A crash can leave the last synced value of a record, or any later value.
+    possible = {name: [Held(name)] for name in "abc"}
     for number in range(1, data.draw(st.integers(1, 25))):
         name = data.draw(st.sampled_from("abc"))
         place = store.append(held(name, number, data.draw(st.sampled_from((1, 20, 600)))))
@@ -62,7 +60,8 @@ def test_synced_records_survive_any_crash(data):
             possible = {name: [values[-1]] for name, values in possible.items()}
         if data.draw(st.integers(0, 4)) == 0:
             folder = folder.crash(pick)
-            store = DiskRecordStore(folder, now_ns=5)  # a clock that was set back
+            # Reopen the store with a clock that has been set back.
+            store = DiskRecordStore(folder, now_ns=5)
             assert store.identity == identity
             assert store.incarnation > incarnation
             incarnation = store.incarnation
@@ -154,9 +153,6 @@ def test_torn_write_at_any_byte_preserves_earlier_entries():
             decode(whole[:size])
 
 
-# ------------------------------------------------------------------ damage
-
-
 @given(data=st.data())
 def test_bit_flips_are_detected_or_harmless(data):
     folder = FaultyFolder()
@@ -175,7 +171,8 @@ def test_bit_flips_are_detected_or_harmless(data):
     try:
         reopened = DiskRecordStore(damaged)
     except ConfigError:
-        assert len(MAGIC) <= at < len(MAGIC) + 2  # another version, as far as anybody can tell
+        # A flipped bit in the version field looks like a different format version.
+        assert len(MAGIC) <= at < len(MAGIC) + 2
         return
     if reopened.identity == store.identity:
         assert {one.name: one for one in reopened.held()} == good
@@ -219,9 +216,6 @@ def test_journal_of_other_version_is_rejected_and_not_overwritten(tmp_path):
     assert (tmp_path / JOURNAL).read_bytes().startswith(MAGIC + b"2\n")
 
 
-# ------------------------------------------------------------------ owners
-
-
 def test_folder_cannot_be_opened_by_two_stores(tmp_path):
     store = open_records(tmp_path)
     with pytest.raises(ConfigError, match="in use by another node"):
@@ -255,11 +249,8 @@ def test_folder_creation_error_includes_path(tmp_path):
         open_records(tmp_path / "file")
 
 
-# ------------------------------------------------------------------ group commit, size
-
-
 class SlowFolder(FaultyFolder):
-    """Its first synchronisation of a file after ``hold`` waits until it is let go."""
+    """A folder that blocks the first fsync of a record until ``go_on`` is set."""
 
     def __init__(self):
         super().__init__()
@@ -273,7 +264,8 @@ class SlowFolder(FaultyFolder):
 
         def sync():
             self.syncs += 1
-            if self.syncs == 2:  # the first is of the empty journal
+            # The first fsync is for creating the empty journal.
+            if self.syncs == 2:
                 self.held_up.set()
                 assert self.go_on.wait(30)
             really()
@@ -295,7 +287,8 @@ def test_concurrent_writers_share_fsync():
     folder.go_on.set()
     for thread in threads:
         thread.join(30)
-    assert folder.syncs <= 4  # the one held up, one for all others, perhaps one that came between
+    # Allow the initial fsync, the blocked one, one shared by the other writers, and one more.
+    assert folder.syncs <= 4
     assert DiskRecordStore(folder.crash(lambda low, high: low)).held() == (held("a", 7, 1),)
 
 

@@ -1,4 +1,4 @@
-"""Masters: one for each epoch, and fenced off afterwards."""
+"""Master leases: each epoch has one master, and earlier masters are fenced off."""
 
 import pytest
 from register_cluster import Cluster, member, proposer

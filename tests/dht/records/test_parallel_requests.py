@@ -1,4 +1,4 @@
-"""Asking several nodes at the same time, over sockets."""
+"""Concurrent requests to several nodes, over real sockets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ANYWHERE = Address("127.0.0.1", 0)
 
 
 class Answering:
-    """A node that answers with its number, once ``may_answer`` is set."""
+    """A node that replies with its number, once ``may_answer`` is set."""
 
     def __init__(self, number: int, address: Address = ANYWHERE) -> None:
         self.number = number
@@ -41,7 +41,7 @@ class Answering:
 
 
 class GuardedParallel(ParallelRequester):
-    """Its unread replies change with its lock held."""
+    """A requester that asserts that its lock is held whenever ``_unread`` is reassigned."""
 
     def __setattr__(self, name: str, value: object) -> None:
         begins = name not in self.__dict__
@@ -57,7 +57,7 @@ class Asker:
         self.parallel = GuardedParallel(self.peers, "asking", threads_max=8)
 
     def ask(self, enough: int = 3, within_s: float = PATIENCE_S) -> list[int]:
-        """The numbers of the nodes that answered."""
+        """Ping all nodes, and return the numbers of those that replied."""
         messages = {Member(node.address, 1): Ping() for node in self.nodes}
         replies = self.parallel.ask(messages, within_s, lambda replies: len(replies) >= enough)
         return sorted(int(reply.reason) for reply in replies.values() if isinstance(reply, No))
@@ -88,7 +88,8 @@ def test_slow_node_does_not_delay_quorum_and_late_reply_is_discarded(asker):
     asker.ask()
     silent = asker.nodes[1]
     silent.may_answer.clear()
-    for _ in range(3):  # who waited for the silent node would get its answer in the end
+    # The long timeout means that waiting for the slow node would add its reply to the result.
+    for _ in range(3):
         assert asker.ask(enough=2, within_s=10 * PATIENCE_S) == [0, 2]
     silent.number = 7
     silent.may_answer.set()
@@ -112,7 +113,8 @@ def test_node_that_misses_deadline_is_marked_unresponsive(asker):
     asker.ask()
     silent = asker.nodes[1]
     silent.may_answer.clear()
-    eventually(lambda: asker.ask(within_s=0.05) == [0, 2])  # the others can be late too
+    # Retry, because the healthy nodes can also miss this short deadline.
+    eventually(lambda: asker.ask(within_s=0.05) == [0, 2])
     asker.ask(enough=2)
     assert asker.peers.is_silent(silent.address)
 

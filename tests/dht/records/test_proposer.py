@@ -1,4 +1,4 @@
-"""Reading and changing records, rule by rule (the rules are in ``dht/records/paxos.py``)."""
+"""The Paxos proposer follows each of the rules in ``dht/records/paxos.py``."""
 
 import pytest
 from register_cluster import Cluster, proposer, replica
@@ -18,7 +18,7 @@ def to(value):
 
 
 def one_accept_at(number, ring_members=range(1, 10)):
-    """Everything arrives, but of the requests to accept only that to one replica."""
+    """Return a filter that delivers accept requests to one replica, and other requests to all."""
     return lambda message: {number} if isinstance(message, AcceptRecord) else set(ring_members)
 
 
@@ -212,9 +212,6 @@ def test_deleted_record_cannot_be_written_again():
         cluster.run(p.compare_and_set(cluster.record, to(b"y")))
 
 
-# ------------------------------------------------------------------ changing the members
-
-
 def test_reconfigured_record_is_found_through_old_members():
     cluster = Cluster(size=6)
     p = proposer()
@@ -271,7 +268,7 @@ def test_write_during_reconfiguration_needs_old_and_new_majority():
 
 
 def joint_only():
-    """Everything but requests to accept the last step of a change of members."""
+    """Return a filter that drops the accept requests for a reconfiguration's final step."""
 
     def reach(message):
         final = isinstance(message, AcceptRecord) and message.state.epoch == 2
@@ -349,16 +346,21 @@ def test_write_succeeds_if_wiped_replica_responds_first():
 
 
 def split_brain(kind):
-    """The story of rule 2, told in ``docs/internals/records.md``; what either side ends up with."""
+    """Run the split-brain scenario, and return the final state on each side.
+
+    See rule 2 in ``docs/internals/records.md``.
+    """
     cluster = Cluster(size=6)
     record, old, new = cluster.record, cluster.replicas[:3], cluster.replicas[3:]
     change = proposer(1, kind=kind, attempts_max=1).reconfigure(record, new)
-    with pytest.raises(Undecided):  # only n4 hears of the joint configuration
+    # Only n4 receives the joint configuration.
+    with pytest.raises(Undecided):
         cluster.run(change, lambda m: {4} if is_epoch(m, 1) else set(range(1, 7)))
     finisher = proposer(2, kind=kind, attempts_max=4)
     finisher.hint(record, new)
     change = finisher.reconfigure(record, cluster.replicas[2:5])
-    with pytest.raises(Undecided):  # only n4 hears of the new one
+    # Only n4 receives the new configuration.
+    with pytest.raises(Undecided):
         cluster.run(change, lambda m: {4} if is_epoch(m, 2) else set(range(1, 7)))
     ends: list[RecordState | None] = []
     for number, members, reach in ((3, new, {4, 5, 6}), (4, old, {1, 2, 3})):

@@ -1,4 +1,4 @@
-"""What several threads share of records is touched with its lock held only."""
+"""Record state that is shared between threads is accessed only with its lock held."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ def test_shared_record_state_is_accessed_with_lock_held() -> None:
             user.bury_job(record.name)
         own = ring.nodes[0].own
         assert own.value_of("none") is None
-        assert own.count() == len(users) - 1  # the one that it buried itself
+        # The count excludes the one record that this node has purged.
+        assert own.count() == len(users) - 1
         own._fail(OSError("a test"))
         assert own.renew()

@@ -1,4 +1,4 @@
-"""Messages about records travel as all others do."""
+"""Record messages round-trip through the wire format."""
 
 import re
 

@@ -19,7 +19,7 @@ def members(ring, record):
 
 
 def all_have_it(nodes):
-    """Whether each node has what is written: a majority is enough for who writes."""
+    """Return whether every node has stored a value. A write waits only for a majority."""
     return all(any(one.state for one in node.own.all_entries()) for node in nodes)
 
 
@@ -39,7 +39,8 @@ def test_dead_member_is_replaced_only_after_timeout(ring):
     ring.look(4 * repair_plan.TURN_S)
     assert members(ring, record) == tuple(node.own.me for node in ring.nodes[:3])
     assert ring.client.read(record).value == b"kept"
-    assert ring.client.read(record).epoch == 2  # one of them did it, once
+    # Epoch 2 means that exactly one reconfiguration has happened.
+    assert ring.client.read(record).epoch == 2
 
 
 def test_successively_lost_members_are_all_replaced(ring):
@@ -50,7 +51,8 @@ def test_successively_lost_members_are_all_replaced(ring):
         ring.lose(ring.nodes[0])
         ring.look(GONE_AFTER_S + 6 * repair_plan.TURN_S)
     assert not {node.own.me for node in ring.nodes[:3]} & set(record.members)
-    ring.client.forget(record)  # it knows the certificate, of whose members nobody is left
+    # The client now knows only the record's original members, which are all gone.
+    ring.client.forget(record)
     assert ring.client.read(record).value == b"kept"
     assert set(members(ring, record)) <= {node.own.me for node in ring.nodes}
 
@@ -59,7 +61,8 @@ def test_member_that_lost_its_state_is_replaced_immediately(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.lose(ring.nodes[0])
-    again = ring.add(1)  # the same address, another identity
+    # The new node has the same address, but a different identity.
+    again = ring.add(1)
     ring.look(4 * repair_plan.TURN_S)
     assert len(members(ring, record)) == 3
     assert ring.client.read(record).epoch == 2
@@ -71,7 +74,8 @@ def test_replicas_keep_identity_after_swapping_addresses(tmp_path):
     def ring_of(*folders):
         stores = [open_records(tmp_path / folder) for folder in folders]
         made = RecordRing(3, make_store=lambda number: stores[number - 1])
-        made._make_store = lambda number: MemoryRecordStore()  # of those that come later
+        # Nodes that join later use in-memory stores.
+        made._make_store = lambda number: MemoryRecordStore()
         return made, stores
 
     ring, stores = ring_of("a", "b", "c")
@@ -137,7 +141,8 @@ def test_record_is_unaffected_if_new_node_reuses_replica_address(tmp_path):
 def test_unresponsive_member_still_in_ring_is_not_replaced(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
-    ring.nodes[0].transport.close()  # but nobody has noticed
+    # The node stops responding, but remains a ring member.
+    ring.nodes[0].transport.close()
     ring.look(3 * GONE_AFTER_S)
     assert ring.client.read(record).epoch == 0
 
@@ -206,7 +211,8 @@ def test_repair_completes_interrupted_reconfiguration(ring):
 
 
 def test_leaving_node_hands_off_its_records(ring):
-    record = ring.record(members=2)  # both have what is written
+    # With two members, every write is stored on both.
+    record = ring.record(members=2)
     write(ring, record, b"kept")
     leaving = ring.nodes[1]
     leaving.care.leave(10)
@@ -225,9 +231,6 @@ def test_last_node_leaves_without_handing_off_records():
         assert members(ring, record) == record.members
 
 
-# ------------------------------------------------------------------ deletion
-
-
 def held_of(ring, record):
     return [one for node in ring.nodes for one in node.own.all_entries() if one.name == record.name]
 
@@ -235,19 +238,21 @@ def held_of(ring, record):
 def test_deleted_record_is_purged_from_all_nodes_after_one_day(ring):
     record = ring.record(members=1)
     write(ring, record, bytes(1000))
-    # n1 is a former member and does not hear of the deletion
+    # Remove n1 from the members, so that it misses the deletion.
     ring.client.reconfigure(record, tuple(node.own.me for node in ring.nodes[1:4]))
     ring.client.delete(record)
     ring.look(STEP_S)
     assert not any(one.buried_s for one in held_of(ring, record))
     ring.clock.now += tombstones.TOMBSTONE_KEPT_S
     ring.look(STEP_S)
-    for _ in range(5):  # a request among them may have been late: it is made again at the next look
+    # A request can time out, in which case the next repair round retries it.
+    for _ in range(5):
         if all(one.buried_s for one in held_of(ring, record)):
             break
         ring.clock.now += 2 * tombstones.DELETION_CHECK_S
         ring.look(2 * STEP_S)
-    assert len(held_of(ring, record)) >= 3  # a majority of the last members, and n1
+    # At least n1 and a majority of the final members have a tombstone.
+    assert len(held_of(ring, record)) >= 3
     for one in held_of(ring, record):
         assert one == Held(record.name, buried_s=one.buried_s)
         assert one.buried_s
@@ -267,7 +272,8 @@ def test_periodic_deletion_check_keeps_live_record(ring):
 def test_name_of_deleted_record_expires(ring, monkeypatch):
     record = ring.record(members=3)
     for node in ring.nodes:
-        node.own.bury(record.name, 1)  # in 1970
+        # Use a timestamp in 1970, which has long expired.
+        node.own.bury(record.name, 1)
     ring.look(STEP_S)
     assert held_of(ring, record)
     ring.clock.now += 2 * 3600

@@ -31,13 +31,11 @@ def make_care(me=N[1], clock=None, members_max=3, rng=0.0):
     )
 
 
-# ------------------------------------------------------------------ who is gone
-
-
 def test_replica_counts_as_gone_after_timeout_until_seen_again():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
-    assert not fellows.gone(N[1])  # never looked for
+    # A replica that has never been checked does not count as gone.
+    assert not fellows.gone(N[1])
     for _ in range(4):
         fellows.start_round()
         fellows.record_absence(N[1].address)
@@ -55,7 +53,8 @@ def test_replica_with_changed_identity_counts_as_gone_immediately():
     fellows.record_response(replica(1, identity=77))
     assert fellows.gone(N[1])
     assert not fellows.gone(replica(1, identity=77))
-    fellows.record_response(N[1])  # the disk was merely not mounted
+    # The original identity returns, as it would after remounting a disk.
+    fellows.record_response(N[1])
     assert not fellows.gone(N[1])
 
 
@@ -80,17 +79,16 @@ def test_tracker_forgets_replicas_that_are_no_longer_relevant():
     assert not fellows.gone(N[2])
 
 
-# ------------------------------------------------------------------ whose turn it is
-
-
 def test_only_members_repair_an_incomplete_record():
     care_of = make_care()
     nobody, ring_members = (lambda one: False), (lambda one: True)
     assert not care_of.may_need_change(holding(N[:3]), nobody, nodes=8)
     assert care_of.may_need_change(holding(N[:3]), ring_members, nodes=8)
-    assert not care_of.may_need_change(holding(N[3:6]), ring_members, nodes=8)  # not a member
+    # This node is not a member of the record.
+    assert not care_of.may_need_change(holding(N[3:6]), ring_members, nodes=8)
     assert not care_of.may_need_change(Held("r", Ballot(0, 1, None)), ring_members, nodes=8)
-    assert care_of.may_need_change(holding(N[:3], N[1:4], epoch=1), nobody, nodes=8)  # half done
+    # An unfinished reconfiguration needs repair.
+    assert care_of.may_need_change(holding(N[:3], N[1:4], epoch=1), nobody, nodes=8)
 
 
 def test_record_grows_to_largest_possible_odd_member_count():
@@ -106,7 +104,8 @@ def test_even_member_count_does_not_trigger_repair():
     care_of = make_care(members_max=5)
     assert not care_of.may_need_change(holding(N[1:3]), lambda one: False, nodes=2)
     wanted = care_of.wanted(holding(N[1:5]), {N[2]}.__contains__, [*N[:2], *N[3:6]])
-    assert wanted == (N[1], N[3], N[4], N[0], N[5])  # of six nodes, five
+    # The record grows to five members.
+    assert wanted == (N[1], N[3], N[4], N[0], N[5])
     wanted = care_of.wanted(holding(N[1:5]), {N[2]}.__contains__, [*N[1:2], *N[3:6]])
     assert wanted == (N[1], N[3], N[4], N[5])
 
@@ -116,13 +115,15 @@ def test_only_lost_members_are_replaced():
     wanted = care_of.wanted(holding(N[:3]), lambda one: one == N[0], N[2:6])
     assert wanted == (N[1], N[2], N[3])
     alone = make_care().wanted(holding(N[:3]), lambda one: one == N[0], [])
-    assert alone is None  # nobody new to be had: the gone stay
+    # Without a replacement, the lost member is not removed.
+    assert alone is None
 
 
 def test_record_does_not_shrink_while_replacement_node_may_exist():
     held, gone = holding(N[:3]), lambda one: one == N[0]
     assert make_care().wanted(held, gone, [N[2]], whole_ring=2) == (N[1],)
-    assert make_care().wanted(held, gone, [N[2]], whole_ring=3) is None  # the third was silent
+    # The ring has a third node, which has not responded.
+    assert make_care().wanted(held, gone, [N[2]], whole_ring=3) is None
     assert make_care().wanted(held, gone, N[2:4], whole_ring=3) == tuple(N[1:4])
 
 
@@ -140,7 +141,7 @@ def test_members_attempt_repair_in_turn():
     clock.s += 10
     assert second.wanted(held, gone, N[3:]) is not None
     second.record_success("r")
-    # somebody has got on with it: a new turn
+    # Another member has advanced the epoch, so the wait restarts.
     assert second.wanted(holding(N[:3], N[1:4], epoch=1), gone, N[3:]) is None
 
 
@@ -157,9 +158,6 @@ def test_failed_repair_is_retried_with_backoff():
         care_of.failed("r")
     assert waits[1:] == sorted(waits[1:])
     assert waits[-1] == repair_plan.RETRY_S_MAX
-
-
-# ------------------------------------------------------------------ burying
 
 
 def test_tombstones_and_live_records_are_checked_on_schedule():
@@ -195,7 +193,7 @@ def test_record_reads_as_deleted_if_one_replica_remembers_deletion():
     acceptor = cluster.acceptors[cluster.replicas[2]]
     acceptor.bury(cluster.record.name, 5)
     assert acceptor.all_entries() == (Held(cluster.record.name, buried_s=5),)
-    # the two that know nothing of it, and the one that has buried it
+    # Replicas 4 and 5 missed the deletion. Only replica 3 has the tombstone.
     state = cluster.run(proposer(2).read(cluster.record), reach={3, 4, 5})
     assert state.deleted
     cluster.run(proposer(2).delete(cluster.record), reach={3})

@@ -1,4 +1,4 @@
-"""Records over a transport: many threads, silent replicas, full disks, deadlines."""
+"""The record service with concurrent threads, unresponsive replicas, full disks and deadlines."""
 
 import random
 import threading
@@ -22,7 +22,7 @@ from map_reduce.messages.records import AcceptRecord, GetRecord, Replica
 
 @contextmanager
 def silence(nodes):
-    """These nodes take requests and do not answer; the test fails if it waits for them."""
+    """Make these nodes hang on every request. The test fails if it waits for them."""
     release = threading.Event()
     given_up = threading.Timer(20, release.set)
     given_up.start()
@@ -53,7 +53,7 @@ def test_nodes_and_client_see_each_others_changes(size):
 
 
 class Late:
-    """The clock of a process that gets on by a moment in each hour."""
+    """A clock that jumps by an hour on every read, to simulate a starved process."""
 
     def __init__(self):
         self.now = 0.0
@@ -108,7 +108,7 @@ def test_concurrent_increments_are_not_lost():
             thread.start()
         for thread in threads:
             thread.join()
-        # Contention may end an attempt undecided or given up, and then its count is not known
+        # Under contention, an increment can fail without revealing whether it was applied.
         assert len(ended) + len(failed) == len(users)
         counted = int(ring.client.read(record).value)
         assert counted <= each * len(users)
@@ -146,7 +146,8 @@ def test_quorum_does_not_wait_for_two_unresponsive_replicas_of_five():
 
 def test_unresponsive_replica_does_not_block_requests_to_other_replicas():
     with RecordRing(3, timeout_s=60.0) as ring, silence(ring.nodes[:1]):
-        for number in range(100):  # many times the threads that it could take
+        # Send many more requests than there are threads for the hung replica to block.
+        for number in range(100):
             record = ring.record(b"%d" % number, members=3)
             assert ring.client.change(record, add_one, within_s=60).changed
 
@@ -208,7 +209,7 @@ def test_record_is_found_after_all_members_are_replaced():
         ring.nodes[0].records.reconfigure(record, members)
         for node in ring.nodes[1:3]:
             node.close()
-        # who knows but the certificate is pointed on by the one old member that is left
+        # The surviving original member redirects readers to the new members.
         assert ring.nodes[5].records.read(record).value == b"1"
         assert ring.client.change(record, add_one).state.configs == (members,)
 
@@ -226,7 +227,7 @@ def test_initial_members_follow_ring_order_and_are_queried_once():
 
 
 class FullDisk(MemoryRecordStore):
-    """Appends, and then does not synchronise."""
+    """A record store whose ``sync`` fails while ``full`` is set."""
 
     waits_for_disk = True
 
@@ -256,12 +257,14 @@ def test_replica_stops_responding_after_failed_write_until_renewed():
         record = ring.record(members=3)
         assert ring.client.change(record, add_one).changed
         stores[1].full = True
-        assert ring.client.change(record, add_one).changed  # by the two others
+        # The other two replicas form a majority.
+        assert ring.client.change(record, add_one).changed
         assert stores[1].has_refused.wait(10)
         first = ring.nodes[0].own
         request = GetRecord(record.name, first.me.identity)
         assert "No space left" in first.handle(request).reason
-        stores[1].full = False  # too late: its memory is ahead of its disk
+        # Freeing space does not help, because the replica's memory has changes that its disk lacks.
+        stores[1].full = False
         assert "No space left" in first.handle(request).reason
         assert len(ring.client.choose_members(identifier_of("job"))) == 2
         stores[2].full = True

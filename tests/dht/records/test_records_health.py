@@ -1,4 +1,4 @@
-"""Which records have lost members, against known cases."""
+"""The health check reports records that are under-replicated or have lost their quorum."""
 
 from __future__ import annotations
 
@@ -32,8 +32,11 @@ def held(name, *configs, epoch=0, deleted=False):
 
 
 class Nodes:
-    """Replicas by node; who is ``dead`` does not answer, ``renewed`` with another identity, and
-    ``moved`` is known to its own records by another address than to those of others."""
+    """Fake nodes that hold record replicas.
+
+    Nodes in ``dead`` do not respond. Nodes in ``renewed`` have a new identity. Nodes in ``moved``
+    have one address in their own records, and a different address in other nodes' records.
+    """
 
     def __init__(self):
         self.held = {member: [] for member in MEMBERS}
@@ -93,7 +96,8 @@ def test_record_with_fewer_members_than_possible_is_under_replicated():
     assert nodes.health()[:4] == (1, (), (), ())
     nodes.members_max = 5
     assert nodes.health()[:4] == (1, ("a",), (), ())
-    nodes.dead = {*MEMBERS[3:]}  # four could be no more use than three
+    # Only three nodes are alive, so the record cannot have more members.
+    nodes.dead = {*MEMBERS[3:]}
     assert nodes.health()[:3] == (1, (), ())
 
 

@@ -1,4 +1,4 @@
-"""A ring in one thread for tests: requests are answered at once, time moves when told to."""
+"""A single-threaded test ring, with synchronous requests and a manual clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simulation.ring.judge import neighbours_snapshot
 
 
 class SmallRing:
-    """Members by address; who is taken out of ``up`` does not answer."""
+    """A ring of in-memory members. Remove a member from ``up`` to make it unreachable."""
 
     def __init__(self, successors_max: int = 4, view_max: int = MEMBERS_MAX) -> None:
         self.view_max = view_max
@@ -58,7 +58,7 @@ class SmallRing:
         return member
 
     def rounds(self, number: int = 1, *, reunite: bool = False) -> None:
-        """Half a second passes before each, and everybody maintains once."""
+        """Run maintenance rounds on all members, advancing the clock by 0.5 s before each."""
         for _ in range(number):
             self.now += 0.5
             for member in list(self.up.values()):
@@ -73,14 +73,14 @@ class SmallRing:
         )
 
     def owner(self, target: Identifier) -> Member:
-        """By sorting: the brute-force twin of a lookup."""
+        """Find the owner by brute force, as a reference for lookups."""
         return min((m.me for m in self.up.values()), key=lambda m: distance(target, m.identifier))
 
 
 def settled(
     addresses: Iterable[Address], successors_max: int = 4, view_max: int = MEMBERS_MAX
 ) -> SmallRing:
-    """A ring of these that has come to rest."""
+    """Return a stabilized ring with members at these addresses."""
     ring = SmallRing(successors_max, view_max)
     first, *others = addresses
     ring.begin(first)

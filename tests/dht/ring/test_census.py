@@ -1,4 +1,4 @@
-"""The census finds every node, also in a broken ring."""
+"""The census finds every node, even in a broken ring."""
 
 from __future__ import annotations
 
@@ -53,7 +53,8 @@ def test_dead_member_still_in_successor_lists_is_reported_with_reason():
 
 def test_old_incarnation_of_restarted_member_is_reported_as_unresponsive():
     ring = settled(ADDRESSES[:4], successors_max=4)
-    ring.new(ADDRESSES[2])  # another incarnation, in no ring yet
+    # Restart the member, without rejoining the ring.
+    ring.new(ADDRESSES[2])
     found = perform(census([ADDRESSES[0]]), ring.ask)
     assert [each.why for each in found.silent] == ["it has since been restarted"]
     assert len(found.places) == 4

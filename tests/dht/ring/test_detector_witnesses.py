@@ -1,4 +1,4 @@
-"""Verdicts that rest on the reports of others, and on the observer's own health."""
+"""Failure detection takes into account other members' reports and the local node's health."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PEER, *OTHERS = (Member(Address("peer", port), 5) for port in range(1, 9))
 
 
 class Times:
-    """A detector of a ring of so many, and a clock that the test moves."""
+    """A failure detector for a ring of the given size, with a manual clock."""
 
     def __init__(self, members: int) -> None:
         self.now = 100.0
@@ -22,7 +22,7 @@ class Times:
         )
 
     def silent(self, seconds: float, *, refused: bool = False) -> None:
-        """Ticks of half a second, in each of which the peer does not answer."""
+        """Advance the clock, and record a failed request to the peer every 0.5 s."""
         for _ in range(int(seconds * 2)):
             self.detector.failed(PEER, refused=refused)
             self.now += 0.5
@@ -125,7 +125,7 @@ def test_stale_witness_report_does_not_keep_peer_alive() -> None:
 
 
 def test_witness_clock_drift_does_not_revive_dead_peer() -> None:
-    """The witness's clock is 4 % slow: what it heard long ago seems to have been a while later."""
+    """The witnesses' clocks run 4 % slow, so their last contact appears more and more recent."""
     times = Times(members=6)
     for second in range(1, 200):
         times.silent(1)

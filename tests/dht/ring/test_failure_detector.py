@@ -12,14 +12,14 @@ LATER = Member(Address("peer", 1), 6)
 
 
 class Times:
-    """A detector, and a clock that the test moves."""
+    """A failure detector with a manual clock."""
 
     def __init__(self) -> None:
         self.now = 100.0
         self.detector = FailureDetector(lambda: self.now, dead_after_s=5.0)
 
     def pass_s(self, seconds: float) -> None:
-        """In ticks of half a second, as in a process that runs."""
+        """Advance the clock in 0.5 s ticks, so that the detector sees no local pause."""
         for _ in range(int(seconds * 2)):
             self.now += 0.5
             self.detector.tick()
@@ -73,7 +73,8 @@ def test_newer_incarnation_marks_older_incarnation_permanently_dead(times: Times
     times.detector.record_alive(LATER)
     assert times.detector.dead(PEER)
     assert times.detector.ended(PEER)
-    times.detector.record_alive(PEER)  # a late message of the earlier one
+    # A delayed message from the old incarnation arrives.
+    times.detector.record_alive(PEER)
     assert times.detector.dead(PEER)
     assert not times.detector.dead(LATER)
 
@@ -89,7 +90,8 @@ def test_departed_member_stays_dead_but_new_incarnation_is_accepted(times: Times
 def test_local_pause_does_not_mark_peer_dead(times: Times) -> None:
     for _ in range(3):
         times.detector.failed(PEER, refused=True)
-    times.now += 30  # stopped, and continued
+    # Simulate suspending this process for 30 s.
+    times.now += 30
     assert not times.detector.dead(PEER), "before the first tick after the pause"
     times.detector.tick()
     for _ in range(3):
@@ -105,7 +107,8 @@ def test_detection_resumes_three_ticks_after_local_pause() -> None:
     now = [0.0]
     detector = FailureDetector(lambda: now[0], dead_after_s=0.0)
     now[0] += 10
-    detector.tick()  # notices the pause
+    # This tick detects the pause.
+    detector.tick()
     for _ in range(3):
         detector.failed(PEER, refused=True)
     for clean in range(3):

@@ -1,4 +1,4 @@
-"""The finger table: which starts are looked up, and which owners are kept."""
+"""Refreshing the finger table: which identifiers are looked up, and which members are kept."""
 
 from __future__ import annotations
 

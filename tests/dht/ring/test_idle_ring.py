@@ -1,4 +1,4 @@
-"""What members send while nothing changes, and how a change ends that."""
+"""An idle ring sends few maintenance requests, but still reacts to membership changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from map_reduce.messages.identifiers import Address
 
 
 def run_round(ring: SmallRing) -> dict[RingMember, list[Ask]]:
-    """Run a round in which members know who asks them, and return the requests of each."""
+    """Run a maintenance round, and return the requests that each member sent.
+
+    Receivers record each request as a contact with its sender.
+    """
     sent = {}
     for member in ring.up.values():
         ring.now += 0.5 / len(ring.up)

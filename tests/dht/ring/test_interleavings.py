@@ -1,4 +1,4 @@
-"""Random walks through the interleavings of five members, shrunk where one goes wrong."""
+"""Property tests over random interleavings of ring operations on five members."""
 
 from __future__ import annotations
 

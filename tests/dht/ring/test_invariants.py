@@ -23,7 +23,7 @@ A, B, C, D = (Member(address, 1) for address in in_ring_order(4))
 
 
 def ring(places: dict[Member, str]) -> RingStates:
-    """``{A: "d bc"}``: predecessor d, successors b and c."""
+    """Build ring states. ``{A: "d bc"}`` gives A the predecessor D and the successors B and C."""
     names = {member.address.host: member for member in (A, B, C, D)}
     return index_by_member(
         Neighbours(member, names[text[0]], tuple(names[name] for name in text[2:]))
@@ -86,7 +86,7 @@ def test_member_listed_only_by_old_incarnation_is_not_a_principal() -> None:
 
 
 def test_skipped_member_is_not_a_principal_despite_stale_successor_entry() -> None:
-    """Else B would be a principal only for as long as C lives again."""
+    """Whether B counts as skipped must not depend on whether the restarted C is alive."""
     old = Member(C.address, 0)
     with_c = index_by_member(
         [
@@ -118,7 +118,6 @@ LISTS = st.dictionaries(
 
 @given(LISTS)
 def test_principals_match_brute_force_definition(lists: dict[Member, list[Member]]) -> None:
-    """The definition, word by word, beside the count of runs."""
     states = index_by_member([Neighbours(m, m, tuple(named)) for m, named in lists.items()])
     taken = {member.address: member for member in states}
     skipped = set()

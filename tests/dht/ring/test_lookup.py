@@ -1,4 +1,4 @@
-"""Lookups find the owner, also if members on the way are dead."""
+"""Lookups find the owner, even if members along the route are dead."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ ADDRESSES = [Address("node", port) for port in range(24)]
 @pytest.fixture(scope="module")
 def ring() -> SmallRing:
     ring = settled(ADDRESSES, successors_max=4)
-    ring.rounds(20)  # for the fingers
+    # Fill the finger tables.
+    ring.rounds(20)
     return ring
 
 
@@ -57,7 +58,7 @@ def test_lookup_returns_owner_followed_by_successors(ring: SmallRing) -> None:
 def test_lookup_in_new_ring_returns_live_majority_if_one_node_freezes(
     size: int, rounds: int
 ) -> None:
-    """Otherwise no block can be stored there."""
+    """Storing a block requires a live majority among the members that a lookup returns."""
     for victim in ADDRESSES[:size]:
         ring = SmallRing()
         ring.begin(ADDRESSES[0])
@@ -84,7 +85,8 @@ def test_lookup_with_full_view_needs_at_most_two_requests(ring: SmallRing) -> No
 @pytest.mark.long
 def test_fingers_keep_lookups_short_in_ring_larger_than_view() -> None:
     ring = settled(ADDRESSES, successors_max=4, view_max=5)
-    ring.rounds(20)  # for the fingers
+    # Fill the finger tables.
+    ring.rounds(20)
     asks = []
     for key in range(100):
         ring.asked.clear()
@@ -116,7 +118,7 @@ def test_wrongly_suspected_owner_keeps_its_keys() -> None:
 
 
 def test_newly_joined_owner_is_found_through_its_successor() -> None:
-    """b has joined between a and c and told c; a has not heard of it."""
+    """Member b has joined between a and c. It has notified c, but a does not know about it yet."""
     ring = settled(in_ring_order(4)[::2])
     a, c = ring.up.values()
     b = ring.join(in_ring_order(4)[1], a.me.address)
@@ -142,7 +144,7 @@ def test_lookup_without_addresses_raises_clear_error() -> None:
 
 
 def test_lookup_terminates_despite_endless_bogus_routes() -> None:
-    """Each answer names new members, none of which owns anything."""
+    """Every response redirects the lookup to new members, and never to an owner."""
     asked: list[Address] = []
 
     def ask(ask: Ask) -> Message:

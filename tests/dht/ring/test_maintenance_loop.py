@@ -1,4 +1,4 @@
-"""The loop that drives a node's member of the ring: the steps of a round, and when they run."""
+"""The ring maintenance loop: the steps of a round, and when they run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ A, B = Address("a", 1), Address("b", 1)
 
 
 def driven(ring: SmallRing, address: Address) -> RingService:
-    """A new member in the hands of the real loop."""
+    """Return a real ``RingService`` for a new member of the test ring."""
     peers: Any = SimpleNamespace(
         ask=lambda ask, timeout_s=None: ring.ask(ask), timeout_s=0.5, overdue_at_s=-1.0
     )

@@ -140,7 +140,7 @@ def test_survivor_of_three_member_ring_stops_serving_if_both_peers_vanish() -> N
     assert not last.owns(A.identifier)
     with pytest.raises(Unreachable, match=f"cut off.* Start {B} and {C} again"):
         ring.join(D, A)
-    # One of them is started again at its address: now only one has vanished without a word.
+    # Restart one peer at its old address, so that only one peer is unaccounted for.
     restarted = ring.new(B)
     ring.rounds(4)
     assert last.alone
@@ -183,7 +183,8 @@ def test_partitioned_rings_merge_after_reconnecting() -> None:
     ring = settled(ADDRESSES[:4])
     halves = ({A, C}, {B, D})
     everybody = dict(ring.up)
-    for half in halves:  # each half runs on without the other
+    # Run each side of the network partition in isolation.
+    for half in halves:
         ring.up = {address: m for address, m in everybody.items() if address in half}
         ring.rounds(40)
         assert is_ideal(ring.state(), 4)

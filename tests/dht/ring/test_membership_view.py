@@ -39,7 +39,7 @@ ANY_SIGHTING = st.builds(
 
 @given(st.lists(ANY_SIGHTING, max_size=60), st.randoms(use_true_random=False))
 def test_view_is_independent_of_update_order(sightings: list[Sighting], random: object) -> None:
-    """Of each address the highest incarnation, version and "gone", whatever came when."""
+    """For each address, the update with the highest (incarnation, version, gone) wins."""
     view, other = MembershipView(ME), MembershipView(ME)
     merged(view, *sightings)
     shuffled = list(sightings)

@@ -1,4 +1,4 @@
-"""Power-of-d placement: the rule, by brute force, and the balance that it is for."""
+"""Power-of-d-choices placement picks the least loaded owner, and balances the load."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_least_loaded_owner_is_chosen_and_its_load_increases(count, known, block
 
 
 def fullest(ring, choices, blocks=8000):
-    """How many times its share the fullest of the owners has."""
+    """Place blocks, and return the ratio of the maximum load to the mean load."""
     placement = BlockPlacement(ring)
     for number in range(blocks):
         placement.choose([f"{number}~{choice}" for choice in range(choices)], 1)

@@ -1,4 +1,4 @@
-"""A node spreads the results that it stores, and goes on doing so when the ring changes."""
+"""A node spreads its results evenly across the ring, even after membership changes."""
 
 from __future__ import annotations
 

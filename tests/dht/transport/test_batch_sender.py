@@ -1,4 +1,4 @@
-"""Orders and reports that are sent in batches, and the answer to each."""
+"""Batching of task orders and reports, with a separate response for each message."""
 
 from __future__ import annotations
 
@@ -36,16 +36,18 @@ WAIT_S = 60
 
 
 class Network:
-    """A Transport. Peers carry out what they are told; a batch at ``gate`` waits until it opens."""
+    """A fake transport. A batch to a peer in ``gates`` blocks until that peer's event is set."""
 
     def __init__(self):
-        self.requests = []  # (peer, numbers of the tasks), as they were answered
+        # (peer, task numbers) for each request, in order of completion.
+        self.requests = []
         self.arrived = threading.Semaphore(0)
         self.gates = {}
         self.dead = set()
         self.unreadable = set()
         self.answers = {}
-        self.lose = 0  # so many answers of the next batch
+        # The number of responses to drop from the next batch.
+        self.lose = 0
 
     def call(self, peer, request, timeout_s):
         body = wire.decode_request(wire.encode_request(request)).body
@@ -64,7 +66,7 @@ class Network:
 
 
 class Heard:
-    """What came of items."""
+    """Collects the response for each task, and the threads that ran the callbacks."""
 
     def __init__(self):
         self.of = {}
@@ -118,7 +120,7 @@ def put(post, callbacks, *tasks, peer=NODE):
 
 
 def together(post, network, callbacks, *tasks):
-    """Have these go in one batch, after task 0 alone."""
+    """Send these tasks as one batch, by queueing them while task 0 is in flight."""
     gate = network.gates[NODE.address] = threading.Event()
     put(post, callbacks, 0)
     post.flush()
@@ -268,7 +270,8 @@ def test_close_waits_for_in_flight_batches_and_drops_queued_messages(network, ca
     closing = threading.Thread(target=post.close)
     closing.start()
     while post.has(NODE.address, 1):
-        pass  # until it has been dropped
+        # Spin until ``close`` has dropped the queued message.
+        pass
     gate.set()
     closing.join(WAIT_S)
     assert callbacks.of == {0: Done()}
@@ -292,7 +295,7 @@ SPEC = SimpleNamespace(functions=Functions(b"", None, b""), rules=TaskRules())
 
 @pytest.fixture
 def scheduler_events():
-    """What the scheduler hears."""
+    """A queue of the events that the scheduler would receive."""
     return queue.SimpleQueue()
 
 
@@ -317,8 +320,9 @@ def test_stop_order_never_overtakes_start_order(orders, network, scheduler_event
     orders.flush()
     assert network.arrived.acquire(timeout=WAIT_S)
     orders.start(start(1))
-    orders.stop(Stop(NODE, attempt(0)))  # whose start is under way
-    orders.stop(Stop(NODE, attempt(1)))  # whose start is not
+    # The start order for attempt 0 is in flight, and the one for attempt 1 is still queued.
+    orders.stop(Stop(NODE, attempt(0)))
+    orders.stop(Stop(NODE, attempt(1)))
     orders.start(start(2))
     orders.flush()
     gate.set()

@@ -1,4 +1,4 @@
-"""Silent, slow, reset or too many connections do not keep a node from answering others."""
+"""A node keeps serving despite idle, slow, reset or excess connections."""
 
 from __future__ import annotations
 
@@ -116,7 +116,8 @@ def test_node_survives_resets_while_all_handlers_are_busy(
     with pytest.raises(Unreachable):
         client.call(node.address, PING_REQUEST, PATIENCE_S)
     node.pause.set()
-    for hand in busy:  # none of those at work was given up
+    # No connection with a request in progress was dropped.
+    for hand in busy:
         assert wire.decode_reply(hand.receive()[25:]) == Done()
     node.assert_unharmed()
 
@@ -177,9 +178,11 @@ def test_eviction_closes_longest_idle_connection_and_keeps_busy_connection(
         hand.greet()
         eventually(lambda expected=number: node.stages().count(ConnectionStage.IDLE) == expected)  # type: ignore[misc]
     quiet = hands(node.address)
-    assert idle[0].receive() == b""  # it made room for the quiet one
+    # The longest-idle connection was evicted to admit ``quiet``.
+    assert idle[0].receive() == b""
     hands(node.address).greet()
-    assert quiet.receive() == b""  # which had not greeted, and so went before idle[1]
+    # ``quiet`` has not completed its handshake, so it is evicted before ``idle[1]``.
+    assert quiet.receive() == b""
     node.pause.set()
     assert wire.decode_reply(working.receive()[25:]) == Done()
     idle[1].send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
@@ -187,7 +190,7 @@ def test_eviction_closes_longest_idle_connection_and_keeps_busy_connection(
 
 
 def hand_from(host: str, address: Address, hands: Hands) -> Hand:
-    """One that has connected from an address of loopback of its own."""
+    """Open a raw connection from the given loopback source address."""
     hand = hands(address)
     hand.close()
     hand.sock = socket.create_connection(
@@ -299,7 +302,6 @@ def test_trickling_bytes_does_not_extend_connection_timeout(
 def test_node_keeps_serving_during_concurrent_connection_attacks(
     node: Node, client: PyroTransport
 ) -> None:
-    """All of the above connections together, from several threads, while others call."""
     draw = random.Random(5)
     behaviours = [silent, half_a_header, half_a_greeting, greeted_and_idle, half_a_request]
     made: list[Hand] = []
@@ -318,7 +320,8 @@ def test_node_keeps_serving_during_concurrent_connection_attacks(
             try:
                 answered += client.call(node.address, PING_REQUEST, PATIENCE_S) == Done()
             except ClusterError:
-                continue  # it may be turned away now and then, but not for long
+                # Occasional rejections are acceptable, as long as some calls succeed.
+                continue
     for hand in made:
         hand.close()
     assert answered

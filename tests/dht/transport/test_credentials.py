@@ -1,4 +1,4 @@
-"""Certificates: which are accepted, how the others are explained, and renewal."""
+"""TLS certificates: validation, error messages and renewal."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Serve = Callable[..., Address]
 
 @pytest.fixture
 def serve(transport: Transports) -> Serve:
-    """Makes a node with a folder's certificates that answers Done; its address."""
+    """A factory that starts a node with a folder's certificates, and returns its address."""
 
     def make(folder: Path, **settings: object) -> Address:
         server = transport(Certificates(folder), **settings)
@@ -66,7 +66,8 @@ def test_valid_certificate_is_loaded_with_strict_tls_settings(tmp_path: Path) ->
     for context in (loaded.server, loaded.client):
         assert context.minimum_version is ssl.TLSVersion.TLSv1_3
         assert context.verify_mode is ssl.CERT_REQUIRED
-        assert [*map(len, (context.get_ca_certs(), context.get_ca_certs()))] == [1, 1]  # no others
+        # Only the cluster's own authority is trusted.
+        assert [*map(len, (context.get_ca_certs(), context.get_ca_certs()))] == [1, 1]
     assert loaded.client.check_hostname
 
 
@@ -210,7 +211,7 @@ def test_ring_messages_require_node_certificate_for_sender_host(
 
 
 def swapped(certificates: Certificates, folder: Path) -> Certificates:
-    """The same object with another folder's contents, as a liar would have it."""
+    """Replace the loaded certificate with another folder's, bypassing local validation."""
     contexts = [ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)]
     for context in contexts:
         context.check_hostname = False
@@ -288,7 +289,7 @@ def test_caller_rejects_node_with_invalid_certificate(
 
 
 def first_of_tls() -> bytes:
-    """What a client says first."""
+    """Return the bytes of a TLS ClientHello."""
     outgoing = ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client = context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="node")
@@ -308,7 +309,7 @@ def test_aborted_tls_handshake_is_not_logged_as_rejection(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # The caller leaves only after its greeting has begun.
+    # Make the server start the handshake before it notices that the caller has disconnected.
     monkeypatch.setattr("map_reduce.dht.transport.pyro_server.has_left", lambda sock: False)
     node = serve(make_folder(tmp_path / "n1"))
     with (
@@ -334,7 +335,8 @@ def test_token_and_certificate_peers_reject_each_other(
         client.call(with_token, PING_REQUEST, PATIENCE_S)
     with pytest.raises(Unreachable, match=r"requires certificates.*MR_CERTS_FOLDER") as caught:
         transport(Token(bytes(32))).call(with_certificates, PING_REQUEST, PATIENCE_S)
-    assert not caught.value.connected  # or else it would be asked again, as one that is busy
+    # If ``connected`` were true, the caller would treat the node as busy and retry.
+    assert not caught.value.connected
 
 
 def test_server_with_old_tls_version_is_rejected(
@@ -364,7 +366,8 @@ def test_renewed_certificates_are_used_for_new_connections(
         make_folder(node, authority=FOREIGN_AUTHORITY)
         with pytest.raises(NotTrusted):
             transport(certificates).call(address, PING_REQUEST, PATIENCE_S)
-        assert first.call(address, PING_REQUEST, PATIENCE_S) == Done()  # over the kept one
+        # The pooled connection still works.
+        assert first.call(address, PING_REQUEST, PATIENCE_S) == Done()
         make_folder(bob, Role.CLIENT, authority=FOREIGN_AUTHORITY)
         assert transport(certificates).call(address, PING_REQUEST, PATIENCE_S) == Done()
     assert caplog.text.count("new certificates are in use") >= 2
@@ -374,7 +377,8 @@ def test_certificate_change_is_detected_despite_unchanged_mtime(tmp_path: Path) 
     former = _fingerprint_certificate_files(make_folder(tmp_path))
     key = tmp_path / KEY_NAME
     status = key.stat()
-    key.write_bytes(key.read_bytes()[::-1])  # as long as before, in the same place on the disk
+    # Change the contents, but keep the size and the inode.
+    key.write_bytes(key.read_bytes()[::-1])
     os.utime(key, ns=(status.st_atime_ns, status.st_mtime_ns))
     assert _fingerprint_certificate_files(tmp_path) != former
 
@@ -396,7 +400,7 @@ def test_old_certificates_stay_in_use_while_new_files_are_inconsistent(
 def test_authority_rotation_causes_no_downtime(
     serve: Serve, transport: Transports, tmp_path: Path
 ) -> None:
-    """Every step leaves each of two nodes and a client able to reach both nodes."""
+    """After every rotation step, both nodes and the client can still connect to both nodes."""
     new = new_authority()
     both, new_alone = new.certificate + AUTHORITY.certificate, new.certificate
     folders = {

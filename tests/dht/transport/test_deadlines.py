@@ -39,7 +39,8 @@ def test_large_scheduling_delay_temporarily_extends_timeouts() -> None:
     lateness = LoadExtension(clock)
     lateness.record_delay(0.1)
     assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.1)
-    lateness.record_delay(0.01)  # one thread that was in time does not mean that all are
+    # One short delay does not cancel the extension, because other threads can still be slow.
+    lateness.record_delay(0.01)
     assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.1)
     clock.now += LoadExtension.DECAY_S / 2
     assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.05)

@@ -1,4 +1,4 @@
-"""The three kinds of frame bodies: calls, results and greetings."""
+"""The three kinds of frame bodies: calls, results and handshakes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compressed frames: who sends them, and invalid ones."""
+"""Frame compression: which connections use it, and the rejection of invalid frames."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def sockets() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 @pytest.fixture
 def ends(sockets: tuple[socket.socket, socket.socket]) -> tuple[Channel, Channel]:
-    """The first deflates all that shrinks."""
+    """A connected sender and receiver. Only the sender compresses its frames."""
     sender, receiver = map(Channel, sockets)
     sender.enable_compression(sends=True)
     receiver.enable_compression(sends=False)
@@ -94,7 +94,7 @@ def test_compressed_frame_is_rejected_unless_negotiated(
 
 @pytest.fixture
 def inflated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The length of each deflated frame that arrives in this process, as it came."""
+    """Collect the compressed size of each frame that this process decompresses."""
     lengths: list[int] = []
     decompress_frame = channel._decompress_frame
 
@@ -107,7 +107,7 @@ def inflated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def serve(transport: PyroTransport) -> Address:
-    """Make it a node that takes and gives the same block."""
+    """Start a server that handles puts and gets of one fixed block, and return its address."""
     address = transport.listen(Address("127.0.0.1", 0))
     transport.serve(put_or_get)
     return address
@@ -151,7 +151,7 @@ def test_only_remote_client_connections_use_compression(
     monkeypatch.setattr(
         pyro_server, "authenticate_caller", lambda *given: authenticate(*given)._replace(role=role)
     )
-    # A token is only for loopback, so the address that is called must still count as that.
+    # Token authentication requires loopback, so the node's address must still count as loopback.
     monkeypatch.setattr(Address, "is_loopback", property(lambda one: is_loopback or one is node))
     request = Request("c", None, MESSAGES[way])
     assert caller.call(node, request, PATIENCE_S) == put_or_get(request)

@@ -71,14 +71,17 @@ def test_only_queued_message_can_be_withdrawn():
 
 
 class AsAQueueForEachPeer(RuleBasedStateMachine):
-    """Beside the outbox, what it should hold: a list for each peer."""
+    """Compares the outbox with a model that has a plain list for each peer."""
 
     def __init__(self):
         super().__init__()
         self.box = outbox()
-        self.waiting = {peer: [] for peer in "abc"}  # of (key, item, size)
-        self.under_way = {}  # a batch for each peer
-        self.begun = 0  # senders that are to take a batch
+        # Each list holds (key, item, size) tuples.
+        self.waiting = {peer: [] for peer in "abc"}
+        # The in-flight batch for each peer.
+        self.under_way = {}
+        # The number of senders that have started but not yet taken a batch.
+        self.begun = 0
         self.count = 0
 
     @rule(peer=PEERS, key=st.integers(0, 9), size=st.integers(1, 2 * BYTES_MAX))
@@ -145,7 +148,7 @@ class AsAQueueForEachPeer(RuleBasedStateMachine):
             assert {key for key in range(10) if self.box.has(peer, key)} == keys
 
     def teardown(self):
-        """With senders that go on until there is nothing more, everything is sent."""
+        """Drain the outbox, and check that every remaining item is sent."""
         for peer in list(self.under_way):
             self.box.done(peer)
             self.begun += 1

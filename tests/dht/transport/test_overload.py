@@ -1,4 +1,4 @@
-"""A node spends nothing on callers that have left, and callers do not flood a slow node."""
+"""A node wastes no threads on disconnected callers, and callers do not flood a slow node."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CALLS = 20
 
 
 class DeafNode:
-    """Its system accepts connections, but it looks at none before :meth:`recover`."""
+    """A node that leaves connections in its listen backlog until :meth:`recover` is called."""
 
     def __init__(self, transport: PyroTransport) -> None:
         self.transport = transport
@@ -47,7 +47,7 @@ class DeafNode:
 
 
 class CountingDialer(DirectDialer):
-    """Notes the connections that were made."""
+    """A dialer that records the connections that it opens."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ def dialer() -> CountingDialer:
 def caller(
     transport: Transports, dialer: CountingDialer, deaf: DeafNode, monkeypatch: pytest.MonkeyPatch
 ) -> PyroTransport:
-    """It has called the deaf node in vain, and its patient greeting is under way."""
+    """A transport whose calls to the stalled node timed out, with a handshake still pending."""
     monkeypatch.setattr(connection_pool, "HANDSHAKE_TIMEOUT_S", PATIENCE_S)
     monkeypatch.setattr(connection_pool, "BACKGROUND_CONNECT_S_MAX", PATIENCE_S)
     made = transport(dialer=dialer)

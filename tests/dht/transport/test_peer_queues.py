@@ -1,4 +1,4 @@
-"""Calls in lanes: how many run at a time, in which order, and which are left when lanes close."""
+"""Per-peer call queues: concurrency limits, ordering and shutdown."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WAIT_S = 30
 
 
 class Calls:
-    """Calls that end when the test says so, in whatever order."""
+    """Submits calls that block until the test releases them, in any order."""
 
     def __init__(self, lanes):
         self._peer_queues = lanes
@@ -39,7 +39,7 @@ class Calls:
         self._peer_queues.run(lane, call)
 
     def await_begun(self, *names):
-        """Exactly these have begun since the last time, in some order."""
+        """Wait until exactly these calls have started since the last check, in any order."""
         for _ in names:
             assert self.begins.acquire(timeout=WAIT_S)
         with self._lock:
@@ -77,7 +77,8 @@ def test_concurrency_limit_of_one_peer_does_not_block_other_peers(lanes_of):
     calls.run(B, "b1")
     calls.await_begun("b1")
     calls.end("a2")
-    calls.await_begun("a3")  # in their order
+    # Queued calls start in FIFO order.
+    calls.await_begun("a3")
     for name in ("b1", "a1", "a3"):
         calls.end(name)
     calls.await_begun("a4")

@@ -1,7 +1,7 @@
-"""Frames that a node must not read.
+"""A node rejects malformed and malicious frames.
 
-They are made by hand. After each the node still answers others, its loops live, and nothing of what
-came was decoded by anything but our own cutting of bytes.
+After each handcrafted frame, the node must still serve other callers, and must not have passed the
+payload to any of Pyro4's deserializers.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from map_reduce.messages.identifiers import Address
 
 
 def encoded(value: dict[str, str] | list[object]) -> dict[int, bytes]:
-    """A value as Pyro4's serializers would send it, by their numbers."""
+    """Return a value as encoded by each Pyro4 serializer, keyed by serializer id."""
     by_pickle = pickle.dumps(value)
     return {
         1: serpent.dumps(value),
@@ -163,7 +163,8 @@ def test_call_to_other_object_or_method_is_rejected(
     hand.send(Hand.frame(INVOKE, f"c{target}\n{method}\nmap_reduce".encode()))
     assert hand.receive() == b""
     assert node.handled == []
-    assert "Traceback" not in caplog.text  # refused, rather than called and failed
+    # A traceback would mean that the call was attempted instead of rejected.
+    assert "Traceback" not in caplog.text
     node.assert_unharmed()
 
 
@@ -175,7 +176,8 @@ def test_call_to_other_object_or_method_is_rejected(
         Hand.frame(CONNECT, HELLO, tag=b"pyro"),
         Hand.frame(CONNECT, HELLO, version=47),
         Hand.frame(CONNECT, HELLO)[:-14] + b"\xff" * 14,
-        Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)),  # without a greeting
+        # A call without a handshake.
+        Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)),
         Hand.frame(PING, b"ping"),
         Hand.frame(RESULT, b"b"),
         Hand.frame(CONNECT, size=513),
@@ -235,7 +237,7 @@ def test_oversized_frame_closes_connection(node: Node, hands: Hands, size: int) 
 
 
 def test_node_survives_random_frames(node: Node, hands: Hands) -> None:
-    """Headers whose sum is right and whose rest is not, greeted or not."""
+    """The frames have valid checksums but random fields. Half of them follow a handshake."""
     draw = random.Random(4)
     for number in range(200):
         hand = hands(node.address)

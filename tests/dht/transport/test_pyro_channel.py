@@ -48,7 +48,8 @@ def ends() -> Iterator[tuple[Channel, Channel]]:
 )
 def test_frame_body_of_any_length_round_trips(ends: tuple[Channel, Channel], length: int) -> None:
     body = (bytes(range(256)) * (length // 256 + 1))[:length]
-    ends[0].sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)  # so: in many parts
+    # A small send buffer forces partial writes.
+    ends[0].sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
     with ThreadPoolExecutor(1) as threads:
         sending = threads.submit(ends[0].send, INVOKE, 65535, body[:10], body[10:], soon())
         frame = ends[1].receive((RESULT, INVOKE), soon())

@@ -1,4 +1,4 @@
-"""Servers that a client must survive: what they send is refused, and they cannot hold it."""
+"""A client rejects invalid data from a malicious server, and does not hang."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_client_rejects_invalid_reply_frames(
 
 
 def test_client_accepts_valid_handcrafted_reply(client: PyroTransport, impostor: Impostor) -> None:
-    """So that the tests above fail for their own reason."""
+    """This control case shows that the tests above do not pass because of a broken fake server."""
     answer = Hand.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=1)
     address = impostor(instead_of_a_reply(answer))
     assert client.call(address, PING_REQUEST, PATIENCE_S) == Done()

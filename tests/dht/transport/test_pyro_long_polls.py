@@ -1,4 +1,4 @@
-"""Held requests over Pyro4: signs of life, silence, and callers that go."""
+"""Long polls over Pyro4: keepalives, timeouts and disconnected callers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ ASKED = Hand.frame(INVOKE, CALL + wire.encode_request(HELD), sequence=5)
 
 
 class HoldingNode:
-    """It holds whatever asks for a job, until it is told of news."""
+    """A node that keeps long polls open until it is notified that their job has changed."""
 
     def __init__(self) -> None:
         self.changes = ChangeListeners()
@@ -104,8 +104,8 @@ def test_long_poll_is_released_when_caller_disconnects(
 def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
     hands: Hands, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """More than there may be connections otherwise, all from one address."""
-    monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", LONG_S)  # only replies are to come
+    # Suppress keepalives, so that the callers receive only replies.
+    monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", LONG_S)
     changes = ChangeListeners()
     holds = LongPolls(changes, lambda message: False, lambda name: False, holds_max=100)
     node = transport(
@@ -134,7 +134,8 @@ def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
     busy = [asking(ASKED_AT_WORK) for _ in range(FEW)]
     for _ in range(FEW):
         assert at_work.acquire(timeout=PATIENCE_S)
-    assert hands(address).receive() == b""  # everybody is at work or held: turned away
+    # Every connection is busy or in a long poll, so the new connection is rejected.
+    assert hands(address).receive() == b""
     assert len(holds._open) == 2 * FEW
     go_on.set()
     changes.notify("a job")
@@ -143,7 +144,7 @@ def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
 
 
 def in_a_thread(caller: PyroTransport, address: Address, timeout_s: float) -> None:
-    """A call that is to end by itself, and long before the request is held no longer."""
+    """Make a long-poll call in a thread, so that the test fails instead of hanging."""
     with ThreadPoolExecutor(1) as threads:
         call = threads.submit(caller.call, address, HELD, timeout_s)
         try:

@@ -1,4 +1,4 @@
-"""A series of requests over one connection, of which the next is sent before a reply is read."""
+"""Request pipelining: a connection sends the next request before reading the previous reply."""
 
 from __future__ import annotations
 
@@ -103,7 +103,8 @@ def test_first_requests_use_connections_opened_in_advance(
     client.connect_ahead([address])
     assert client.call(address, PIECES[0], PATIENCE_S) == Done()
     assert client.call(address, Request("", None, Ping()), PATIENCE_S) == Done()
-    assert len(openers) in (2, 3)  # the bulk daemon can be known from either greeting
+    # The count varies, because either handshake can supply the address of the bulk daemon.
+    assert len(openers) in (2, 3)
     assert threading.current_thread() not in openers
 
 

@@ -1,4 +1,4 @@
-"""The token lets in its owners and nobody else, and overhearing its use does not help."""
+"""Token authentication admits only token holders, and resists replay and relay attacks."""
 
 from __future__ import annotations
 
@@ -53,7 +53,6 @@ def test_wrong_token_proof_closes_connection(node: Node, hands: Hands) -> None:
 
 
 def test_captured_proof_cannot_be_replayed(node: Node, hands: Hands) -> None:
-    """All that an honest caller sent, sent once more."""
     overheard: list[bytes] = []
     honest = hands(node.address)
     honest.send = lambda data: overheard.append(data) or Hand.send(honest, data)  # type: ignore[method-assign,func-returns-value]
@@ -89,7 +88,6 @@ def test_empty_zero_or_missing_proof_is_rejected(node: Node, hands: Hands) -> No
 def test_man_in_the_middle_on_other_port_cannot_relay_requests(
     node: Node, transport: Transports, impostor: Impostor
 ) -> None:
-    """A caller is tricked to an impostor, who forwards each byte to the real node and back."""
     carried: list[bytes] = []
 
     def forward(sock: socket.socket) -> None:
@@ -144,7 +142,7 @@ def test_short_token_is_rejected() -> None:
 
 
 def test_valid_handcrafted_proof_is_accepted(node: Node, hands: Hands) -> None:
-    """So that the tests above fail for their own reason."""
+    """This control case shows that the tests above do not pass because of a broken test client."""
     hand = hands(node.address)
     hand.greet()
     hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))

@@ -1,4 +1,4 @@
-"""The Pyro4 transport beyond the contract: planes, pools, addresses, surroundings."""
+"""Pyro4-specific transport behaviour: bulk and control traffic, pooling and addresses."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def client(transport: Transports) -> PyroTransport:
 
 @pytest.fixture
 def node(transport: Transports) -> Node:
-    """Makes nodes that answer with a text."""
+    """A factory that starts a node with a fixed reply, and returns its address."""
 
     def make(reply: str, address: Address = ANYWHERE, **settings: Any) -> Address:
         made = transport(**settings)
@@ -154,7 +154,8 @@ def test_busy_bulk_handlers_do_not_delay_control_requests(
     with ThreadPoolExecutor(2) as threads:
         pieces = [threads.submit(client.call, address, PIECE, PATIENCE_S) for _ in range(2)]
         assert all(inside.acquire(timeout=PATIENCE_S) for _ in pieces)
-        with pytest.raises(Unreachable):  # every bulk handler is at work, so it is turned away
+        # All bulk handlers are busy, so another bulk request is rejected.
+        with pytest.raises(Unreachable):
             client.call(address, PIECE, PATIENCE_S)
         assert client.call(address, PING, PATIENCE_S) == Done()
         release.set()
@@ -267,14 +268,15 @@ def test_connection_closed_by_peer_is_not_reused(
 def test_call_is_retried_once_if_pooled_connection_drops(
     client: PyroTransport, transport: Transports
 ) -> None:
-    """As when the peer ends it as idle in the moment in which a request is under way."""
+    """This happens if the peer closes an idle connection just as a request is being sent."""
     seen = threading.Semaphore(0)
     server = transport()
     address = server.listen(ANYWHERE)
 
     def cut_all() -> None:
         serving = server._daemons[0].transportServer
-        with serving._lock:  # a connection is answered before it is entered, but under the lock
+        # The accept loop holds this lock until it has registered the connection.
+        with serving._lock:
             channels = [*serving._served.values()]
         assert channels
         for channel in channels:
@@ -304,7 +306,8 @@ def test_call_is_not_retried_if_new_connection_drops(
     def handler(request: Request) -> Message:
         seen.append(request)
         served = server._daemons[0].transportServer
-        with served._lock:  # by the accept loop until it has noted this very connection
+        # The accept loop holds this lock until it has registered the connection.
+        with served._lock:
             for channel in served._served.values():
                 channel.abort()
         return Done()
@@ -316,7 +319,7 @@ def test_call_is_not_retried_if_new_connection_drops(
 
 
 def run_python(script: str, *options: str, **environment: str) -> str:
-    """What a script prints, run by a Python of its own."""
+    """Run a script in a new interpreter, and return its stdout."""
     done = subprocess.run(
         [sys.executable, *options, "-c", script],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), **environment},
@@ -411,7 +414,7 @@ def test_transport_works_in_parent_and_child_after_fork() -> None:
 
 @pytest.mark.long
 def test_plain_pyro4_proxy_can_call_node(transport: Transports, tmp_path: Path) -> None:
-    """Over Pyro4's own TLS, with our serializer entered where Pyro4 looks for it."""
+    """The proxy uses Pyro4's own TLS support, with our serializer registered in Pyro4."""
     server = transport(Certificates(make_folder(tmp_path / "node")))
     address = server.listen(ANYWHERE)
     server.serve(lambda request: No("to a proxy"))

@@ -39,11 +39,11 @@ CLIENTS_ASK = {
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
     *("ReadCached", "DeleteCached", "GetCacheState"),
 }
-"""Whoever lets clients send one more has to write it here, too."""
+"""The messages that clients can send, repeated here so that any addition is deliberate."""
 
 
 def blank(kind: type[Message]) -> Message:
-    """A message of the kind; what it says does not matter here."""
+    """Return a message of this type with placeholder fields."""
     fields: dict[str, object] = dict.fromkeys(kind.__struct_fields__)
     right = {
         "job_id": JOB,
@@ -107,7 +107,7 @@ STRANGE = (*PATHS, "a", JOB[1:], JOB.upper(), f"{JOB}\n", "a" * 65, "0" * 9999)
 @pytest.mark.parametrize("name", STRANGE)
 @pytest.mark.parametrize("kind", [SubmitJob, GetJob, CancelJob, ReleaseJob])
 def test_client_request_with_invalid_job_id_is_denied(kind: type[Message], name: str) -> None:
-    """What else it names would be more than one job's, or a path, or take up memory."""
+    """An unchecked id could match several jobs, be used as a path, or consume excessive memory."""
     body = msgspec.structs.replace(blank(kind), job_id=name)
     assert "not the id of a job" in str(explain_denial(CLIENT, Request("", None, body)))
 

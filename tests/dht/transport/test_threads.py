@@ -15,7 +15,8 @@ def test_calls_run_concurrently_up_to_thread_limit():
     threads = DaemonThreadPool("pool", threads_max=3)
     together = threading.Barrier(3, timeout=10)
     done = threading.Semaphore(0)
-    for _ in range(6):  # two rounds of three: the barrier breaks unless three run at once
+    # The barrier times out unless three calls run concurrently.
+    for _ in range(6):
         threads.run(lambda: (together.wait(), done.release()))
     for _ in range(6):
         assert done.acquire(timeout=10)
@@ -74,7 +75,8 @@ def test_idle_threads_are_reused():
         done = threading.Event()
         threads.run(done.set)
         assert done.wait(10)
-        eventually(lambda: threads._outstanding == 0)  # it is idle a moment after the call
+        # The thread becomes idle shortly after the call returns.
+        eventually(lambda: threads._outstanding == 0)
     assert len([t for t in threading.enumerate() if t.name.startswith("pool-y")]) == 1
     threads.close()
 
@@ -121,7 +123,8 @@ def test_idle_periodic_thread_sleeps_until_woken_or_closed():
     loop = PeriodicThread("loop-w", (step, lambda: 0.0), has_work=has_work)
     loop.start()
     assert looks.acquire(timeout=10)
-    loop.wake()  # there is still nothing to do
+    # Wake the thread while it still has no work.
+    loop.wake()
     work += ["second", "first"]
     loop.wake()
     assert looks.acquire(timeout=10)
@@ -135,7 +138,7 @@ def test_periodic_thread_can_be_closed_before_start():
 
 
 def test_periodic_thread_runs_each_step_at_its_own_interval():
-    """One that fails holds up no other; one that is due seldom is called seldom."""
+    """A failing step must not block the other steps or change their intervals."""
     often, seldom = threading.Semaphore(0), []
 
     def fails() -> None:

@@ -1,4 +1,4 @@
-"""Messages as bytes: each is decoded as it was encoded, and anything else is refused."""
+"""The wire format: every message round-trips, and invalid bytes are rejected."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from map_reduce.messages.blocks import REQUEST_DATA_BYTES_MAX
 
 
 def values(kind: Any) -> st.SearchStrategy[Any]:
-    """Any value of a type that occurs in messages."""
+    """Return a Hypothesis strategy for a type that occurs in messages."""
     plain = {
         int: st.integers(-(1 << 63), (1 << 64) - 1),
         str: st.text(max_size=20),
@@ -51,7 +51,8 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         if bounds.pattern is not None:
             return st.from_regex(bounds.pattern)
         if bounds.max_length is not None:
-            return values(bare)  # which are short, all of them
+            # The generated values are always shorter than the limit.
+            return values(bare)
         if bare is float:
             return st.floats(bounds.ge, bounds.le)
         return st.integers(bounds.ge, (1 << 63) - 1 if bounds.le is None else bounds.le)
@@ -72,13 +73,13 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
 
 
 def reduce_work(nodes: Any, rows: Any, **rest: Any) -> ReduceWork:
-    """Its rows name nodes by their place: what is drawn for that is brought into range."""
+    """Build a valid ``ReduceWork``, by wrapping the generated node indices into range."""
     named = tuple((row[0] % len(nodes), *row[1:]) for row in rows) if nodes else ()
     return ReduceWork(nodes=nodes, rows=named, **rest)
 
 
 def get_ranges(prefix: str, rows: Any) -> GetRanges:
-    """The lengths of its three rows have a bound together, into which they are brought."""
+    """Build a valid ``GetRanges``, by reducing the lengths to fit the total size limit."""
     return GetRanges(
         prefix, tuple((*row[:2], row[2] % (REQUEST_DATA_BYTES_MAX // 3)) for row in rows)
     )
@@ -115,7 +116,8 @@ def check_request_or_protocol_error(data: bytes) -> None:
         return
     assert isinstance(request, Request)
     assert type(request.body) in MESSAGES
-    encoded = wire.encode_request(request)  # compared, as what is damaged may hold a NaN
+    # Compare the encodings, because a corrupted message can contain a NaN.
+    encoded = wire.encode_request(request)
     assert wire.encode_request(wire.decode_request(encoded)) == encoded
 
 
@@ -163,8 +165,9 @@ def packed(*values: Any) -> bytes:
         packed("c", ["127.0.0.1", 1], ["Ping"]),
         packed("c", None, {"type": "Ping"}),
         packed("c", None, ["Ping"]) + b"\x00",
-        b"\x93\xa1c\xc0\x92\xa2No\xa1\xff",  # not UTF-8
-        b"\x94" + packed("c", None, ["Ping"])[1:] + b"\x91" * 500_000 + b"\xc0",  # deep
+        b"\x93\xa1c\xc0\x92\xa2No\xa1\xff",  # invalid UTF-8
+        # Excessive nesting.
+        b"\x94" + packed("c", None, ["Ping"])[1:] + b"\x91" * 500_000 + b"\xc0",
     ],
     ids=range(14),
 )
@@ -210,7 +213,7 @@ def parts_of_messages() -> list[type[msgspec.Struct]]:
 
 @pytest.mark.parametrize("kind", parts_of_messages(), ids=lambda kind: kind.__name__)
 def test_every_nested_message_type_accepts_extra_fields(kind: type[msgspec.Struct]) -> None:
-    """Nodes can be upgraded one by one only while this holds."""
+    """Rolling upgrades depend on older nodes ignoring new fields."""
     value = ReduceWork(1, 2, 3, "m", (), ()) if kind is ReduceWork else sample(kind)
     later = [*msgspec.msgpack.decode(msgspec.msgpack.encode(value)), "of a later version"]
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(later), type=kind) == value
@@ -236,7 +239,7 @@ def test_unencodable_message_raises_protocol_error(body: Message) -> None:
 
 
 def test_ping_request_encoding_is_stable() -> None:
-    """They are what nodes of one version agree on; a change here is a change of PROTOCOL."""
+    """Changing these bytes requires a new PROTOCOL version."""
     assert wire.encode_request(Request("c", None, Ping())) == b"\x93\xa1c\xc0\x91\xa4Ping"
 
 
@@ -260,12 +263,13 @@ def test_out_of_range_offsets_and_lengths_are_rejected(body: Message) -> None:
 
 
 def test_ranges_exceeding_total_size_limit_are_rejected() -> None:
-    """Each by itself would be none too long."""
+    """Each range is within the limit, but their sum is not."""
     right = Request(
         "", None, GetRanges("p/", (("a", 0, REQUEST_DATA_BYTES_MAX), ("b", 1 << 40, 0)))
     )
     data = wire.encode_request(right)
     assert wire.decode_request(data) == right
-    wrong = data.removesuffix(b"\x00") + b"\x01"  # the last length
+    # Change the last range's length from 0 to 1.
+    wrong = data.removesuffix(b"\x00") + b"\x01"
     with pytest.raises(ProtocolError, match=str(REQUEST_DATA_BYTES_MAX)):
         wire.decode_request(wrong)

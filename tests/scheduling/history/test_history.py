@@ -1,4 +1,4 @@
-"""The history of ended jobs: its files, and how nodes share it."""
+"""The history of finished jobs: its files, and its replication between nodes."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def history(
 
 
 def pages(store: History, beginning: str = "") -> list[list[int]]:
-    """The numbers of the jobs, answer by answer."""
+    """Return the job numbers on each page of the listing."""
     result, message = [], ListPastJobs(math.inf, "", beginning)
     while True:
         reply = store.list_jobs(message)
@@ -115,7 +115,8 @@ def test_stores_sharing_folder_see_each_others_entries(tmp_path: Path) -> None:
     for number in range(6):
         (entry, other)[number % 2].record(job(number))
     assert numbers(entry) == numbers(other) == [5, 4, 3, 2, 1, 0]
-    entry.add([encode_entry(job(3))])  # told twice, kept once
+    # A duplicate entry is stored only once.
+    entry.add([encode_entry(job(3))])
     assert (tmp_path / CURRENT_FILE).read_bytes().count(b"words") == 6
 
 
@@ -136,7 +137,8 @@ def test_appending_entry_does_not_usually_read_whole_history(
 ) -> None:
     history(tmp_path, jobs_max=1000).add([encode_entry(job(number)) for number in range(900)])
     size_bytes = (tmp_path / CURRENT_FILE).stat().st_size
-    assert size_bytes > 1000 * LINE_BYTES_MIN  # so it could be full
+    # The file's size alone does not rule out that it has reached the entry limit.
+    assert size_bytes > 1000 * LINE_BYTES_MIN
     read_bytes = 0
 
     def counted(descriptor: int, length_bytes: int, offset: int) -> bytes:
@@ -314,7 +316,8 @@ def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
 
     cursor = GossipCursor()
     (peer,) = members(1)
-    for new in (499, 500, 200, 0):  # of the first 500 one was known
+    # One of the first 500 entries is already known.
+    for new in (499, 500, 200, 0):
         news = perform(fetch_missed(peer, cursor, here.has_final_outcome), answer)
         cursor = news.cursor
         here.add(news.lines)

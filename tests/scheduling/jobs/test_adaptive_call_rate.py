@@ -1,4 +1,4 @@
-"""The pace of a step whose service is busy, on values."""
+"""A step's call rate adapts when the remote service throttles requests."""
 
 import math
 from functools import partial
@@ -16,7 +16,7 @@ BUSY = {"started": 100, "refused": 50}
 
 
 def list_paces(*seconds):
-    """Return the pace after each second, for the calls of each."""
+    """Report one dict of call counts per second, and return the rate after each report."""
     pace = AdaptiveRate()
     pace.record_status(IDLE, CallStatus(Allowance(), started=1), 0)
     paces = []

@@ -1,4 +1,4 @@
-"""The scheduler's writes to the ledger, and how the next master goes on from them."""
+"""The scheduler's ledger commits, and how a new master resumes from them."""
 
 import pytest
 from scheduling_fakes import FakeCluster, items, job, member, raised, scheduler_of
@@ -17,7 +17,7 @@ def of_items(count, *members, slots=2, **settings):
 
 
 def slow_ledger(*args, **settings):
-    """A cluster whose batches wait for the test to write them."""
+    """Return a cluster whose ledger writes stay pending until the test calls ``write``."""
     cluster = of_items(*args, **settings)
     cluster.writes_at_once = False
     return cluster
@@ -28,7 +28,7 @@ def starts_of(cluster, kind):
 
 
 def run_all(cluster):
-    """Everything that has been started ends well."""
+    """Finish all started attempts successfully."""
     cluster.take_all()
     for at, attempt in cluster.running():
         cluster.feed(cluster.end(at, attempt))
@@ -57,7 +57,8 @@ def test_only_reduce_tasks_wait_for_ledger_write():
     assert set(batch.map_tasks) == set(range(12))
     assert batch.cuts == cluster.scheduler.ledger.cuts
     cluster.write()
-    assert len(starts_of(cluster, ReduceWork)) >= 2  # one for each slot; more can wait
+    # Each slot gets a reduce task, and more can be queued.
+    assert len(starts_of(cluster, ReduceWork)) >= 2
 
 
 def test_failure_is_announced_only_after_ledger_write():
@@ -184,7 +185,8 @@ def test_late_failure_of_old_attempt_at_committed_task_is_ignored():
     cluster = of_items(3, A, B, slots=1)
     cluster.take_all()
     first = cluster.running()
-    cluster.take_over(deaf=[A, B])  # they run on for the master that was
+    # Both nodes miss the takeover, and keep running the old master's attempts.
+    cluster.take_over(deaf=[A, B])
     cluster.take_all()
     while cluster.scheduler.ledger.maps_missing:
         run_all(cluster)
@@ -212,7 +214,8 @@ def test_output_lost_before_commit_is_not_committed():
     cluster.crash(B)
     cluster.write()
     cluster.tick(GATHER_S + 1)
-    assert cluster.scheduler.commits.in_flight.map_tasks  # the judge looks at them
+    # A commit is in flight, so the invariant checker has something to validate.
+    assert cluster.scheduler.commits.in_flight.map_tasks
     cluster.writes_at_once = True
     cluster.write()
     cluster.settle()

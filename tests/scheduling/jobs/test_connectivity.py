@@ -1,4 +1,4 @@
-"""The decisions about records that cannot connect, and about their nodes."""
+"""How the scheduler handles records that fail with connection errors on some nodes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The recorded failures of attempts, and the next master, which did not see them."""
+"""Which failed attempts still count after a new master takes over."""
 
 import msgspec
 import pytest
@@ -49,7 +49,8 @@ def test_unrecorded_failure_does_not_count_after_takeover():
     cluster = cluster_of(attempts_max=10)
     fail(cluster, failed_at("map", 7))
     for node in cluster.nodes.values():
-        node.kept.clear()  # failures are not told twice
+        # Nodes do not report failures again after a takeover.
+        node.kept.clear()
     cluster.take_over()
     fail(cluster, failed_at("map", 7))
     assert cluster.ending is None
@@ -100,7 +101,8 @@ def test_failure_reported_to_both_masters_counts_once():
     work = cluster.nodes[at].running[attempt]
     fail(cluster, failed_at("map", 7))
     write_all(cluster)
-    cluster.nodes[at].running[attempt] = work  # the answer to its report was lost: it tells again
+    # The acknowledgement was lost, so the node sends its report again.
+    cluster.nodes[at].running[attempt] = work
     cluster.take_over()
     cluster.feed(AttemptEnded(attempt, attempt.epoch, at, failed_at("map", 7)))
     assert cluster.ending is None

@@ -1,4 +1,4 @@
-"""The breaker counts the failures of all attempts of a stage."""
+"""The circuit breaker counts failures across all attempts of a stage."""
 
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker

@@ -1,4 +1,4 @@
-"""The cost of a job: each task that counts is counted once, whichever node was its master."""
+"""Job statistics include each committed task exactly once, even after a takeover."""
 
 from pathlib import Path
 
@@ -24,7 +24,7 @@ from map_reduce.util.hints import describe_full_disk
 
 
 def counts(task):
-    """Of which no two tasks have the same."""
+    """Return counts that are unique to this task."""
     wall_s = 1.0 + task
     return Counts(10, 100 + task, 0, 0, 2.0**-task, wall_s, wall_s / 2, wall_s / 4, 1000 * task)
 

@@ -21,7 +21,8 @@ tallies = st.builds(
 @given(st.lists(st.tuples(st.integers(0, 5), tallies), max_size=30))
 def test_totals_stay_correct_as_tasks_are_added_and_removed(steps):
     job, inside = JobTally(), {}
-    for task, tally in steps:  # in, and out again when its turn comes once more
+    # Add the task if it is absent, and remove it otherwise.
+    for task, tally in steps:
         if task in inside:
             job.subtract("map", task, inside.pop(task)[1])
         else:

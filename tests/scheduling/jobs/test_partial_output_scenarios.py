@@ -1,4 +1,4 @@
-"""Stories of attempts that hand over pieces while they run: rule 13."""
+"""Scheduling of attempts that commit partial outputs while they run (scheduler rule 13)."""
 
 import pytest
 from msgspec.structs import replace

@@ -102,7 +102,7 @@ def test_partition_ranges_are_contiguous_and_complete(sizes, tasks_max):
 
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=9), st.integers(1, 9))
 def test_partition_grouping_minimizes_size_of_largest_group(sizes, tasks_max):
-    """Against every way to cut; a range with a single partition that has bytes can't be cut."""
+    """Compare with brute force, ignoring indivisible groups of one non-empty partition."""
 
     def cost(cuts):
         ends = zip((0, *cuts), (*cuts, len(sizes)), strict=True)

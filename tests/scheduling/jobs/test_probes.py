@@ -1,4 +1,4 @@
-"""An output with doubtful records is held, and counts only if probes confirm them."""
+"""An output with unconfirmed failures is committed only after probe attempts reproduce them."""
 
 import pytest
 from msgspec.structs import replace
@@ -33,7 +33,10 @@ def winner(cluster):
 
 
 def end_with_doubts(cluster, *numbers, is_local=True):
-    """End the latest attempt at the first task. A record's identifier is 100 plus its number."""
+    """Finish the first task's latest attempt with unconfirmed failures at these records.
+
+    A record's identifier is 100 plus its number.
+    """
     start = starts(cluster)[-1]
     doubtful = tuple(100 + number for number in numbers)
     failed = Failed(Failure("MapError", "no file"), True, is_local=is_local, doubtful=doubtful)
@@ -49,7 +52,8 @@ def end_probe(cluster, outcome=BOTH):
     start = starts(cluster)[-1]
     assert start.skipping.probe
     cluster.feed(cluster.end(start.node, start.attempt, outcome))
-    del cluster.nodes[start.node].kept[start.attempt]  # a node reports only outputs again
+    # After a takeover, a node reports its outputs again, but not its probe results.
+    del cluster.nodes[start.node].kept[start.attempt]
     cluster.take_all()
     return start
 
@@ -123,7 +127,8 @@ def test_new_master_does_not_commit_unconfirmed_output():
     cluster = cluster_of()
     first = end_with_doubts(cluster, 1, 2)
     cluster.take_over()
-    end_probe(cluster)  # that of the old master, which is no evidence
+    # This probe was started by the old master, so it does not count as confirmation.
+    end_probe(cluster)
     for event in cluster.events:
         cluster.feed(event)
     cluster.take_all()

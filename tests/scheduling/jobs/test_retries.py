@@ -378,7 +378,8 @@ def test_skip_limit_error_also_lists_records_skipped_by_other_tasks():
 
 
 def test_skipped_record_fraction_is_checked_after_map_phase():
-    for skipped, ends in ((3, False), (4, True)):  # of 30
+    # The limit is 10 % of 30 records.
+    for skipped, ends in ((3, False), (4, True)):
         cluster = cluster_of(rules=TaskRules(True, -1, 0.1))
         end_map(cluster, 0, skipped)
         assert cluster.ending is None
@@ -403,7 +404,8 @@ def test_skipped_record_count_excludes_lost_outputs():
     end_map(cluster, 0, 2)
     cluster.crash(starts_of(cluster)[0].node)
     cluster.take_all()
-    end_map(cluster, 1, 0)  # a task with a lost output waits behind the others
+    # Task 0 lost its output, and was requeued behind the other tasks.
+    end_map(cluster, 1, 0)
     end_map(cluster, 2, 0)
     end_map(cluster, 0, 3)
     assert cluster.ending is None

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.long
 
 
 def steps_of(call):
-    """Python lines that a call runs: a measure that no other load on the machine disturbs."""
+    """Count the Python lines that a call executes. Unlike time, this is independent of load."""
     lines = 0
 
     def trace(frame, event, argument):
@@ -67,7 +67,7 @@ def test_map_completion_cost_is_independent_of_task_count():
 
 
 def steps_of_a_heartbeat(nodes):
-    """Of a job that leaves most of them idle."""
+    """Count the lines executed for one heartbeat, in a job that leaves most nodes idle."""
     scheduler = scheduler_of(job(*map(items, range(8))))
     listed = tuple(NodeSlots(member(port), 4) for port in range(1, nodes + 1))
     [start, *_] = scheduler.handle(NodesKnown(listed), 0.0)

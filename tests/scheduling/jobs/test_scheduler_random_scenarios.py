@@ -1,6 +1,9 @@
-"""Any story at all: nodes come, go, refuse, fall silent and lose outputs, attempts fail, events
-come late, twice and out of order. After every event the invariants hold; when the trouble stops
-the job ends, and if it is done then its result is whole."""
+"""Stateful property tests of the scheduler under random faults.
+
+Nodes join, leave, reject orders, hang and lose outputs. Attempts fail, and events are delayed,
+duplicated and reordered. The invariants must hold after every event. Once the faults stop, the job
+must finish, and a successful job must have a complete result.
+"""
 
 import json
 import math
@@ -123,7 +126,8 @@ class AnyStory(RuleBasedStateMachine):
     @rule(number=pick, busy=st.booleans(), begun=st.booleans())
     def a_start_is_refused(self, number, busy, begun):
         start = self.one(self.cluster.starts, number)
-        if begun and not busy:  # the reply is what was lost
+        # The node started the attempt, but its reply was lost.
+        if begun and not busy:
             self.cluster.take(start)
         else:
             self.cluster.starts.remove(start)
@@ -142,7 +146,7 @@ class AnyStory(RuleBasedStateMachine):
                 self.cluster.feed(self.cluster.end(at, attempt))
 
     def patient(self):
-        """Attempts at maps with records that they may leave to others."""
+        """Return the running map attempts that can release records for work stealing."""
         return [
             (at, attempt)
             for at, attempt in self.cluster.running()
@@ -161,7 +165,7 @@ class AnyStory(RuleBasedStateMachine):
         self.send(self.cluster.give_back(at, attempt, rest, known))
 
     def reducing(self):
-        """Attempts that reduce, and those that map and reduce."""
+        """Return the running reduce attempts, including those of single-task jobs."""
         return [
             (at, attempt)
             for at, attempt in self.cluster.running()
@@ -269,7 +273,8 @@ class AnyStory(RuleBasedStateMachine):
         if self.cluster.ending.failure is None:
             self.check_result()
         for old in self.events:
-            self.cluster.feed(old)  # nothing is done any more: the watch would object
+            # The invariant checker fails if a finished job reacts to a replayed event.
+            self.cluster.feed(old)
 
     def check_result(self):
         if self.cluster.scheduler.spec.splits:
@@ -277,7 +282,7 @@ class AnyStory(RuleBasedStateMachine):
 
 
 class AnyStoryOfASmallStart(AnyStory):
-    """The reduce has begun with few tasks."""
+    """Random scenarios in which the reduce phase starts with few tasks."""
 
     @initialize(splits=st.integers(1, 2), slots=st.integers(4, 8))
     def begin(self, splits, slots):
@@ -299,7 +304,7 @@ class AnyStoryOfASmallStart(AnyStory):
 
 
 class AnyStoryOfAStream(AnyStory):
-    """The only stage streams."""
+    """Random scenarios for a job with a single streaming stage."""
 
     @initialize(splits=st.integers(1, 7), slots=st.integers(1, 3))
     def begin(self, splits, slots):

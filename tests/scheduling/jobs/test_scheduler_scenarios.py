@@ -1,4 +1,4 @@
-"""The scheduler's decisions, story by story."""
+"""Scripted scenarios for the job scheduler's decisions."""
 
 import msgspec
 import pytest
@@ -104,7 +104,7 @@ def test_splits_are_mapped_and_then_reduced_by_two_tasks_per_slot():
     reduces = [start.work for start in cluster.all_starts if isinstance(start.work, ReduceWork)]
     assert [work.split for work in maps] == [items(index) for index in range(5)]
     assert {work.partitions for work in maps + reduces} == {cluster.scheduler.ledger.partitions}
-    assert len(reduces) == 8  # two for each slot
+    assert len(reduces) == 8
 
 
 def test_reduce_sources_are_in_split_order_and_omit_empty_segments():
@@ -180,7 +180,7 @@ def test_node_gets_tasks_only_once_it_has_slots():
 
 
 def answer_checks(cluster):
-    """Let the nodes that the client has not named look for their files."""
+    """Complete the pending checks of whether nodes can read the input files."""
     while checks := [s for s in cluster.starts if getattr(s.work, "checks_files", False)]:
         cluster.feed(cluster.take(checks[0]))
         cluster.feed(cluster.end(checks[0].node, checks[0].attempt))
@@ -228,7 +228,8 @@ def test_most_map_tasks_run_on_nodes_holding_their_input_block():
     cluster.settle("reduce")
     maps = [start for start in cluster.all_starts if isinstance(start.work, MapWork)]
     assert len(maps) == 80
-    assert sum(map(is_on_holder, maps)) >= 68  # by chance, 40 would
+    # Random placement would make about 40 tasks local.
+    assert sum(map(is_on_holder, maps)) >= 68
 
 
 @pytest.mark.parametrize("tasks", [5, 10])
@@ -339,7 +340,8 @@ def test_first_successful_attempt_is_committed_and_duplicate_is_stopped():
     scheduler = cluster.scheduler
     first = scheduler.ledger.maps[0].attempts[0]
     other = next(node for node in scheduler.nodes if node is not first.node)
-    scheduler._start(scheduler.ledger.maps[0], other)  # no rule starts a second attempt yet
+    # Force a duplicate attempt, which the scheduler would not start at this point.
+    scheduler._start(scheduler.ledger.maps[0], other)
     cluster.feed(Tick())
     cluster.take_all()
     second = scheduler.ledger.maps[0].attempts[1]
@@ -537,7 +539,7 @@ def test_map_outputs_lost_in_reduce_phase_are_recomputed():
 
 
 def test_lost_map_outputs_are_not_recomputed_if_no_longer_needed():
-    """B's output lies in the first half of the partitions, whose reduce tasks are committed."""
+    """B's output covers only the first half of the partitions, which are already reduced."""
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -594,7 +596,7 @@ def test_repeatedly_unfetchable_outputs_are_recomputed_on_another_node():
 
 
 def lost_source(cluster, at, attempt):
-    """The attempt reports that it could not fetch the first of its sources."""
+    """Fail a reduce attempt because it could not fetch its first source."""
     source = cluster.nodes[at].running[attempt].sources[0]
     failure = Failure("Unreachable", f"cannot fetch {source.name}")
     cluster.feed(cluster.end(at, attempt, Failed(failure, True, (source,))))
@@ -658,7 +660,7 @@ def test_restarted_node_is_treated_as_new_node():
 
 
 def slow_keys_of(cluster):
-    """The first attempt that reduces finds its keys slow. Returns it and its node."""
+    """Make the only running attempt report slow keys, and return its node and id."""
     [(at, attempt)] = cluster.running()
     cluster.feed(cluster.find_keys_slow(at, attempt))
     return at, attempt
@@ -678,7 +680,7 @@ def test_single_task_with_slow_keys_is_replaced_by_parallel_reduce():
 
 
 def with_slow_keys():
-    """A job whose reduce has started over. Returns also its old attempts, and their nodes."""
+    """Return a cluster whose reduce phase restarted due to slow keys, and its old attempts."""
     cluster = of_items(3)
     cluster.join(A, slots=1)
     cluster.settle("reduce")
@@ -732,7 +734,8 @@ def test_new_master_keeps_at_most_two_attempts_per_task():
 def test_new_master_stops_obsolete_reduce_attempt():
     cluster, old = with_slow_keys()
     at, attempt = old[0]
-    cluster.nodes[at].running[attempt] = cluster.all_starts[-1].work  # the order to stop was lost
+    # Simulate a lost stop order.
+    cluster.nodes[at].running[attempt] = cluster.all_starts[-1].work
     cluster.stops.clear()
     cluster.take_over()
     assert attempt in [stop.attempt for stop in cluster.stops]
@@ -986,7 +989,7 @@ def test_reduce_failure_without_lost_source_counts_toward_attempt_limit():
 
 @pytest.mark.parametrize("total", [150, 1000])
 def test_byte_progress_ends_at_total_input_size(total):
-    """Compressed input is counted as it is read, which may be more or less than was submitted."""
+    """For compressed input, the bytes read can differ from the size that was submitted."""
     cluster = of_items(2, input_bytes=total)
     cluster.join(A, slots=1)
     for task in (0, 1):
@@ -1006,7 +1009,8 @@ def test_counters_include_only_committed_attempts():
     cluster.nodes[lost].outputs.clear()
     cluster.crash(lost)
     counters = dict(cluster.scheduler.ledger.tally.shown().counters)
-    assert counters["map"] < 3  # that of the lost output is taken back
+    # The lost output's counters have been subtracted.
+    assert counters["map"] < 3
     cluster.join(C)
     cluster.settle()
     cluster.check_result()

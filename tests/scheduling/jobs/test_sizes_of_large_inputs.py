@@ -1,4 +1,4 @@
-"""Splits and partitions of terabytes, on 100 nodes with 8 slots. No file is needed for this."""
+"""Planning of splits and partitions for simulated terabyte inputs, on 100 nodes with 8 slots."""
 
 from __future__ import annotations
 
@@ -61,15 +61,17 @@ def cut(monkeypatch, size_bytes, files, *, is_local=True, job_bytes=0):
 
 
 def check_sizes(splits, partitions, size_bytes):
-    """Check a shuffle of all bytes, with evenly spread keys."""
-    partitioning.check_partition_count(len(splits), partitions)  # the scheduler's memory
+    """Check the task and metadata sizes for a job that shuffles its whole input evenly."""
+    # This raises if the scheduler would need too much memory.
+    partitioning.check_partition_count(len(splits), partitions)
     assert len(msgspec.msgpack.encode(splits)) < SPEC_BYTES_MAX // 8
     assert maps_per_shard(partitions) * (WIN_BYTES + SIZE_BYTES * partitions) < SHARD_BYTES_MAX // 8
     assert len(splits) >= 3 * SLOTS
     assert max(map(get_split_bytes, splits)) <= size_bytes // 2500
     tasks_max = partitioning.reduce_tasks_max(size_bytes, SLOTS, len(splits))
     tasks = partitioning.group_partitions([size_bytes // partitions] * partitions, tasks_max)
-    assert len(tasks) >= 3 * SLOTS  # so each has at most 0.43 GiB for each TiB
+    # Each reduce task then reads at most 0.43 GiB per TiB of input.
+    assert len(tasks) >= 3 * SLOTS
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Small work begins with few tasks on any number of slots, and a long reduce task is divided."""
+"""A small job starts with few tasks even on a large cluster, and slow reduce tasks are split."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.scheduling.jobs.tasks import StageTasks
 
 
 def reducing(*, begins_small: bool = True) -> FakeCluster:
-    """Thirty nodes that have begun to reduce a few megabytes, with a function of the user."""
+    """Return a 30-node cluster that has just started the reduce phase of a small job."""
     stage = StageTasks(1, begins_small=begins_small)
     cluster = FakeCluster(scheduler_of(job(items(0)), stage=stage, backups=False))
     cluster.join(*map(member, range(1, 31)), slots=1)

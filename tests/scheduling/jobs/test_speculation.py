@@ -1,4 +1,4 @@
-"""Backup attempts: when they start, on which nodes, and that nothing counts twice."""
+"""Speculative execution: when and where backup attempts start, and that only one result counts."""
 
 import msgspec
 import pytest
@@ -19,8 +19,10 @@ def cluster_of(spec, **settings):
 
 
 def tail_of(count=6, kind=lines, nodes=(A, B, C), last=A, **settings):
-    """A job with all maps done in two seconds each but one, which runs on ``last``; the slots of
-    the others are free."""
+    """Run a job until only one map attempt remains, and return the cluster and that attempt.
+
+    The straggler runs on the node ``last``. All other map tasks take two seconds each.
+    """
     cluster = cluster_of(job(*map(kind, range(count))), **settings)
     cluster.join(*nodes, slots=2)
     while True:
@@ -37,7 +39,7 @@ def tail_of(count=6, kind=lines, nodes=(A, B, C), last=A, **settings):
 
 
 def pass_time(cluster, seconds, bytes_in=None):
-    """Nodes give heartbeats; ``bytes_in`` says how far attempts are by then."""
+    """Advance the clock while nodes send heartbeats. ``bytes_in`` maps attempts to progress."""
     for _ in range(round(seconds * 4)):
         cluster.now_s += 0.25
         for at, node in list(cluster.nodes.items()):
@@ -47,7 +49,7 @@ def pass_time(cluster, seconds, bytes_in=None):
 
 
 def backups_of(cluster):
-    """(node, attempt) of those begun as backups."""
+    """Return (node, attempt) for each backup attempt."""
     by_task, result = {}, []
     for start in cluster.all_starts:
         if (start.attempt.phase, start.attempt.task) in by_task:
@@ -68,7 +70,8 @@ def test_straggler_gets_backup_on_another_node_and_counts_once():
     cluster.feed(cluster.end(at, backup))
     assert [(stop.node, stop.attempt) for stop in cluster.stops] == [(A, slow)]
     cluster.settle()
-    cluster.check_result()  # its counters, too
+    # This also checks the counters.
+    cluster.check_result()
 
 
 def test_backup_is_stopped_if_original_attempt_finishes_first():
@@ -76,7 +79,8 @@ def test_backup_is_stopped_if_original_attempt_finishes_first():
     pass_time(cluster, 5 * TASK_S)
     [(at, backup)] = backups_of(cluster)
     cluster.take_all()
-    late = cluster.end(at, backup)  # it ends before the stop gets there
+    # The backup finishes before it receives the stop order.
+    late = cluster.end(at, backup)
     cluster.feed(cluster.end(A, slow))
     assert [(stop.node, stop.attempt) for stop in cluster.stops] == [(at, backup)]
     assert cluster.scheduler.ledger.maps[slow.task].winner == slow
@@ -98,7 +102,8 @@ def test_no_backup_starts_while_tasks_are_queued():
     cluster = cluster_of(job(*map(lines, range(40))))
     cluster.join(A, B, slots=1)
     cluster.take_all()
-    for _ in range(12):  # B works on, A does not
+    # B keeps finishing tasks, while A is stuck.
+    for _ in range(12):
         pass_time(cluster, TASK_S)
         for at, id_ in cluster.running():
             if at == B:
@@ -117,13 +122,15 @@ def test_task_queued_for_another_node_does_not_prevent_backup():
     pass_time(cluster, TASK_S)
     cluster.feed(cluster.end(b, other))
     cluster.take_all()
-    cluster.end_one("map", 2, died())  # at B, so it waits for A, which is busy
+    # Task 2 fails on B, so its retry waits for A, which is busy.
+    cluster.end_one("map", 2, died())
     assert [task.index for task in cluster.scheduler.map_queue] == [2]
     pass_time(cluster, 5 * TASK_S)
     [(at, backup)] = backups_of(cluster)
     assert (at, backup.task) == (B, slow.task)
     cluster.take_all()
-    cluster.feed(cluster.end(B, backup))  # which frees A
+    # The backup wins, which frees A's slot.
+    cluster.feed(cluster.end(B, backup))
     assert cluster.all_starts[-1].node == a
     cluster.settle()
     cluster.check_result()
@@ -132,7 +139,8 @@ def test_task_queued_for_another_node_does_not_prevent_backup():
 def test_slow_progress_triggers_early_backup():
     cluster, slow = tail_of()
     already_s = cluster.now_s - cluster.scheduler.attempts[slow].since_s
-    pass_time(cluster, 0.5, {slow: 10})  # a tenth of its 100 bytes
+    # The attempt has read only 10 of its 100 bytes.
+    pass_time(cluster, 0.5, {slow: 10})
     assert already_s + 0.5 < 2 * TASK_S
     assert len(backups_of(cluster)) == 1
 
@@ -142,7 +150,8 @@ def test_nearly_finished_task_that_makes_progress_gets_no_backup():
     pass_time(cluster, 6 * TASK_S, {slow: 1})
     assert len(backups_of(cluster)) == 1
     cluster, slow = tail_of()
-    for moved in range(30):  # late, but with little left, and it moves
+    # The attempt is overdue, but it is nearly finished and still making progress.
+    for moved in range(30):
         pass_time(cluster, 0.25, {slow: 80 + moved // 2})
     assert not backups_of(cluster)
 
@@ -154,7 +163,7 @@ def test_task_stalled_near_completion_gets_backup():
 
 
 def test_backup_threshold_scales_with_task_size():
-    """A reduce task of ten times the bytes is expected to take ten times as long."""
+    """A task with ten times as much input is expected to take ten times as long."""
     cluster, slow = tail_of()
     attempt = cluster.scheduler.attempts[slow]
     attempt.size_bytes *= 10
@@ -275,19 +284,22 @@ def test_short_tasks_are_not_queued_on_nodes_if_few_remain():
         cluster.take_all()
         cluster.feed(cluster.end(*cluster.running()[0]))
     assert cluster.scheduler.nodes.has_short_tasks
-    assert len(cluster.scheduler.map_queue) == 2  # for whoever is free first
+    # The master keeps the last tasks for whichever node becomes free first.
+    assert len(cluster.scheduler.map_queue) == 2
 
 
 def queue_beside_an_idle_node(backups):
-    """Returns the cluster, and an attempt that has waited on A for too long while C is idle."""
+    """Return a cluster, and an attempt that has been queued on A for too long while C is idle."""
     cluster = cluster_of(job(*map(lines, range(3))), backups=backups)
-    cluster.join(A, slots=1)  # so that one task waits behind another
+    # With a single slot, the second task is queued behind the first.
+    cluster.join(A, slots=1)
     cluster.take_all()
     waiting = cluster.all_starts[1].attempt
     assert [start.node for start in cluster.all_starts] == [A, A]
     cluster.join(B, C, slots=1)
     cluster.take_all()
-    assert len(cluster.all_starts) == 3  # not at once
+    # The queued task does not move immediately.
+    assert len(cluster.all_starts) == 3
     pass_time(cluster, 1.5)
     return cluster, waiting
 
@@ -385,13 +397,13 @@ def test_permanent_failure_in_backup_fails_job():
 
 
 def attempts_at(cluster, attempt):
-    """How often the attempt's task was begun."""
+    """Return how many times the attempt's task has been started."""
     tasks = [(start.attempt.phase, start.attempt.task) for start in cluster.all_starts]
     return tasks.count((attempt.phase, attempt.task))
 
 
 def lagging_reduce():
-    """A job whose reduce tasks are done but for one, which runs on A."""
+    """Run a job until one reduce attempt remains, on A. Return the cluster and that attempt."""
     cluster = cluster_of(job(*map(lines, range(4))))
     cluster.join(A, B, C, slots=2)
     cluster.settle("reduce")
@@ -435,7 +447,7 @@ def test_slow_reduce_task_gets_backup():
 
 
 def queue_behind_others(cluster):
-    """The start that was sent last waits at its node for a slot that another job has."""
+    """Report that the latest attempt is queued on its node behind another job's tasks."""
     start = cluster.starts[-1]
     cluster.take(start)
     cluster.now_s += 0.001
@@ -464,7 +476,8 @@ def test_task_rarely_moves_if_other_jobs_occupy_all_slots():
     queue_behind_others(cluster)
     assert not cluster.starts, "both nodes have just said that they are taken"
     moves = 0
-    for _ in range(400):  # a hundred seconds
+    # Simulate 100 seconds.
+    for _ in range(400):
         pass_time(cluster, 0.25)
         while cluster.starts:
             queue_behind_others(cluster)
@@ -478,7 +491,8 @@ def test_task_stays_on_busy_node_once_started():
     queue_behind_others(cluster)
     start = queue_behind_others(cluster)
     for _ in range(20):
-        cluster.tick()  # the heartbeats say how far it is
+        # Heartbeats report progress, which shows that the attempt has started.
+        cluster.tick()
     assert cluster.running() == [(start.node, start.attempt)]
     assert len(cluster.all_starts) == 2
 

@@ -1,4 +1,4 @@
-"""The shares of a stage's concurrency and rate, and the tasks that get them."""
+"""A stage's concurrency and rate limits are divided into quotas for its attempts."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Worker:
 
 
 class Story:
-    """Workers that use all that they are allowed, and messages that are late or lost."""
+    """Simulates workers that use their full quotas, with delayed and lost messages."""
 
     def __init__(self, seed):
         self.random, self.now_s, self.number = random.Random(seed), 0.0, 0

@@ -47,7 +47,7 @@ def test_empty_record_decodes_to_initial_state():
 
 
 def test_records_from_version_0_1_can_be_decoded():
-    """They also say whether ints were added up, in the last field of a win and of a state."""
+    """Version 0.1 stored an extra trailing flag for whether ints had been summed."""
     assert JobState.decode(msgspec.msgpack.encode([[3, 7], None, "", False])) == JobState((3, 7))
     win = [4, 1, 2, NODE, "job/map/4.2.1", [0, 5], Counts(1, 2), TALLY, True]
     (result,) = Shard.decode(msgspec.msgpack.encode([[win], [], []])).maps

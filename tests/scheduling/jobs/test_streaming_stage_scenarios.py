@@ -1,4 +1,4 @@
-"""Stories of a scheduler whose stage streams: rule 12."""
+"""Scheduling of a stage that streams its results (scheduler rule 12)."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,7 @@
-"""Records that take long use all slots, as if each were a task; those that don't stay together.
+"""Task sizing spreads slow records over all slots, and keeps fast records in large tasks.
 
-Workers are simulated here by the clock alone: each takes its records one after another, and gives
-back what it has not begun as a real one does (``messages/work.py``).
+Workers are simulated in virtual time. Each processes its records in order, and releases unstarted
+records like a real worker (see ``messages/work.py``).
 """
 
 import heapq
@@ -38,34 +38,37 @@ from map_reduce.scheduling.jobs.task_sizer import TaskSizer
 from simulation.jobs.checks import SchedulerCheck
 
 LATENCY_S = 0.002
-"""Of an order or a report."""
+"""The network delay of an order or a report."""
 
 LOOKS_S = 0.05
 BATCH = 2000
-"""Lines that are read at a time, and so known to be there."""
+"""The number of lines that a simulated worker reads at a time."""
 
 
 @dataclass(eq=False)
 class Run:
-    """An attempt in a slot."""
+    """A simulated attempt that occupies a slot."""
 
     start: Start
     began_s: float
-    ends_s: list[float]  # of its records
+    # The finish time of each record.
+    ends_s: list[float]
     first: int
     stopped: bool = False
     rest: Rest | None = None
 
 
 class Cluster:
-    """Runs a job whose records take so many seconds, by split."""
+    """Simulates a job. Each split is a list of record durations, in seconds."""
 
     def __init__(self, splits, slots, nodes=1, text=False, batch=BATCH, estimate=1.0):
         self.splits = splits
         self.batch = batch
         self.text = text
-        self.estimate = estimate  # of the lines that are left, as a multiple of the truth
-        self._told = set()  # of idle slots
+        # The ratio of the estimated number of remaining lines to the true number.
+        self.estimate = estimate
+        # The attempts that have been notified of idle slots.
+        self._told = set()
         self.now_s = 0.0
         self.tasks = 0
         self.mapped = [[0] * len(split) for split in splits]
@@ -75,7 +78,8 @@ class Cluster:
         self._free = {member(port): slots for port in range(nodes)}
         self._waiting = {at: [] for at in self._free}
         self._runs = {}
-        self._here = {at: {} for at in self._free}  # attempts that were taken and have not ended
+        # Each node's accepted but unfinished attempts.
+        self._here = {at: {} for at in self._free}
         kind = self._lines if text else self._items
         self.scheduler = scheduler_of(job(*(kind(n) for n in range(len(splits)))), backups=False)
         self.watch = SchedulerCheck(self.scheduler)
@@ -91,7 +95,7 @@ class Cluster:
         heapq.heappush(self._heap, (self.now_s + seconds, next(self._order), call, args))
 
     def run(self):
-        """The seconds until the job is done."""
+        """Run the job, and return its duration in simulated seconds."""
         self.later(0.25, self._tick)
         while self.done_s is None:
             self.now_s, _, call, args = heapq.heappop(self._heap)
@@ -183,7 +187,7 @@ class Cluster:
         self.later(run.ends_s[-1] - self.now_s, self._finish, run)
 
     def _finish(self, run):
-        """Its records are done, if none was given back since that was foreseen."""
+        """Finish an attempt, unless it was stopped or its end time has changed."""
         if run.stopped or (run.ends_s and self.now_s < run.ends_s[-1] - 1e-9):
             return
         if run.rest is not None and self.now_s > run.ends_s[-1] + 1e-9:
@@ -213,7 +217,7 @@ class Cluster:
 
 
 def by_pool(records, slots):
-    """The seconds that a pool of so many processes takes which gives them out one by one."""
+    """Return the duration on an ideal process pool that assigns records one at a time."""
     free_s = [0.0] * slots
     for seconds in records:
         heapq.heapreplace(free_s, free_s[0] + seconds)
@@ -221,7 +225,7 @@ def by_pool(records, slots):
 
 
 def cut(records, slots):
-    """As a client cuts items: a few chunks for each slot, of 16 items at least."""
+    """Split records as the client does: up to four chunks per slot, of about 16 or more items."""
     chunks = max(1, min(4 * slots, len(records) // 16))
     size = -(-len(records) // chunks)
     return [records[start : start + size] for start in range(0, len(records), size)]

@@ -1,4 +1,4 @@
-"""The time left goes by the work that is done, at the pace that the present master has seen."""
+"""The remaining time is estimated from the progress rate that the current master has observed."""
 
 import pytest
 
@@ -26,7 +26,8 @@ def test_estimated_range_contains_true_time_for_uniform_records(step_s, waited_s
 
 
 def test_estimate_ignores_progress_rate_of_earlier_masters():
-    def share_at(at_s):  # adopted attempts report a moment after the ledger is read
+    # Progress jumps shortly after the takeover, when the adopted attempts first report.
+    def share_at(at_s):
         return 0.3 if at_s < 5000.5 else 0.5 + (at_s - 5000) / 100
 
     assert estimates(share_at, 5020, from_s=5000)[5010].likely_s == pytest.approx(40)

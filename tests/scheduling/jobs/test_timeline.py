@@ -1,4 +1,4 @@
-"""The timeline of a job's attempts: exact for a few, bounded for many."""
+"""A job's timeline shows attempts individually, or merges them if there are too many."""
 
 from __future__ import annotations
 
@@ -50,8 +50,10 @@ def test_many_short_attempts_are_merged_into_few_spans_and_all_counted() -> None
     timeline = keeper.snapshot([], 5000.0)
     assert len(timeline.spans) <= 50
     assert attempts_of(timeline) == 10_000
-    assert timeline.hidden == 2000  # those of the fifth slot
-    assert "failed" in {span.kind for span in timeline.spans}  # which others do not hide
+    # The attempts in the fifth slot are not displayed.
+    assert timeline.hidden == 2000
+    # Failures remain visible after spans are merged.
+    assert "failed" in {span.kind for span in timeline.spans}
     assert sum(span.busy_ms for span in timeline.spans) == pytest.approx(8000 * 400, rel=0.01)
 
 
@@ -78,7 +80,6 @@ def test_progress_samples_of_long_job_are_downsampled() -> None:
 
 
 def test_attempts_in_same_slot_never_overlap() -> None:
-    """No two attempts are in a slot at a time, whatever order they end in."""
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), member(2), slots=3)
     cluster.settle()

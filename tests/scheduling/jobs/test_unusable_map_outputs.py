@@ -6,11 +6,11 @@ from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 A, B, C = member(1), member(2), member(3)
 SPLITS = 12
 USELESS = [task for task in range(SPLITS) if task % 3]
-"""The tasks whose first outputs the fakes cannot use."""
+"""The map tasks whose first outputs the fake reduce tasks reject."""
 
 
 def reducing(*members, **settings):
-    """A cluster whose reduce tasks run, and will find useless outputs."""
+    """Return a cluster whose running reduce tasks will reject some map outputs."""
     cluster = FakeCluster(scheduler_of(job(*map(items, range(SPLITS))), **settings))
     cluster.mixed = True
     cluster.join(*members, slots=4)
@@ -21,8 +21,7 @@ def reducing(*members, **settings):
 
 
 def again(cluster):
-    """The tasks of maps that are told that there was an output, in the order in which they are
-    begun."""
+    """Return the map tasks that were rerun with the ``again`` flag, in start order."""
     maps = [start for start in cluster.all_starts if start.attempt.phase == "map"]
     return [start.attempt.task for start in maps if start.work.again]
 

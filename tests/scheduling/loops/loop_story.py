@@ -1,4 +1,4 @@
-"""Plays the driver and the nodes for a scheduler of a loop, one message at a time."""
+"""A test harness that stands in for a loop scheduler's driver and nodes."""
 
 import math
 
@@ -16,7 +16,10 @@ A, B, C = (Member(Address("127.0.0.1", port), 0) for port in (1, 2, 3))
 
 
 class LoopStory:
-    """``slots``: of each node. ``orders`` has all that were given so far, with their nodes."""
+    """Drives a loop scheduler one message at a time.
+
+    ``slots`` maps each node to its slot count. ``orders`` collects all (node, order) pairs.
+    """
 
     def __init__(
         self,
@@ -68,7 +71,7 @@ class LoopStory:
 
     @property
     def answered(self):
-        """The items that have outcomes, as often as they have one."""
+        """Return the sorted indices of the items with outcomes, including any duplicates."""
         return sorted(n for one in self.ledger.outcomes for n in range(one.first, one.end))
 
 

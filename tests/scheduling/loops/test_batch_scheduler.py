@@ -1,4 +1,4 @@
-"""Stories of the scheduler for loops without limits for calls."""
+"""Scenarios for the batch scheduler, which runs loops that have no call limits."""
 
 import pytest
 from loop_story import A, B, C, LoopStory, failed_at
@@ -44,7 +44,7 @@ def started(orders):
 
 
 def stopped(orders):
-    """Return the batches whose attempts are to stop, and whether only if these wait."""
+    """Return (batch number, ``if_waiting``) for each stop order."""
     stops = (order for _, order in orders if isinstance(order, StopAttempt))
     return [(order.attempt.task, order.if_waiting) for order in stops]
 
@@ -332,7 +332,7 @@ TIMEOUT = Failed(Failure("TaskTimeoutError", "the item took too long"), True)
 
 
 def fail_first_item(slots, failed=CRASH, **rules):
-    """Return a story in which item 0 has failed, and later items have all slots."""
+    """Return a scenario in which item 0 has failed, and later items occupy all slots."""
     story = LoopStory({A: slots}, **rules)
     story.add(*[1] * (slots + 2))
     end(story, 0, failed)

@@ -1,4 +1,4 @@
-"""Stories of the scheduler for loops with limits for calls."""
+"""Scenarios for the call stream scheduler, which runs loops that have call limits."""
 
 import pytest
 from loop_story import A, B, LoopStory, failed_at
@@ -17,7 +17,7 @@ CRASH = Failed(Failure("WorkerDiedError", "the worker process ended"), True)
 
 
 class Lane:
-    """What a worker gets and sends."""
+    """Simulates the worker's side of a call stream."""
 
     def __init__(self, story, node, order):
         self.story, self.node, self.order, self.id = story, node, order, order.attempt
@@ -57,7 +57,7 @@ def lanes_of(story):
 
 
 def begin(slots, items, *limits, calls_max=None, **settings):
-    """Return a story with these items, and its lanes, which have begun."""
+    """Return a scenario with this many items, followed by its started call streams."""
     story = LoopStory(slots, CallLimits(*limits, calls_max=calls_max), **settings)
     story.add(*[1] * items)
     for lane in lanes_of(story):
@@ -221,7 +221,8 @@ def test_unused_call_budget_is_reassigned_before_loop_fails():
     first.report(admitted=1, waiting=1, wanted=2, started=2)
     second.end(MapOutput("", (), Counts(calls_started=1)))
     story.tick(0.1)
-    lanes_of(story)[2].report()  # it waits for a slot, and gives its call back
+    # The third stream is still waiting for a slot, so it releases its call budget.
+    lanes_of(story)[2].report()
     story.tick(0.1)
     assert (first.allowance.total, story.ledger.failure) == (3, None)
     first.report(admitted=1, waiting=1, wanted=2, started=3)
@@ -283,8 +284,10 @@ def test_retry_preempts_later_calls_unless_bad_items_are_skipped(skips):
     story.tick(2 * URGENT_WAIT_S)
     assert stopped(story) == ([] if skips else [lane.id])
     if not skips:
-        lane.answer(1)  # this was under way
-        assert len(lanes_of(story)) == 1  # its calls can still be in flight
+        # This response was already in flight.
+        lane.answer(1)
+        # No replacement starts yet, because the stopped stream's calls can still be running.
+        assert len(lanes_of(story)) == 1
         story.tick(1.5)
         (successor := lanes_of(story)[1]).begin()
         assert successor.fed == [0, 1]
@@ -307,7 +310,8 @@ def test_retry_is_not_queued_behind_later_call():
     story.add(1)
     first.end(CRASH)
     story.tick(0.1)
-    story.tick(10)  # the new lane loads a model
+    # The new stream is slow to start, as if it were loading a model.
+    story.tick(10)
     (successor := lanes_of(story)[2]).begin()
     assert (second.fed, successor.fed, stopped(story)) == ([1], [0], [])
 

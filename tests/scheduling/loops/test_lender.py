@@ -1,4 +1,4 @@
-"""A node's lender, with a pool that runs nothing."""
+"""The lender, which runs a loop's attempts on a node, tested with a fake worker pool."""
 
 import shutil
 import threading
@@ -243,7 +243,8 @@ def test_late_orders_from_old_connection_do_not_affect_new_connection(node):
     def overtake():
         node.refusal = str
         newer.start()
-        newer.join(0.05)  # the answer must be the same whether or not it waits for the old link
+        # The result must not depend on whether the new connection waits for the old one.
+        newer.join(0.05)
         return ""
 
     node.order(0, PUT_CODE)
@@ -282,7 +283,7 @@ def test_cancellation_during_order_processing_takes_effect(node):
 
 @pytest.fixture
 def leave(node, monkeypatch):
-    """Lets enough time pass without a request. The script still attends with these links."""
+    """A function that times out all client connections, except those passed to it."""
 
     def sweep(*links):
         with monkeypatch.context() as patch:
@@ -335,7 +336,8 @@ def test_loop_of_absent_script_can_be_cancelled(node, leave):
 
 
 def test_call_results_are_retained_while_script_is_disconnected(node, leave):
-    allowance = Allowance(lease_s=-60.0)  # it has run out
+    # This lease has already expired.
+    allowance = Allowance(lease_s=-60.0)
     lane = LaneWork(CallWork(CallLimits(2), allowance))
     node.order(0, PUT_CODE, start(0, lane), start(1, lane), start(2, LANE))
     for task in node.pool.tasks[::2]:
@@ -400,7 +402,7 @@ CACHED_LANE = LaneWork(CallWork(CallLimits(2, cache_key="key"), Allowance()))
 
 
 def leave_open_journal(node, task, *sizes):
-    """Hand over what a worker has left: a row with a result of each size."""
+    """Pass the node a worker's unfinished journal, with one result of each given size."""
     journal = JournalWriter(node.folder / "journal", (), lambda *_: None, node.folder / "open")
     for number, size in enumerate(sizes):
         journal.add(JournalRow(number, b"", b"", False, False, bytes(size), {}, []))

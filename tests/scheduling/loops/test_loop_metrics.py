@@ -1,4 +1,4 @@
-"""A loop estimates the time that it still needs, as a job does."""
+"""A loop estimates its remaining time."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from map_reduce.scheduling.loops.metrics import LoopMetrics
 
 
 def estimate(length, reused_per_s=0):
-    """Return the estimate after ten seconds with one call in each."""
+    """Return the estimate after ten seconds at one call per second."""
     metrics, ledger = LoopMetrics(0.0, length), LoopLedger()
     for now_s in range(1, 11):
         ledger.items_done += 1

@@ -13,8 +13,11 @@ FAILED = FailureStreak(failures=1, outages=1, error="HTTP 503")
 
 
 def is_stopped(items, *, seed=None, call_s=0.0):
-    """Run items that fail ("x"), succeed ("o") or are cached ("c"). With a seed, the calls finish
-    in random order."""
+    """Return whether a sequence of items is detected as an outage.
+
+    Items fail ("x"), succeed ("o") or are cached ("c"). With a seed, the calls finish in random
+    order.
+    """
     detector, calls = OutageDetector(CONCURRENCY), []
     for index, item in enumerate(items):
         if item == "c":

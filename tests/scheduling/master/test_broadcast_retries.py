@@ -1,4 +1,4 @@
-"""A message to all nodes, such as the end of a job, also reaches busy ones."""
+"""Broadcasts, such as the notification that a job has finished, are retried for busy nodes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""State that several threads share is used only with its lock held.
+"""Shared job state is accessed only with its lock held.
 
-Nobody notices a lock that is not taken until two threads meet, which may take a year. So whole jobs
-are simulated, where one thread is all nodes, and what a lock guards checks that this one is held.
+A missing lock rarely causes a visible race. These tests therefore simulate whole jobs in one
+thread, with wrappers that assert on every access that the lock is held.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ pytestmark = pytest.mark.long
 
 
 class LockChecked:
-    """An object whose attributes are looked up with the lock held."""
+    """A proxy that asserts that a lock is held on every attribute access."""
 
     def __init__(self, what: Any, lock: Any) -> None:
         self.__dict__.update(_what=what, _lock=lock)
@@ -54,7 +54,7 @@ LOCKED_IN_MASTER = {"_writing", "_pending_batch", "_is_waiting", "_end_notice"}
 
 
 class GuardedMailbox(Mailbox[Any]):
-    """Its attributes change with its lock held."""
+    """A mailbox that asserts that its lock is held whenever an attribute is set."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -67,7 +67,7 @@ class GuardedMailbox(Mailbox[Any]):
 
 
 class GuardedMaster(JobMaster):
-    """Its attributes change with their lock held."""
+    """A master that asserts that its lock is held whenever a guarded attribute is set."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -80,7 +80,7 @@ class GuardedMaster(JobMaster):
 
 
 class GuardedState(MasterState):
-    """All its attributes change with its lock held, and its progress is read with it."""
+    """Master state that asserts that its lock is held for all writes and for ``progress``."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
@@ -97,7 +97,7 @@ class GuardedState(MasterState):
 
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The masters and attempts of all nodes that are simulated meanwhile."""
+    """Add lock assertions to simulated nodes, and collect their registries and task runners."""
     instances: list[Any] = []
 
     def after(kind: type, then: Any) -> None:
@@ -130,7 +130,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 class AnyLock(list[Any]):
-    """One of several locks: there is one thread, which holds that of the node that it is."""
+    """Counts as locked if any node's lock is held. The simulation runs one node at a time."""
 
     def locked(self) -> bool:
         return any(lock.locked() for lock in self)
@@ -174,7 +174,7 @@ def test_shared_state_is_accessed_with_lock_held_during_failures(made: list[Any]
 
 
 def ask_masters(node: MasterRegistry) -> None:
-    """Make the rare calls, which come when the job is over."""
+    """Exercise the registry methods that are only called after a job has finished."""
     [job_id] = dict.keys(node.watcher._jobs)
     node.of(job_id).status(GetJob(job_id))
     node.watcher.status(GetJob(job_id))

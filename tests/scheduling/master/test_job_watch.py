@@ -13,7 +13,7 @@ A, B = (Member(Address("10.0.0.1", port), 1) for port in (1, 2))
 
 
 def watching(master=A, epoch=1):
-    """A watch that has read once, at 0 s, that ``master`` is master, and has heard it since."""
+    """Return a watch that has read the lease and received the master's response at time 0."""
     watch = JobWatch(LEASE_S, 0.0)
     watch.update_from_record(Lease(epoch, master), 5, 0.0)
     watch.record_response(epoch, 0.0)
@@ -21,7 +21,7 @@ def watching(master=A, epoch=1):
 
 
 def run(watch, until_s, rank=0, version=5, lease=None, start_s=0.0):
-    """Step every 0.1 s, and read the record when it says so; when it takes over, or None."""
+    """Step the watch every 0.1 s, and return the time of its takeover, or None."""
     for tenth in range(int(start_s * 10), int(until_s * 10)):
         now_s = tenth / 10
         step = watch.step(now_s, rank)

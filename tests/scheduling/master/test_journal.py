@@ -1,4 +1,4 @@
-"""A job's records, as a master writes them, on replicas that die."""
+"""The master's journal writes a job's state to replicated records, despite replica failures."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def spec_of(ring, splits=600, partitions=PARTITIONS):
 
 
 class Writer:
-    """A journal whose steps are carried out at once, with the records of a node."""
+    """Wraps a journal, and runs its operations synchronously on a node's record service."""
 
     def __init__(self, records, birth, me):
         self.clock = Clock()
@@ -104,7 +104,8 @@ def test_long_job_creates_all_shards_in_batches(ring):
     clock.now += CREATE_SHARDS_AFTER_S
     journal.renew()
     assert written(ring, birth, spec) == every[:SHARDS_PER_ROUND_MAX]
-    journal.write(of_shards(1, "maps/1"))  # a master that is busy writing does not renew
+    # Writes must create shards too, because a master that keeps writing never calls ``renew``.
+    journal.write(of_shards(1, "maps/1"))
     assert written(ring, birth, spec) == every
 
 
@@ -153,7 +154,7 @@ def test_shard_creation_is_idempotent_and_new_master_fences_old_master(ring):
 
 
 class Refusing:
-    """Records, but for one that cannot be reached."""
+    """Wraps a record service, and makes one record unreachable."""
 
     def __init__(self, records, name):
         self.name = name
@@ -250,7 +251,8 @@ def test_journal_operations_are_mutually_exclusive(ring):
     assert first.send(next(first).lock.acquire()).record.name.endswith("maps/0")
     turn = next(second).lock
     assert not turn.acquire(blocking=False)
-    first.close()  # it has ended, or failed
+    # Closing the operation releases the lock, as success or failure would.
+    first.close()
     assert turn.acquire(blocking=False)
 
 

@@ -1,4 +1,4 @@
-"""The requests that a node holds: which, how many, and when they are answered."""
+"""Long polls: which requests a node keeps open, how many, and when it responds."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from map_reduce.scheduling.master.long_poll import (
 
 
 class Board:
-    """What there is news of."""
+    """A ``LongPolls`` instance, with a set of the jobs that have pending updates."""
 
     def __init__(self, holds_max: int = 3) -> None:
         self.changes = ChangeListeners()
@@ -86,7 +86,8 @@ def test_change_during_initial_check_is_not_missed() -> None:
     board = Board()
 
     def look(message: GetJob) -> bool:
-        board.changes.notify(message.job_id)  # after the look, before the wait
+        # The change occurs after the check, but before the wait starts.
+        board.changes.notify(message.job_id)
         return False
 
     hold = LongPolls(board.changes, look, bool, holds_max=1).try_hold(

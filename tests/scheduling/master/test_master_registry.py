@@ -1,4 +1,4 @@
-"""The masters of a node, in a simulated ring."""
+"""A node's registry of job masters, in a simulated ring."""
 
 from __future__ import annotations
 

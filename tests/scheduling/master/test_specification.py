@@ -1,4 +1,4 @@
-"""How much of a client's specification a node reads into its memory."""
+"""A node rejects oversized and invalid job specifications."""
 
 from __future__ import annotations
 

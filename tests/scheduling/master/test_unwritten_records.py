@@ -1,4 +1,4 @@
-"""Nodes leave for good while a job has records that were never written."""
+"""Nodes leave permanently while some of a job's records have never been written."""
 
 import threading
 

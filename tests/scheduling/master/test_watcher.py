@@ -1,4 +1,4 @@
-"""The watcher of a node, with a driver that runs its steps one after another."""
+"""The watcher, which takes over a job if its master fails, tested with a synchronous driver."""
 
 from __future__ import annotations
 
@@ -57,18 +57,21 @@ class Me(NamedTuple):
 
 
 class World:
-    """The driver, the clock and the store of one watcher, and all that it hears."""
+    """A fake driver, clock and store for one watcher, which also records its callbacks."""
 
     def __init__(self, plan: StagePlan | None = None, *, is_default: bool = False) -> None:
         self.now = 100.0
         self.lease = Lease(1, MASTER, LEASE_S, JobState().encode())
         self.version = 1
-        self.epoch: int | None = 1  # what the master answers; None: its process has ended
+        # The epoch in the master's responses, or None if its process has exited.
+        self.epoch: int | None = 1
         self.ended: list[tuple[Address, bool]] = []
         self.taken: list[int] = []
         self.past: list[Any] = []
-        self.readable = True  # the job's record
-        self.final: bytes | None = None  # this node's copy, if it is known to be final
+        # Whether the job's record can be read.
+        self.readable = True
+        # This node's copy of the job's record, if that copy is known to be final.
+        self.final: bytes | None = None
         self.deleted = False
         self._steps: deque[Any] = deque()
         spec = JobSpec(
@@ -121,7 +124,7 @@ class World:
         self._steps.append(steps)
 
     def rounds(self, seconds: float) -> None:
-        """So long, with a round four times a second."""
+        """Advance the clock, and run a watcher step every 0.25 s."""
         until = self.now + seconds
         while self.now < until:
             self.watcher.step()
@@ -163,7 +166,7 @@ class World:
 
 @pytest.fixture
 def world(monkeypatch):
-    """Every change of what is known of a job is made with the watcher's lock held."""
+    """A ``World`` that asserts that watched jobs change only with the watcher's lock held."""
 
     class Guarded(watcher._WatchedJob):
         def __setattr__(self, name, value):
@@ -341,7 +344,8 @@ def test_pipeline_status_lists_stages_even_without_master():
     world = World(
         StagePlan((Stage("count", (StageInput(),)), Stage("sort", (StageInput(1),))), (0,), 1)
     )
-    world.watcher.status(GetJob(JOB))  # it reads the specification only when it is asked
+    # The first status request makes the watcher load the job's specification.
+    world.watcher.status(GetJob(JOB))
     world.rounds(LEASE_S)
     stages = world.watcher.status(GetJob(JOB)).progress.stages
     assert [stage.name for stage in stages] == ["count", "sort"]

@@ -1,4 +1,4 @@
-"""A busy node works for a few new jobs at a time."""
+"""Admission control limits the number of new jobs that a busy node runs concurrently."""
 
 from scheduling_fakes import member
 
@@ -31,7 +31,7 @@ def order(job, task=0):
 
 
 class Node:
-    """Every seat has a job with one attempt."""
+    """A task runner at its admission limit, with one attempt for each admitted job."""
 
     def __init__(self, slots=2):
         self.now_s = 0.0

@@ -1,4 +1,4 @@
-"""The requests that fetch a reduce task's sources, if answers come in any order or not at all."""
+"""Planning of shuffle fetch requests, with reordered and failed responses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PREFIX = "job/map/"
 
 
 def work_of(shapes):
-    """A source for each (node, offset, length)."""
+    """Return reduce work with one source for each (node, offset, length)."""
     sources = [
         Source(NODES[node], f"{PREFIX}{number}", offset, length)
         for number, (node, offset, length) in enumerate(shapes)
@@ -25,7 +25,7 @@ def work_of(shapes):
 
 
 def content(name, offset, length):
-    """What stands in a map output: no two bytes near each other are alike, here or elsewhere."""
+    """Return fake map output that varies with the name and offset, to expose misplaced bytes."""
     number = int(name.removeprefix(PREFIX))
     return bytes((number * 83 + place * 7) % 251 for place in range(offset, offset + length))
 

@@ -19,8 +19,10 @@ from map_reduce.scheduling.runner.fetch_window import (
 
 
 def over_a_link(pace, bytes_per_s, nodes, answers, latency_s=0.0):
-    """Ask over a link that so many nodes use in the same way; how many bytes each answer had, and
-    how many were under way."""
+    """Simulate requests over a link that ``nodes`` nodes share equally.
+
+    Return (size, requests in flight) for each response.
+    """
     came = []
     while len(came) < answers:
         size, under_way = pace.bytes_max, pace.in_flight_max
@@ -48,7 +50,8 @@ def test_fetch_window_avoids_timeouts_on_slow_link(bytes_per_s, nodes):
         (500_000, 1, (256 << 10, 1)),
         (500_000, 2, (128 << 10, 1)),
         (500_000, 9, (BYTES_MIN, 1)),
-        (14_000, 2, (BYTES_MIN, 1)),  # as the module's text reckons
+        # Very slow links still work at the minimum request size.
+        (14_000, 2, (BYTES_MIN, 1)),
         (60_000, 9, (BYTES_MIN, 1)),
     ],
 )
@@ -69,7 +72,8 @@ def test_slow_response_limits_concurrency_to_one_request():
     assert pace.in_flight_max == IN_FLIGHT_MAX
     pace.record_response(1000, SLOW_S + 0.1)
     assert pace.in_flight_max == 1
-    pace.record_response(1000, QUICK_S)  # neither slow nor quick
+    # An intermediate response time leaves the limit unchanged.
+    pace.record_response(1000, QUICK_S)
     assert pace.in_flight_max == 1
     pace.record_response(1000, 0.001)
     assert pace.in_flight_max == IN_FLIGHT_MAX

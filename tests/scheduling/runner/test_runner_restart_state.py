@@ -1,4 +1,4 @@
-"""What a node keeps of jobs over a restart, and when it deletes that."""
+"""The job data that a task runner restores after a restart, and when that data is deleted."""
 
 import pytest
 

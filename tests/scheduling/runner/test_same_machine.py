@@ -1,4 +1,4 @@
-"""Map outputs in other nodes' files: read in place or requested, but never confused."""
+"""Map outputs of other nodes on the same machine are read directly from disk when that is safe."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def content(name, length):
 
 
 class TwoNodes:
-    """One that has map outputs, and one that fetches them."""
+    """A node that stores map outputs, and a second node that fetches them."""
 
     def __init__(self, folder, host, my_host):
         self.folder = folder
@@ -71,7 +71,7 @@ class TwoNodes:
         return self.twist(request.body, self._answers[type(request.body)](request.body))
 
     def keep(self, number, length):
-        """A source in the middle of a map output."""
+        """Store a map output, and return a source for a byte range in its middle."""
         name = f"job/map/{number}"
         data = content(name, OFFSET + length + 3)
         if length >= FILE_BYTES_MIN:

@@ -1,4 +1,4 @@
-"""Fetching map outputs: how much at a time, lost outputs, and attempts that stop waiting."""
+"""The shuffle client: concurrency limits, lost map outputs and cancelled fetches."""
 
 from __future__ import annotations
 
@@ -62,8 +62,11 @@ def content(name, length):
 
 
 class Peer:
-    """A node that has map outputs. It answers each request at once, or, with ``held``, when the
-    test lets it; ``twist`` may say otherwise."""
+    """A fake node that serves map outputs.
+
+    With ``held``, each request blocks until the test calls ``answer``. ``twist`` is an optional
+    function that overrides responses.
+    """
 
     def __init__(self, network, name, *, held=False, twist=None):
         self.store = MemoryBlockStore()
@@ -106,7 +109,7 @@ class Peer:
 
 
 class World:
-    """A node that fetches, and its peers."""
+    """A node with a shuffle client, and its fake peers."""
 
     def __init__(self, closing, folder):
         self.network = MemoryNetwork()
@@ -115,10 +118,12 @@ class World:
         self.folder = folder
         self.transport = MemoryTransport(self.network)
         self.links = ShuffleLinks()
-        closing.callback(self.links.close)  # after the transport
+        # Callbacks run in reverse order, so the links close after the transport.
+        closing.callback(self.links.close)
         closing.callback(self.transport.close)
         self.unwanted = set()
-        self.seconds = 0.0  # however busy the machine is, answers are as quick as the test says
+        # A fake clock keeps response times independent of the machine's load.
+        self.seconds = 0.0
         self.shuffling = self.shuffling_over(self.transport)
         closing.callback(self.shuffling.close)
 
@@ -130,7 +135,7 @@ class World:
         return order.attempt not in self.unwanted
 
     def peer(self, name, **how):
-        """It is known to be quick, so several requests to it may be under way."""
+        """Add a peer that is already measured as fast, which allows concurrent requests."""
         created = Peer(self.network, name, **how)
         self.links.record_response(created.address, BYTES_MIN // 2, 0.0001)
         self._closing.callback(created.transport.close)
@@ -138,7 +143,7 @@ class World:
         return created
 
     def fetch(self, sources, task=0, shuffling=None):
-        """What the reducer reads, source by source."""
+        """Fetch the sources, and return the bytes of each."""
         order = order_of(sources, task)
         result = (shuffling or self.shuffling).fetch(order, order.work, lambda: self._made(task))
         return [p.read_bytes()[offset : offset + length] for p, offset, length in result]
@@ -149,7 +154,7 @@ class World:
         return folder
 
     def await_waiting(self, address, calls):
-        """Until so many calls wait in the peer's lane for others to end."""
+        """Wait until at least this many calls are queued for the peer."""
         eventually(lambda: self.links.waiting(address) >= calls)
 
     def begin(self, sources, task=0):
@@ -157,7 +162,7 @@ class World:
 
 
 class Fetch:
-    """A fetch in a thread of its own."""
+    """Runs a fetch in a background thread."""
 
     def __init__(self, world, sources, task):
         self._world, self._sources, self._task = world, sources, task
@@ -168,7 +173,7 @@ class Fetch:
     def _run(self):
         try:
             self._came = self._world.fetch(self._sources, self._task)
-        except Exception as error:  # noqa: BLE001  # the test's to look at
+        except Exception as error:  # noqa: BLE001  the test inspects it
             self._error = error
 
     def end(self):
@@ -180,11 +185,12 @@ class Fetch:
 
 
 class Scripted:
-    """A Transport whose answers are the test's."""
+    """A fake transport that returns scripted responses, and then repeats the last one."""
 
     def __init__(self, *answers):
         self._answers = list(answers)
-        self.asked = []  # how many bytes, and with what deadline
+        # (requested bytes, timeout) for each request.
+        self.asked = []
 
     def call(self, peer, request, timeout_s):
         wanted = sum(row[2] for row in request.body.rows)
@@ -196,7 +202,7 @@ class Scripted:
 
 
 class Silence:
-    """A Transport of which nobody hears until the test says that the time is over."""
+    """A fake transport whose calls block until the test makes them time out."""
 
     def __init__(self):
         self.asked = []
@@ -224,7 +230,7 @@ def order_of(sources, task=0):
 
 
 class GuardedFetch(shuffle._ShuffleFetch):
-    """Its plan and its end change with its lock held."""
+    """A fetch that asserts that its lock is held whenever its plan or attributes change."""
 
     def __init__(self, *args):
         super().__init__(*args)
@@ -287,7 +293,8 @@ def test_nodes_are_fetched_concurrently_up_to_per_node_limit(world):
     ]
     for peer in peers:
         peer.await_requests(IN_FLIGHT_MAX)
-        assert not peer.arrived.acquire(blocking=False)  # whoever wants more
+        # The limit applies to both fetches together.
+        assert not peer.arrived.acquire(blocking=False)
     for peer in peers:
         peer.answer(1000)
     for fetch in fetches:
@@ -410,7 +417,8 @@ def test_one_timeout_fails_all_queued_fetches_from_same_node(world):
         with pytest.raises(LostSource, match="no reply") as lost:
             fetch.end()
         assert lost.value.source == source
-    assert silence.arrived.acquire(timeout=WAIT_S)  # who came later waits as long
+    # The later fetch sends its own request, so it gets a full timeout.
+    assert silence.arrived.acquire(timeout=WAIT_S)
     assert silence.asked == [gone, other, gone]
     for node, fetch in ((gone, later), (other, elsewhere)):
         silence.over[node].release()
@@ -453,7 +461,8 @@ def test_fetch_from_new_node_starts_with_one_small_request(world):
     world.await_waiting(peer.address, IN_FLIGHT_MAX - 1)
     assert peer.asked[0].rows[0][2] == BYTES_MIN
     peer.answer(1)
-    peer.await_requests(2)  # and then by more, for more
+    # A fast response increases both the concurrency and the request size.
+    peer.await_requests(2)
     assert peer.asked[1].rows[0][2] == 2 * BYTES_MIN
     peer.answer(1000)
     fetch.end()
@@ -485,11 +494,13 @@ def test_lost_source_aborts_remaining_requests_of_fetch(world):
     lost = Source(other.address, f"{JOB}/map/1", 0, 5)
     fetch = world.begin([silent.keep(f"{JOB}/map/0", 20 * BYTES_MIN), lost])
     with pytest.raises(LostSource) as caught:
-        fetch.end()  # though three requests are under way
+        # The fetch fails without waiting for its in-flight requests.
+        fetch.end()
     assert caught.value.source == lost
     silent.answer(1000)
     world.links.close()
-    assert len(silent.asked) <= IN_FLIGHT_MAX  # those that were on their way already
+    # The peer received only the requests that were already in flight.
+    assert len(silent.asked) <= IN_FLIGHT_MAX
 
 
 def test_stopping_attempt_cancels_only_its_own_fetch(world):

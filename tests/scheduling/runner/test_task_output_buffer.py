@@ -15,7 +15,7 @@ def line(place: int, text: str = "", number: int = 0, task: int = 3) -> WrittenL
 
 
 def read_all(printed: PrintedLines, job_id: str) -> tuple[list[int], int]:
-    """The places of all lines, and how many were cut."""
+    """Return the positions of all retained lines, and the number of dropped lines."""
     places, cut, message, more = [], 0, GetOutput(job_id), True
     while more:
         answer = printed.get_lines(message)

@@ -1,4 +1,4 @@
-"""The executor of a node: accepting attempts, reporting them, and masters that vanish."""
+"""A node's task runner: accepting attempts, reporting outcomes, and handling lost masters."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ WAIT_S = 10
 
 
 class Pool:
-    """Holds what it is given until the test lets it end."""
+    """A fake worker pool that keeps tasks pending until the test finishes them."""
 
     slots = 2
 
@@ -99,16 +99,16 @@ class Pool:
 
 
 class World:
-    """A Transport behind which a master listens, and a clock.
+    """A fake clock, and a fake transport to a master.
 
-    ``received`` has what the master received, each report by itself; ``requests`` how many came at
-    once.
+    ``received`` lists the individual reports, and ``requests`` the number of reports per batch.
     """
 
     def __init__(self):
         self.received = []
         self.requests = []
-        self.reported = threading.Semaphore(0)  # released once a report counts
+        # Released once the runner has recorded a report as acknowledged.
+        self.reported = threading.Semaphore(0)
         self.answer = Done()
         self.arrived = threading.Semaphore(0)
         self.seconds = 0.0
@@ -116,7 +116,8 @@ class World:
         self.inquiries = []
         self.known = None
         self.over = set()
-        self.asked = threading.Semaphore(0)  # for map outputs, which it does not have
+        # Released for each request for map outputs, which this fake does not have.
+        self.asked = threading.Semaphore(0)
         self.may_answer = threading.Event()
         self.may_answer.set()
         self.links = ShuffleLinks()
@@ -200,7 +201,7 @@ def attempts(world, pool, store, tmp_path):
 
 @pytest.fixture
 def tiered(world, pool, tmp_path):
-    """Attempts of a node that keeps what is small in memory, and its store."""
+    """A task runner and its block store, which keeps small blocks in memory."""
     (tmp_path / "fetched").mkdir()
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=100)
@@ -426,7 +427,8 @@ def test_unacknowledged_report_is_resent_with_heartbeats(attempts, pool, world):
     end(pool, order(), Checked())
     assert world.arrived.acquire(timeout=WAIT_S)
     while attempts._reporter._sender.has(MASTER, order().attempt):
-        send_heartbeats(attempts)  # whatever is on its way is not sent a second time
+        # A report that is still in flight is not sent again.
+        send_heartbeats(attempts)
     world.received.clear()
     world.answer = Done()
     send_heartbeats(attempts)
@@ -538,7 +540,7 @@ def adoption(epoch=2, maps=b"", finals=b"", outputs=()):
 
 
 def mapped(attempts, pool, world, tmp_path, task):
-    """An attempt that has ended well and was reported."""
+    """Run a successful map attempt, and return the outcome that the master received."""
     attempts.start(order(task))
     assert pool.arrived.acquire(timeout=WAIT_S)
     path = tmp_path / f"out{task}"
@@ -631,7 +633,8 @@ def test_slow_shuffle_fetches_do_not_delay_reports_of_other_attempts(world, pool
     assert pool.arrived.acquire(timeout=WAIT_S)
     world.may_answer.clear()
     source = Source(Address("slow", 9), "job/map/0.0", 0, 10)
-    for task in range(1, 13):  # more than there are threads for fetching
+    # Start more reduce attempts than there are fetch threads.
+    for task in range(1, 13):
         reduces = order(work=ReduceWork.of(0, 1, 1, (source,)))
         reduces = msgspec.structs.replace(reduces, attempt=AttemptId("job", "reduce", task, 0))
         attempts.start(reduces)
@@ -663,7 +666,8 @@ def test_function_check_fails_and_leaves_no_files_if_code_is_missing(attempts, t
     attempts.check(CheckFunctions("c", Functions(b"", lost, b"d")))
     assert has_verdict.wait(WAIT_S)
     assert attempts.verdict("c").failure.kind == "BlockMissingError"
-    attempts._driver.close()  # returns when the check's thread has ended
+    # Wait for the check's thread to finish.
+    attempts._driver.close()
     assert [*(tmp_path / "fetched").iterdir()] == []
 
 
@@ -746,11 +750,13 @@ def test_function_checks_are_bounded_in_number_and_size(attempts, pool):
     for number in range(CHECKS_KEPT_MAX):
         assert attempts.check(CheckFunctions(f"c{number}", functions)) == Done()
     assert attempts.check(CheckFunctions("more", functions)) == Busy()
-    assert attempts.check(CheckFunctions("c0", functions)) == Done()  # asked once more
+    # A repeated request is accepted even at the limit.
+    assert attempts.check(CheckFunctions("c0", functions)) == Done()
     for _ in range(CHECKS_KEPT_MAX):
         assert pool.arrived.acquire(timeout=WAIT_S)
     pool.assignments[AttemptId("c7", "check", 0, 0)][1](Checked(), None)
-    assert attempts.check(CheckFunctions("more", functions)) == Busy()  # nobody has heard of c7 yet
+    # Check c7 counts against the limit until its verdict has been read.
+    assert attempts.check(CheckFunctions("more", functions)) == Busy()
     assert attempts.verdict("c7") == CheckVerdict(True, None)
     assert attempts.check(CheckFunctions("more", functions)) == Done()
     assert attempts.verdict("c0") == CheckVerdict(False, None)

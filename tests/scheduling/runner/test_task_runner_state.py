@@ -1,4 +1,4 @@
-"""The executor's state: its answers and reports to masters that come and go."""
+"""The task runner's state machine: responses and reports across master takeovers."""
 
 from itertools import count
 
@@ -66,7 +66,8 @@ def test_report_acknowledged_by_old_master_during_takeover_is_resent():
     assert master == FIRST
     answer, _ = here.adopt(adoption())
     assert answer == JobAdopted((first.attempt,), ()), "the new master waits for it"
-    here.reported(first.attempt, message.epoch)  # what the old one took does not count
+    # An acknowledgement from the old master does not count.
+    here.reported(first.attempt, message.epoch)
     master, again = here.report(first, ME)
     assert (master, again.epoch) == (SECOND, 2)
     here.reported(first.attempt, again.epoch)
