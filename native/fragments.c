@@ -6,7 +6,7 @@
 #include "fragments.h"
 #include "pickle_scan.h"
 
-/* User code never receives a fragment, so a fragment cannot be part of a cycle, and needs no garbage collection. */
+/* User code never receives a fragment, so a fragment cannot be part of a cycle, and is never tracked. */
 typedef struct {
     PyObject_HEAD
     PyObject *code, *imports;
@@ -21,7 +21,7 @@ static Py_ssize_t fragment_count;
 PyObject *
 new_fragment(PyObject *code, PyObject *imports)
 {
-    Fragment *fragment = PyObject_New(Fragment, fragment_type);
+    Fragment *fragment = PyObject_GC_New(Fragment, fragment_type);
     if (fragment != NULL) {
         fragment->code = Py_NewRef(code);
         fragment->imports = Py_NewRef(imports);
@@ -53,19 +53,6 @@ has_fragments(PyObject *list)
 {
     for (Py_ssize_t at = 0; fragment_count > 0 && at < PyList_GET_SIZE(list); at++) {
         if (is_fragment(PyList_GET_ITEM(list, at)) || is_tuple_with_fragment(PyList_GET_ITEM(list, at))) {
-            return 1;
-        }
-    }
-    return 0;
-}
-
-int
-has_fragment_values(PyObject *pairs)
-{
-    for (Py_ssize_t at = 0; fragment_count > 0 && PyList_CheckExact(pairs) && at < PyList_GET_SIZE(pairs); at++) {
-        PyObject *pair = PyList_GET_ITEM(pairs, at);
-        PyObject *value = PyTuple_CheckExact(pair) && PyTuple_GET_SIZE(pair) == 2 ? PyTuple_GET_ITEM(pair, 1) : Py_None;
-        if (is_fragment(value) || is_tuple_with_fragment(value)) {
             return 1;
         }
     }
@@ -357,6 +344,16 @@ fragment_new(PyTypeObject *Py_UNUSED(type), PyObject *args, PyObject *Py_UNUSED(
     return PyArg_ParseTuple(args, "SO!", &code, &PyTuple_Type, &imports) ? new_fragment(code, imports) : NULL;
 }
 
+/* Let execution/shuffle/values_in_use.py treat a fragment like its item. Otherwise, a shuffle would copy the objects
+ * that loaded items share with fragments, and would spill fragments ahead of earlier items. */
+static int
+fragment_traverse(PyObject *self, visitproc visit, void *arg)
+{
+    Py_VISIT(((Fragment *)self)->imports);
+    Py_VISIT(((Fragment *)self)->item);
+    return 0;
+}
+
 static void
 fragment_dealloc(PyObject *self)
 {
@@ -365,7 +362,7 @@ fragment_dealloc(PyObject *self)
     Py_DECREF(fragment->imports);
     Py_XDECREF(fragment->item);
     fragment_count--;
-    PyObject_Free(self);
+    PyObject_GC_Del(self);
     Py_DECREF(fragment_type);
 }
 
@@ -386,6 +383,7 @@ static PyMethodDef fragment_methods[] = {
 static PyType_Slot fragment_slots[] = {
     {Py_tp_new, fragment_new},
     {Py_tp_dealloc, fragment_dealloc},
+    {Py_tp_traverse, fragment_traverse},
     {Py_tp_methods, fragment_methods},
     {0, NULL},
 };
@@ -394,7 +392,7 @@ static PyType_Slot fragment_slots[] = {
 static PyType_Spec fragment_spec = {
     .name = "map_reduce.execution.pipeline.fragments.Fragment",
     .basicsize = sizeof(Fragment),
-    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_IMMUTABLETYPE,
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_IMMUTABLETYPE,
     .slots = fragment_slots,
 };
 

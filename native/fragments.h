@@ -18,9 +18,6 @@ PyObject *new_fragment(PyObject *code, PyObject *imports);
 
 int is_fragment(PyObject *value);
 
-/* Return whether ``pairs`` is a list in which some pair's value is a fragment, or a tuple with a fragment. */
-int has_fragment_values(PyObject *pairs);
-
 /* A fragment's __reduce_ex__ method, which ignores the protocol. */
 PyObject *fragment_reduce(PyObject *self, PyObject *protocol);
 

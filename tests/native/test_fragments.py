@@ -12,10 +12,13 @@ from decimal import Decimal
 
 import pytest
 
+from map_reduce.execution.map.mutable_values import take_from_pairs
 from map_reduce.execution.pipeline import fragments
 from map_reduce.execution.pipeline.fragments import Fragment, load_fragments, read_fragments
 from map_reduce.execution.pipeline.later_steps import Deferred
+from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.serialization import dump_lists, dumps
+from map_reduce.execution.shuffle.values_in_use import has_repeated_objects
 from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="needs the C extension")
@@ -188,9 +191,16 @@ def test_shared_objects_are_released():
     assert sys.getrefcount(shared) == references
 
 
-@pytest.mark.parametrize("is_tagged", [False, True])
-def test_shuffle_does_not_copy_an_item_that_shares_a_list_with_fragments(is_tagged):
+def test_shuffle_detects_a_list_that_an_item_shares_with_fragments():
     shared = []
-    values = split([{"shared": shared} for _ in range(9)])
-    pairs = [(0, (1, value) if is_tagged else value) for value in values]
-    assert compiled.Pairs().add_final(pairs) == 0
+    assert has_repeated_objects(split([{"shared": shared} for _ in range(9)]))
+
+
+def test_spill_keeps_the_order_of_loaded_items_and_fragments():
+    shared = []
+    values = [Box(shared) for _ in range(4)]
+    current_batch = split(values)
+    pairs = Pairs()
+    pairs.add([*range(8)], split(values) + current_batch)
+    unspilled, _ = take_from_pairs(pairs)
+    assert pairs.keys + unspilled.keys == [*range(8)]
