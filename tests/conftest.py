@@ -72,7 +72,7 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 
 @dataclass(frozen=True)
-class Traces:
+class Resources:
     """A snapshot of the resources that a test could leak."""
 
     processes: frozenset[int]
@@ -81,11 +81,11 @@ class Traces:
     files: frozenset[str]
 
     @classmethod
-    def seen(cls) -> Traces:
+    def snapshot(cls) -> Resources:
         return cls(_processes(), _threads(), _sockets(), _files())
 
-    def since(self, before: Traces) -> Traces:
-        return Traces(
+    def since(self, before: Resources) -> Resources:
+        return Resources(
             self.processes - before.processes,
             self.threads - before.threads,
             self.sockets - before.sockets,
@@ -169,7 +169,7 @@ def _threads() -> frozenset[threading.Thread]:
     )
 
 
-_kept: set[str] = set()
+_exempt_sockets: set[str] = set()
 """Sockets that a library intentionally keeps open until the process exits."""
 
 
@@ -187,7 +187,7 @@ def _sockets() -> frozenset[str]:
             target = os.readlink(f"{descriptors}/{entry}")
             if target.startswith("socket:"):
                 found.add(f"{target} (descriptor {entry})")
-    return frozenset(found - _kept)
+    return frozenset(found - _exempt_sockets)
 
 
 def _files() -> frozenset[str]:
@@ -198,16 +198,16 @@ def _files() -> frozenset[str]:
     return frozenset(found)
 
 
-def _leftover(before: Traces) -> Traces:
+def _find_leaks(before: Resources) -> Resources:
     """Wait for cleanup, and return the resources created since ``before`` that still exist."""
     # Ignore the timeout, because the caller reports the leaked resources.
     with contextlib.suppress(AssertionError):
-        eventually(lambda: not Traces.seen().since(before), LEFTOVER_WAIT_S)
-        return Traces(frozenset(), frozenset(), frozenset(), frozenset())
-    return Traces.seen().since(before)
+        eventually(lambda: not Resources.snapshot().since(before), LEFTOVER_WAIT_S)
+        return Resources(frozenset(), frozenset(), frozenset(), frozenset())
+    return Resources.snapshot().since(before)
 
 
-def _put_away(left: Traces) -> None:
+def _clean_up(left: Resources) -> None:
     """Kill leaked processes and delete leaked files, so that they do not affect later tests."""
     for pid in left.processes:
         # The process might already have exited, on its own or with its parent.
@@ -221,13 +221,13 @@ def _put_away(left: Traces) -> None:
 
 
 @contextlib.contextmanager
-def nothing_left_behind(what: str) -> Iterator[None]:
+def assert_no_leaks(what: str) -> Iterator[None]:
     """Fail the test if the block leaks a resource."""
-    before = Traces.seen()
+    before = Resources.snapshot()
     yield
-    if left := _leftover(before):
+    if left := _find_leaks(before):
         description = left.describe()
-        _put_away(left)
+        _clean_up(left)
         pytest.fail(f"{what} left behind:\n  {description}", pytrace=False)
 
 
@@ -238,7 +238,7 @@ def _forget_settings(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Give this test run its own temporary folder, cluster file, token, state and cache."""
     folder = tmp_path_factory.mktemp("temp")
     with pytest.MonkeyPatch.context() as patch:
@@ -261,14 +261,14 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
         patch.setenv("PYTEST_CURRENT_TEST", "a test")
         patch.setattr("_pytest.runner._update_current_test_var", lambda *_: None)
         patch.setenv(MARK, f"{os.getpid()}-{time.time_ns()}")
-        with nothing_left_behind("the suite, with the fixtures that tests share,"):
+        with assert_no_leaks("the suite, with the fixtures that tests share,"):
             yield folder
 
 
-OWN_FIXTURES = ("own_surroundings", "module_leaves_nothing_behind")
+OWN_FIXTURES = ("isolated_environment", "check_module_leaks")
 
 
-def _shared_for(item: pytest.Item) -> str:
+def _widest_fixture_scope(item: pytest.Item) -> str:
     """Return the widest scope of the test's shared fixtures: "session", "module" or "" for none."""
     # pytest has no public API for inspecting a test's fixtures before it runs.
     info = getattr(item, "_fixtureinfo", None)
@@ -283,7 +283,7 @@ def _shared_for(item: pytest.Item) -> str:
     return "module" if scopes & {"module", "class"} else ""
 
 
-_FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
+_FILES_WITH_SESSION_FIXTURES = pytest.StashKey[set[Path]]()
 """The test files that use a session-scoped fixture."""
 
 
@@ -334,9 +334,9 @@ def unfrozen_heap() -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: _shared_for(item) == "session")
-    config.stash[_FILES_THAT_SHARE] = {
-        item.path for item in items if _shared_for(item) == "session"
+    items.sort(key=lambda item: _widest_fixture_scope(item) == "session")
+    config.stash[_FILES_WITH_SESSION_FIXTURES] = {
+        item.path for item in items if _widest_fixture_scope(item) == "session"
     }
 
 
@@ -349,25 +349,25 @@ def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def module_leaves_nothing_behind(
-    request: pytest.FixtureRequest, own_surroundings: Path
+def check_module_leaks(
+    request: pytest.FixtureRequest, isolated_environment: Path
 ) -> Iterator[None]:
     """Check for leaked resources after the module's fixtures are torn down."""
-    if request.path in request.config.stash[_FILES_THAT_SHARE]:
+    if request.path in request.config.stash[_FILES_WITH_SESSION_FIXTURES]:
         yield
     else:
-        with nothing_left_behind(request.path.name):
+        with assert_no_leaks(request.path.name):
             yield
 
 
 @pytest.fixture(scope="module")
-def one_connection_stays(module_leaves_nothing_behind: None) -> Iterator[None]:
+def allow_one_open_socket(check_module_leaks: None) -> Iterator[None]:
     """Exempt one socket from the leak check: hdfs-native keeps its last DataNode connection."""
     before = _sockets()
     yield
     left = _sockets() - before
     assert len(left) < 2
-    _kept.update(left)
+    _exempt_sockets.update(left)
 
 
 _sharing_modules: set[Path] = set()
@@ -395,16 +395,16 @@ def _moved_aside(path: Path) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def leaves_nothing_behind(request: pytest.FixtureRequest, own_surroundings: Path) -> Iterator[None]:
+def check_test_leaks(request: pytest.FixtureRequest, isolated_environment: Path) -> Iterator[None]:
     """Hide any existing cluster file and settings from the test, and check for leaks afterwards."""
-    cluster_file = own_surroundings / "cluster.json"
+    cluster_file = isolated_environment / "cluster.json"
     with pytest.MonkeyPatch.context() as patch, _moved_aside(cluster_file):
         _forget_settings(patch)
         patch.setenv("MAP_REDUCE_CLUSTER_FILE", str(cluster_file))
-        if _shared_for(request.node) == "module":
+        if _widest_fixture_scope(request.node) == "module":
             _sharing_modules.add(request.path)
-        if _shared_for(request.node) or request.path in _sharing_modules:
+        if _widest_fixture_scope(request.node) or request.path in _sharing_modules:
             yield
         else:
-            with nothing_left_behind(request.node.name):
+            with assert_no_leaks(request.node.name):
                 yield

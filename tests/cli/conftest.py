@@ -6,7 +6,7 @@ import contextlib
 import shlex
 
 import pytest
-from one_folder import folder_of_module, working_folder  # noqa: F401  # fixtures
+from one_folder import module_folder, working_folder  # noqa: F401  # fixtures
 
 from map_reduce import ServerInterface
 from map_reduce.cli import main

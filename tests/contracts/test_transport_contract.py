@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 from message_samples import sample
-from transport_world import ALICE, PATIENCE_S, World, ask
+from transport_world import ALICE, WAIT_S, World, ask
 from waiting import take_time
 
 from map_reduce.dht.transport import Handler, Transport
@@ -54,7 +54,7 @@ def test_every_message_type_round_trips_as_request_and_reply(
 
     _, address = world.node(echo)
     body = sample(kind)
-    reply = world.transport().call(address, ask(body), PATIENCE_S)
+    reply = world.transport().call(address, ask(body), WAIT_S)
     if isinstance(body, CancelJob):  # The receiver fills in the sender's identity.
         assert reply.by in ("", "node")
         body = CancelJob(body.job_id, reply.by)
@@ -71,14 +71,14 @@ def test_client_request_without_cluster_or_sender_is_delivered(world: World) -> 
         return Done()
 
     _, address = world.node(handler)
-    world.transport().call(address, Request("", None, Ping()), PATIENCE_S)
+    world.transport().call(address, Request("", None, Ping()), WAIT_S)
     assert seen == [Request("", None, Ping())]
 
 
 def test_caller_receives_copy_of_reply_object(world: World) -> None:
     kept = Pong(ALICE)
     _, address = world.node(always(kept))
-    reply = world.transport().call(address, ask(Ping()), PATIENCE_S)
+    reply = world.transport().call(address, ask(Ping()), WAIT_S)
     assert reply == kept
     assert reply is not kept
 
@@ -88,8 +88,8 @@ def test_node_can_call_itself_and_other_nodes(world: World) -> None:
     two, at_two = world.node(always(No("two")))
     assert at_one != at_two
     for caller in (one, two):
-        assert caller.call(at_one, ask(Ping()), PATIENCE_S) == No("one")
-        assert caller.call(at_two, ask(Ping()), PATIENCE_S) == No("two")
+        assert caller.call(at_one, ask(Ping()), WAIT_S) == No("one")
+        assert caller.call(at_two, ask(Ping()), WAIT_S) == No("two")
 
 
 @pytest.mark.parametrize("body", [Ping(), GetPiece("a block", 0, 1)], ids=["control", "bulk"])
@@ -98,16 +98,16 @@ def test_requests_are_handled_concurrently(world: World, body: Message) -> None:
     together = threading.Barrier(callers)
 
     def meet(request: Request) -> Message:
-        together.wait(PATIENCE_S)
+        together.wait(WAIT_S)
         return Done()
 
     _, address = world.node(meet)
     transport = world.transport()
     with ThreadPoolExecutor(callers) as threads:
         replies = [
-            threads.submit(transport.call, address, ask(body), PATIENCE_S) for _ in range(callers)
+            threads.submit(transport.call, address, ask(body), WAIT_S) for _ in range(callers)
         ]
-        assert [reply.result(PATIENCE_S) for reply in replies] == [Done()] * callers
+        assert [reply.result(WAIT_S) for reply in replies] == [Done()] * callers
 
 
 @pytest.mark.long
@@ -117,7 +117,7 @@ def test_concurrent_callers_receive_their_own_replies(world: World) -> None:
 
     def call(number: int) -> bool:
         body = No(f"caller {number}")
-        return all(transport.call(address, ask(body), PATIENCE_S) == body for _ in range(50))
+        return all(transport.call(address, ask(body), WAIT_S) == body for _ in range(50))
 
     with ThreadPoolExecutor(8) as threads:
         assert all(threads.map(call, range(8)))
@@ -129,7 +129,7 @@ def test_call_times_out_while_handler_is_still_running(world: World, body: Messa
 
     def handler(request: Request) -> Message:
         if request.body == body:
-            release.wait(PATIENCE_S)
+            release.wait(WAIT_S)
         return Done()
 
     _, address = world.node(handler)
@@ -138,10 +138,10 @@ def test_call_times_out_while_handler_is_still_running(world: World, body: Messa
         with pytest.raises(Unreachable, match=str(address.port)):
             transport.call(address, ask(body), 0.1)
         assert not release.is_set()
-        assert transport.call(address, ask(GetNode()), PATIENCE_S) == Done()
+        assert transport.call(address, ask(GetNode()), WAIT_S) == Done()
     finally:
         release.set()
-    assert transport.call(address, ask(body), PATIENCE_S) == Done()
+    assert transport.call(address, ask(body), WAIT_S) == Done()
 
 
 def test_slow_reply_within_timeout_is_received(world: World) -> None:
@@ -150,7 +150,7 @@ def test_slow_reply_within_timeout_is_received(world: World) -> None:
         return Done()
 
     _, address = world.node(slow)
-    assert world.transport().call(address, ask(Ping()), PATIENCE_S) == Done()
+    assert world.transport().call(address, ask(Ping()), WAIT_S) == Done()
 
 
 def test_late_reply_is_not_mistaken_for_next_reply(world: World) -> None:
@@ -159,19 +159,19 @@ def test_late_reply_is_not_mistaken_for_next_reply(world: World) -> None:
 
     def handler(request: Request) -> Message:
         if isinstance(request.body, Ping):
-            release.wait(PATIENCE_S)
+            release.wait(WAIT_S)
             answered.set()
         return No(type(request.body).__name__)
 
     _, address = world.node(handler)
     transport = world.transport()
     # Connect first, because connecting can take longer than 0.1 s.
-    transport.call(address, ask(GetNode()), PATIENCE_S)
+    transport.call(address, ask(GetNode()), WAIT_S)
     with pytest.raises(Unreachable):
         transport.call(address, ask(Ping()), 0.1)
     release.set()
-    assert answered.wait(PATIENCE_S)
-    assert transport.call(address, ask(GetNode()), PATIENCE_S) == No("GetNode")
+    assert answered.wait(WAIT_S)
+    assert transport.call(address, ask(GetNode()), WAIT_S) == No("GetNode")
 
 
 def test_zero_or_negative_timeout_raises_unreachable(world: World) -> None:
@@ -179,7 +179,7 @@ def test_zero_or_negative_timeout_raises_unreachable(world: World) -> None:
     release = threading.Event()
 
     def slow_handler(request: Request) -> Message:
-        release.wait(PATIENCE_S)
+        release.wait(WAIT_S)
         return Done()
 
     _, slow = world.node(slow_handler)
@@ -188,7 +188,7 @@ def test_zero_or_negative_timeout_raises_unreachable(world: World) -> None:
         with pytest.raises(Unreachable):
             transport.call(slow, ask(Ping()), timeout_s)
     release.set()
-    assert transport.call(address, ask(Ping()), PATIENCE_S) == Done()
+    assert transport.call(address, ask(Ping()), WAIT_S) == Done()
 
 
 def test_call_to_address_without_listener_raises_unreachable(world: World) -> None:
@@ -196,7 +196,7 @@ def test_call_to_address_without_listener_raises_unreachable(world: World) -> No
     gone.close()
     for body in (Ping(), GetPiece("a block", 0, 1)):
         with pytest.raises(Unreachable, match=str(address.port)):
-            world.transport().call(address, ask(body), PATIENCE_S)
+            world.transport().call(address, ask(body), WAIT_S)
 
 
 def test_requests_are_not_handled_before_serve_is_called(world: World) -> None:
@@ -206,12 +206,12 @@ def test_requests_are_not_handled_before_serve_is_called(world: World) -> None:
     with pytest.raises(Unreachable):
         transport.call(address, ask(Ping()), 0.1)
     with ThreadPoolExecutor(1) as threads:
-        early = threads.submit(transport.call, address, ask(Ping()), PATIENCE_S)
+        early = threads.submit(transport.call, address, ask(Ping()), WAIT_S)
         node.serve(always(Done()))
         # A real port refuses the connection, whereas the in-memory transport makes callers wait.
         with contextlib.suppress(NotListening):
-            assert early.result(PATIENCE_S) == Done()
-    assert transport.call(address, ask(Ping()), PATIENCE_S) == Done()
+            assert early.result(WAIT_S) == Done()
+    assert transport.call(address, ask(Ping()), WAIT_S) == Done()
 
 
 def test_one_mebibyte_chunks_can_be_sent_and_received(world: World) -> None:
@@ -226,11 +226,11 @@ def test_one_mebibyte_chunks_can_be_sent_and_received(world: World) -> None:
 
     _, address = world.node(handler)
     transport = world.transport()
-    stored = transport.call(address, ask(PutPiece(REF, 0, data)), PATIENCE_S)
+    stored = transport.call(address, ask(PutPiece(REF, 0, data)), WAIT_S)
     assert stored == PieceStored(True)
     assert seen == [data]
     assert type(seen[0]) is bytes
-    fetched = transport.call(address, ask(GetPiece(REF.name, 0, PIECE_BYTES)), PATIENCE_S)
+    fetched = transport.call(address, ask(GetPiece(REF.name, 0, PIECE_BYTES)), WAIT_S)
     assert fetched == Piece(data, len(data))
 
 
@@ -241,9 +241,9 @@ def test_message_at_size_limit_is_sent_and_larger_message_is_rejected(world: Wor
     data = b"x" * (MESSAGE_BYTES_MAX - head_bytes)
     _, address = world.node(always(Done()))
     transport = world.transport()
-    assert transport.call(address, ask(PutPiece(REF, 0, data)), PATIENCE_S) == Done()
+    assert transport.call(address, ask(PutPiece(REF, 0, data)), WAIT_S) == Done()
     with pytest.raises(ProtocolError, match=f"PutPiece of {MESSAGE_BYTES_MAX + 1} bytes"):
-        transport.call(address, ask(PutPiece(REF, 0, data + b"x")), PATIENCE_S)
+        transport.call(address, ask(PutPiece(REF, 0, data + b"x")), WAIT_S)
 
 
 def test_oversized_reply_becomes_internal_error(
@@ -251,7 +251,7 @@ def test_oversized_reply_becomes_internal_error(
 ) -> None:
     _, address = world.node(always(Piece(b"x" * (MESSAGE_BYTES_MAX + 1), 1)))
     with caplog.at_level(logging.ERROR, "map_reduce.transport"):
-        reply = world.transport().call(address, ask(GetPiece("a block", 0, 1)), PATIENCE_S)
+        reply = world.transport().call(address, ask(GetPiece("a block", 0, 1)), WAIT_S)
     assert isinstance(reply, No)
     assert reply.reason.startswith("internal error")
     assert f"{MESSAGE_BYTES_MAX}" in caplog.text
@@ -266,7 +266,7 @@ def test_handler_exception_is_logged_but_not_revealed_to_caller(
     _, address = world.node(faulty)
     transport = world.transport()
     with caplog.at_level(logging.ERROR, "map_reduce.transport"):
-        replies = [transport.call(address, ask(Ping()), PATIENCE_S) for _ in range(3)]
+        replies = [transport.call(address, ask(Ping()), WAIT_S) for _ in range(3)]
     for reply in replies:
         assert isinstance(reply, No)
         assert reply.reason.startswith("internal error")
@@ -278,7 +278,7 @@ def test_unencodable_message_raises_protocol_error(world: World) -> None:
     _, address = world.node(always(Done()))
     for body in (No("\ud800"), GetPiece("a block", 1 << 70, 1), No(object())):  # type: ignore[arg-type]
         with pytest.raises(ProtocolError, match=type(body).__name__):
-            world.transport().call(address, ask(body), PATIENCE_S)
+            world.transport().call(address, ask(body), WAIT_S)
 
 
 def test_address_is_in_use_until_listener_closes(world: World) -> None:
@@ -303,11 +303,11 @@ def test_serve_before_listen_and_repeated_listen_are_rejected(world: World) -> N
 def test_caller_reconnects_to_node_restarted_at_same_address(world: World, body: Message) -> None:
     caller = world.transport()
     first, address = world.node(always(No("first")))
-    assert caller.call(address, ask(body), PATIENCE_S) == No("first")
-    assert caller.call(address, ask(body), PATIENCE_S) == No("first")
+    assert caller.call(address, ask(body), WAIT_S) == No("first")
+    assert caller.call(address, ask(body), WAIT_S) == No("first")
     first.close()
     world.node(always(No("second")), address)
-    assert caller.call(address, ask(body), PATIENCE_S) == No("second")
+    assert caller.call(address, ask(body), WAIT_S) == No("second")
 
 
 def test_closing_node_fails_pending_calls_to_that_node(world: World) -> None:
@@ -316,19 +316,19 @@ def test_closing_node_fails_pending_calls_to_that_node(world: World) -> None:
 
     def handler(request: Request) -> Message:
         arrived.set()
-        release.wait(PATIENCE_S)
+        release.wait(WAIT_S)
         return Done()
 
     node, address = world.node(handler)
     transport = world.transport()
     with ThreadPoolExecutor(2) as threads:
-        call = threads.submit(transport.call, address, ask(Ping()), 10 * PATIENCE_S)
-        assert arrived.wait(PATIENCE_S)
+        call = threads.submit(transport.call, address, ask(Ping()), 10 * WAIT_S)
+        assert arrived.wait(WAIT_S)
         closing = threads.submit(node.close)
         with pytest.raises(Unreachable):
-            call.result(PATIENCE_S)
+            call.result(WAIT_S)
         release.set()
-        closing.result(PATIENCE_S)
+        closing.result(WAIT_S)
 
 
 @pytest.mark.parametrize("serving", [True, False], ids=["asked", "waiting"])
@@ -338,7 +338,7 @@ def test_closing_caller_fails_its_pending_calls(world: World, serving: bool) -> 
 
     def handler(request: Request) -> Message:
         arrived.set()
-        release.wait(PATIENCE_S)
+        release.wait(WAIT_S)
         return Done()
 
     node = world.transport()
@@ -347,22 +347,22 @@ def test_closing_caller_fails_its_pending_calls(world: World, serving: bool) -> 
         node.serve(handler)
     transport = world.transport()
     with ThreadPoolExecutor(1) as threads:
-        call = threads.submit(transport.call, address, ask(Ping()), 10 * PATIENCE_S)
+        call = threads.submit(transport.call, address, ask(Ping()), 10 * WAIT_S)
         if serving:
-            assert arrived.wait(PATIENCE_S)
+            assert arrived.wait(WAIT_S)
         transport.close()
         with pytest.raises(Unreachable):
-            call.result(PATIENCE_S)
+            call.result(WAIT_S)
         release.set()
 
 
 def test_call_on_closed_transport_raises_unreachable(world: World) -> None:
     _, address = world.node(always(Done()))
     transport = world.transport()
-    transport.call(address, ask(Ping()), PATIENCE_S)
+    transport.call(address, ask(Ping()), WAIT_S)
     transport.close()
     with pytest.raises(Unreachable, match="closed"):
-        transport.call(address, ask(Ping()), PATIENCE_S)
+        transport.call(address, ask(Ping()), WAIT_S)
 
 
 def test_close_is_idempotent_and_leaks_no_threads(world: World) -> None:
@@ -370,7 +370,7 @@ def test_close_is_idempotent_and_leaks_no_threads(world: World) -> None:
     node, address = world.node(always(Done()))
     client = world.transport()
     for body in (Ping(), GetPiece("a block", 0, 1)):
-        client.call(address, ask(body), PATIENCE_S)
+        client.call(address, ask(body), WAIT_S)
     node.close()
     client.close()
     assert set(threading.enumerate()) == before
@@ -399,5 +399,5 @@ def test_handler_can_close_its_own_transport(world: World) -> None:
     node, address = world.node(stop)
     nodes.append(node)
     with pytest.raises(Unreachable):
-        world.transport().call(address, ask(Ping()), PATIENCE_S)
-    assert closed.wait(PATIENCE_S)
+        world.transport().call(address, ask(Ping()), WAIT_S)
+    assert closed.wait(WAIT_S)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from transport_world import PATIENCE_S, World, ask
+from transport_world import WAIT_S, World, ask
 from waiting import eventually
 
 from map_reduce.dht.transport import pyro_server
@@ -43,7 +43,7 @@ class Waiting:
 
     def await_held(self, count: int = 1) -> None:
         for _ in range(count):
-            assert self.held.acquire(timeout=PATIENCE_S)
+            assert self.held.acquire(timeout=WAIT_S)
 
     def tell(self) -> None:
         self.news = True
@@ -66,11 +66,11 @@ def test_long_poll_returns_when_state_changes(
 ) -> None:
     node = Waiting()
     _, address = world.node(node.answer, to_hold=node.try_hold)
-    call = threads.submit(world.transport().call, address, ask(body), PATIENCE_S)
+    call = threads.submit(world.transport().call, address, ask(body), WAIT_S)
     node.await_held()
     assert not call.done()
     node.tell()
-    assert call.result(PATIENCE_S) == No("news")
+    assert call.result(WAIT_S) == No("news")
     assert node.open == 0
 
 
@@ -80,7 +80,7 @@ def test_long_poll_returns_after_timeout(world: World) -> None:
     caller = world.transport()
     for _ in range(2):
         body = GetJob("a job", hold_s=BRIEF_S)
-        assert caller.call(address, ask(body), PATIENCE_S) == No("none")
+        assert caller.call(address, ask(body), WAIT_S) == No("none")
     node.await_held(2)
     assert node.open == 0
 
@@ -91,11 +91,11 @@ def test_long_polls_do_not_delay_other_requests(world: World, threads: ThreadPoo
     node, count = Waiting(), 80
     _, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
-    calls = [threads.submit(caller.call, address, ask(HELD), PATIENCE_S) for _ in range(count)]
+    calls = [threads.submit(caller.call, address, ask(HELD), WAIT_S) for _ in range(count)]
     node.await_held(count)
-    assert world.transport().call(address, ask(Ping()), PATIENCE_S) == No("none")
+    assert world.transport().call(address, ask(Ping()), WAIT_S) == No("none")
     node.tell()
-    assert [call.result(PATIENCE_S) for call in calls] == [No("news")] * count
+    assert [call.result(WAIT_S) for call in calls] == [No("news")] * count
 
 
 def test_closing_long_polls_releases_callers_and_node_keeps_serving(
@@ -104,11 +104,11 @@ def test_closing_long_polls_releases_callers_and_node_keeps_serving(
     node = Waiting()
     _, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
-    call = threads.submit(caller.call, address, ask(HELD), PATIENCE_S)
+    call = threads.submit(caller.call, address, ask(HELD), WAIT_S)
     node.await_held()
     node.holds.close()
-    assert call.result(PATIENCE_S) == No("none")
-    assert caller.call(address, ask(HELD), PATIENCE_S) == No("none")
+    assert call.result(WAIT_S) == No("none")
+    assert caller.call(address, ask(HELD), WAIT_S) == No("none")
 
 
 @pytest.mark.parametrize(("closes", "sign_s"), [("node", LONG_S), ("caller", BRIEF_S)])
@@ -123,11 +123,11 @@ def test_closing_caller_or_node_aborts_long_poll(
     node = Waiting()
     answering, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
-    call = threads.submit(caller.call, address, ask(HELD), PATIENCE_S)
+    call = threads.submit(caller.call, address, ask(HELD), WAIT_S)
     node.await_held()
     (answering if closes == "node" else caller).close()
     with pytest.raises(Unreachable):
-        call.result(PATIENCE_S)
+        call.result(WAIT_S)
     eventually(lambda: node.open == 0)
 
 
@@ -138,5 +138,5 @@ def test_error_in_long_poll_setup_is_logged_and_request_is_still_handled(
         raise ValueError("a defect")
 
     _, address = world.node(lambda request: Done(), to_hold=faulty)
-    assert world.transport().call(address, ask(HELD), PATIENCE_S) == Done()
+    assert world.transport().call(address, ask(HELD), WAIT_S) == Done()
     assert "waiting for a GetJob failed" in caplog.text

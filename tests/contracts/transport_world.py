@@ -9,7 +9,7 @@ from map_reduce.dht.transport import Handler, ToHold, Transport
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address, Member
 
-PATIENCE_S = 30.0  # The timeout for calls that should return immediately.
+WAIT_S = 30.0  # The timeout for calls that should return immediately.
 ALICE = Member(Address("127.0.0.1", 1), 7)
 
 

@@ -15,7 +15,7 @@ from map_reduce.util import native
 
 
 @pytest.fixture(autouse=True, scope="session")
-def two_records_at_first():
+def small_first_batch():
     """Shrink the mapper's first batch, so that short inputs also exercise its main loop."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(mapper, "FIRST_BATCH_RECORDS", 2)
@@ -27,7 +27,7 @@ IN_PYTHON = pytest.param("python", marks=pytest.mark.slow if native.compiled els
 
 
 @pytest.fixture
-def with_compiled_part() -> None:
+def requires_c_extension() -> None:
     """Skip the test if the C extension is unavailable."""
     if general.compiled is None:
         pytest.skip("without the compiled part, only the general collector and merger are used")

@@ -130,7 +130,7 @@ def test_text_fast_path_matches_calling_map_per_line(
 
 
 @pytest.fixture
-def only_quickly(monkeypatch, with_compiled_part):
+def only_quickly(monkeypatch, requires_c_extension):
     """Fail the test if a task falls back from the fast path to the general map loop."""
 
     def fail(side):

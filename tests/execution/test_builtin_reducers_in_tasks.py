@@ -63,24 +63,24 @@ def identity(index, pairs):
     return pairs
 
 
-def one_nan(key):
+def normalize_nans(key):
     if isinstance(key, float) and key != key:
         return "NaN"
-    return tuple(map(one_nan, key)) if type(key) is tuple else key
+    return tuple(map(normalize_nans, key)) if type(key) is tuple else key
 
 
 def sequential(records, reduce):
     groups = {}
     for pairs in records:
         for key, value in pairs:
-            groups.setdefault(one_nan(key), []).append(value)
+            groups.setdefault(normalize_nans(key), []).append(value)
     return {key: reduce(key, values) for key, values in groups.items()}
 
 
 def in_job(splits, reduce, partitions=1):
     loaded = load_functions(dumps((identity, reduce, None)))
     parts = run_job(loaded, [items_split(split) for split in splits], partitions)
-    return {one_nan(key): value for part in parts for key, value in part}
+    return {normalize_nans(key): value for part in parts for key, value in part}
 
 
 def spelt(results):

@@ -121,7 +121,7 @@ def test_columnar_and_row_aggregates_agree_on_typed_csv(data, key, figures, mark
 
 @pytest.mark.parametrize("layout", ["string_view", "dictionary"])
 def test_string_view_and_dictionary_columns_stay_on_columnar_path(
-    with_compiled_part, tmp_path, layout
+    requires_c_extension, tmp_path, layout
 ):
     pa = pytest.importorskip("pyarrow", minversion="18")
     kind = pa.string_view() if layout == "string_view" else pa.dictionary(pa.int8(), pa.string())
@@ -138,7 +138,7 @@ def test_string_view_and_dictionary_columns_stay_on_columnar_path(
 @pytest.mark.parametrize("last", [b"z", b"\xff"])
 @pytest.mark.parametrize("codes", ["", "int8", "uint32"])
 def test_dictionary_encoded_strings_aggregate_like_plain_strings(
-    with_compiled_part, tmp_path, key, last, codes
+    requires_c_extension, tmp_path, key, last, codes
 ):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     texts = pa.array([b"", b"a text of many bytes", None, "é".encode()] * 300 + [last])
@@ -160,7 +160,7 @@ def test_dictionary_encoded_strings_aggregate_like_plain_strings(
 
 
 @pytest.mark.parametrize("last_day", [0, 3_000_000])
-def test_unreadable_value_in_unused_column_makes_row_bad(with_compiled_part, tmp_path, last_day):
+def test_unreadable_value_in_unused_column_makes_row_bad(requires_c_extension, tmp_path, last_day):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     days = pa.array([0] * 9 + [last_day], pa.int32()).view(pa.date32())
     parquet.write_table(pa.table({"k": ["a"] * 10, "day": days}), tmp_path / "table")
@@ -171,7 +171,7 @@ def test_unreadable_value_in_unused_column_makes_row_bad(with_compiled_part, tmp
     assert bad or not mapped
 
 
-def test_common_cells_of_each_type_stay_on_columnar_path(with_compiled_part, tmp_path):
+def test_common_cells_of_each_type_stay_on_columnar_path(requires_c_extension, tmp_path):
     kinds = [kind for kind in TEXTS if kind]
     rules = CellRules(tuple(ColumnType(kind, kind) for kind in kinds), is_settled=True)
     (tmp_path / "csv").write_text((",".join(TEXTS[kind][1] for kind in kinds) + "\n") * 9)

@@ -276,7 +276,7 @@ def test_decimals_are_rounded_as_in_a_sequential_run(tmp_path, reduce, context, 
 
 
 @pytest.fixture
-def mapped(monkeypatch, with_compiled_part):
+def mapped(monkeypatch, requires_c_extension):
     """Collect the records that ``maps.fields`` processes row by row."""
     records = []
 

@@ -77,10 +77,10 @@ def identity(index, pairs):
     return pairs
 
 
-def one_nan(key):
+def normalize_nans(key):
     if isinstance(key, float) and key != key:
         return NAN
-    return tuple(map(one_nan, key)) if type(key) is tuple else key
+    return tuple(map(normalize_nans, key)) if type(key) is tuple else key
 
 
 def sequential(splits, reduce):
@@ -88,7 +88,7 @@ def sequential(splits, reduce):
     for split in splits:
         for pairs in split:
             for key, value in pairs:
-                groups.setdefault(one_nan(key), []).append(value)
+                groups.setdefault(normalize_nans(key), []).append(value)
     return [(key, reduce(key, groups[key])) for key in in_order(groups)]
 
 

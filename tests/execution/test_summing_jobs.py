@@ -25,7 +25,7 @@ from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums, 
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally
 from map_reduce.shipping.functions import recognise_sum
 
-pytestmark = pytest.mark.usefixtures("with_compiled_part")
+pytestmark = pytest.mark.usefixtures("requires_c_extension")
 
 
 def run_job(splits, map, reduce, combine, partitions):

@@ -39,7 +39,7 @@ from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs
 from map_reduce.messages import Failed, MapWork
 from map_reduce.util.ordering import in_order
 
-pytestmark = pytest.mark.usefixtures("with_compiled_part")
+pytestmark = pytest.mark.usefixtures("requires_c_extension")
 
 NAN = float("nan")
 

@@ -19,7 +19,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from inline_ways import Way, by_lane, by_map, each_way
+from map_adapters import Way, by_lane, by_map, each_way
 from waiting import eventually, take_time
 
 from map_reduce import Options, Retry, ServerInterface

@@ -21,7 +21,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from inline_ways import WAYS, Way, each_way
+from map_adapters import WAYS, Way, each_way
 from waiting import take_time
 
 from map_reduce import Retry, ServerInterface
@@ -169,7 +169,7 @@ from django.contrib.auth.models import Group
 from django.core import mail
 from django.test import TestCase
 from django.test.runner import DiscoverRunner
-from inline_ways import WAYS
+from map_adapters import WAYS
 from map_reduce import ServerInterface
 
 def add(name):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from memory_ring import MemoryRing
-from one_folder import folder_of_module, working_folder  # noqa: F401  # fixtures
+from one_folder import module_folder, working_folder  # noqa: F401  # fixtures
 
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.server.configs import ClusterConfig

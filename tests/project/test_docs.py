@@ -12,7 +12,7 @@ from itertools import takewhile
 from pathlib import Path
 
 import pytest
-from manual_pages import COMMAND, PYTHON, ROOT, like_a_clone, run, run_command, run_python_blocks
+from manual_pages import COMMAND, PYTHON, ROOT, copy_examples, run, run_command, run_python_blocks
 
 from map_reduce import ServerInterface, errors
 from map_reduce.cli.parser import build_parser
@@ -153,7 +153,7 @@ def test_docs_describe_current_behavior_not_history(page):
 
 @pytest.fixture
 def folder(tmp_path):
-    return like_a_clone(tmp_path)
+    return copy_examples(tmp_path)
 
 
 @pytest.fixture
@@ -161,11 +161,11 @@ def bucket(folder):
     """Serve ``s3://bucket`` locally for the examples."""
     pytest.importorskip("moto")
     from loopback_only import loopback_only
-    from store_servers import nothing_kept, s3_server
+    from store_servers import closing_store_connections, s3_server
 
     with (
         loopback_only(),
-        nothing_kept(),
+        closing_store_connections(),
         s3_server() as server,
         pytest.MonkeyPatch.context() as patch,
     ):

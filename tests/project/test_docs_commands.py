@@ -10,11 +10,11 @@ import pytest
 from manual_pages import (
     COMMAND,
     ROOT,
+    copy_examples,
     environment,
-    for_the_shell,
-    like_a_clone,
     run_command,
     run_python_blocks,
+    with_current_python,
 )
 
 pytestmark = pytest.mark.long
@@ -46,7 +46,7 @@ def find_job(listing, mark):
 def folder(tmp_path, monkeypatch):
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, str(tmp_path / name))
-    return like_a_clone(tmp_path)
+    return copy_examples(tmp_path)
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_every_guide_with_cluster_commands_is_covered():
 def check_views(commands, folder):
     status, dashboard = commands
     assert "3 nodes" in run_command(status, folder)
-    command = f"exec {for_the_shell(dashboard)}"
+    command = f"exec {with_current_python(dashboard)}"
     with subprocess.Popen(
         command, shell=True, env=environment(), stdout=subprocess.PIPE, text=True
     ) as process:

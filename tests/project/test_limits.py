@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 import pytest
-from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
+from raw_pyro import CALL, INVOKE, PING_REQUEST, TOKEN, RawClient
 
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
@@ -256,10 +256,10 @@ def test_open_connections_per_node_are_limited() -> None:
         address = node.listen(Address("127.0.0.1", 0))
         node.serve(lambda request: Done())
         for _ in range(most + 20):
-            hand = opened.enter_context(closing(Hand(address)))
-            hand.greet()
-        hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-        assert wire.decode_reply(hand.receive()[25:]) == Done(), "the last one is answered"
+            raw_client = opened.enter_context(closing(RawClient(address)))
+            raw_client.handshake()
+        raw_client.send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+        assert wire.decode_reply(raw_client.receive()[25:]) == Done(), "the last one is answered"
         assert len(node._daemons[0].transportServer._served) <= most
 
 

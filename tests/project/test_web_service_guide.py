@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from loopback_only import loopback_only
-from manual_pages import ROOT, like_a_clone, run_python_blocks
+from manual_pages import ROOT, copy_examples, run_python_blocks
 
 pytestmark = pytest.mark.long
 
@@ -96,7 +96,7 @@ def run_guide(service, folder, rows):
 
 @pytest.mark.slow
 def test_guide_prints_documented_output(service, tmp_path):
-    printed, shown = run_python_blocks(GUIDE, like_a_clone(tmp_path))
+    printed, shown = run_python_blocks(GUIDE, copy_examples(tmp_path))
     assert printed == shown
 
 
@@ -104,7 +104,7 @@ def test_guide_prints_documented_output(service, tmp_path):
     "count", [100, pytest.param(20_000, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
 )
 def test_second_run_calls_service_only_for_failed_rows(service, tmp_path, count):
-    folder = like_a_clone(tmp_path)
+    folder = copy_examples(tmp_path)
     texts = [f"post {number}" for number in range(count)]
     rows = [{"id": number, "text": text} for number, text in enumerate(texts)]
     rows.append({"id": count, "text": None})

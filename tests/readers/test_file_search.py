@@ -19,7 +19,7 @@ pytest.importorskip("moto", reason="of the extra test")
 import pyarrow as pa
 from loopback_only import loopback_only
 from pyarrow import feather, parquet
-from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_server
+from store_servers import S3Server, WebServer, closing_store_connections, s3_server, web_server
 
 from map_reduce.client.inputs.describe import describe_input, describe_inputs
 from map_reduce.client.inputs.discovery.search import FileSearch
@@ -36,8 +36,8 @@ pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")
 class ScriptedServer(WebServer):
     """A web server whose ``answers`` map a path and query to (status, body, headers)."""
 
-    def renew(self) -> None:
-        super().renew()
+    def reset(self) -> None:
+        super().reset()
         self.answers: dict[str, tuple[int, bytes, dict[str, str]]] = {}
         self.refuses_ranges = False
 
@@ -54,13 +54,18 @@ class ScriptedServer(WebServer):
 
 @pytest.fixture(scope="module", autouse=True)
 def servers() -> Iterator[tuple[ScriptedServer, S3Server]]:
-    with loopback_only(), nothing_kept(), web_server(ScriptedServer) as web, s3_server() as s3:
+    with (
+        loopback_only(),
+        closing_store_connections(),
+        web_server(ScriptedServer) as web,
+        s3_server() as s3,
+    ):
         yield web, s3
 
 
 @pytest.fixture
 def web(servers: tuple[ScriptedServer, S3Server]) -> ScriptedServer:
-    servers[0].renew()
+    servers[0].reset()
     return servers[0]
 
 

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("gcp_storage_emulator", reason="of the group gs-test")
 
 from loopback_only import loopback_only
-from store_servers import nothing_kept
+from store_servers import closing_store_connections
 
 from map_reduce import ServerInterface
 from map_reduce.client.inputs.describe import describe_input
@@ -35,7 +35,7 @@ def storage_options() -> Iterator[dict[str, Any]]:
     """Start the emulator with a bucket named ``books``, and yield the options to connect to it."""
     from gcp_storage_emulator.server import create_server
 
-    with loopback_only(), nothing_kept(), pytest.MonkeyPatch.context() as patch:
+    with loopback_only(), closing_store_connections(), pytest.MonkeyPatch.context() as patch:
         # Stop gcsfs from querying bucket types over gRPC, which the emulator does not support.
         patch.setenv("GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT", "false")
         server = create_server("127.0.0.1", 0, in_memory=True, default_bucket="books")

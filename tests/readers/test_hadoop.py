@@ -17,7 +17,7 @@ import pyarrow
 from hadoop_server import BLOCK_BYTES, Hadoop, hadoop
 from pyarrow import parquet
 from reader_helpers import records_of
-from store_servers import nothing_kept
+from store_servers import closing_store_connections
 
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
@@ -53,9 +53,9 @@ WORDS = "".join(f"{'odd' if number % 2 else 'even'} {number}\n" for number in ra
 
 @pytest.fixture(scope="module")
 def server(
-    one_connection_stays: None, tmp_path_factory: pytest.TempPathFactory
+    allow_one_open_socket: None, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Hadoop]:
-    with nothing_kept(), hadoop(tmp_path_factory.mktemp("hadoop")) as server:
+    with closing_store_connections(), hadoop(tmp_path_factory.mktemp("hadoop")) as server:
         yield server
 
 

@@ -19,9 +19,9 @@ pytest.importorskip("pyarrow", reason="of the extra parquet")
 import pyarrow.fs as pyarrow_fs
 from fsspec.implementations.arrow import HadoopFileSystem
 from fsspec.implementations.local import LocalFileSystem
-from loopback_only import loopback_only, refusing
+from loopback_only import closed_port, loopback_only
 from reader_helpers import records_of
-from store_servers import HdfsServer, nothing_kept, web_server
+from store_servers import HdfsServer, closing_store_connections, web_server
 
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import text_splits
@@ -50,7 +50,7 @@ TEXT = "\n".join(LINES).encode()
 
 @pytest.fixture(scope="module")
 def module_hdfs() -> Iterator[HdfsServer]:
-    with loopback_only(), nothing_kept(), web_server(HdfsServer) as server:
+    with loopback_only(), closing_store_connections(), web_server(HdfsServer) as server:
         yield server
 
 
@@ -61,7 +61,7 @@ def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
     monkeypatch.setitem(storage_hdfs._FAST_FAILOVER, "dfs.client.failover.sleep.base.millis", "1")
-    module_hdfs.renew()
+    module_hdfs.reset()
     return module_hdfs
 
 
@@ -132,7 +132,7 @@ def test_a_file_that_changed_after_submission_is_an_error(hdfs: HdfsServer) -> N
 
 
 def test_unreachable_server_raises_connection_refused_error(hdfs: HdfsServer) -> None:
-    with refusing() as nobody:
+    with closed_port() as nobody:
         with pytest.raises(InputUnreadableError, match=r"a\.txt', after .* Connection refused"):
             describe_input(f"webhdfs://{nobody}/a.txt")
         pytest.importorskip("hdfs_native", reason="of the extra hdfs")

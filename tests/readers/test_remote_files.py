@@ -17,14 +17,14 @@ import pytest
 
 pytest.importorskip("moto", reason="of the extra test")
 
-from loopback_only import loopback_only, refusing
+from loopback_only import closed_port, loopback_only
 from store_servers import (
     KEY,
     REGION,
     SECRET,
     S3Server,
     WebServer,
-    nothing_kept,
+    closing_store_connections,
     s3_server,
     web_server,
 )
@@ -56,7 +56,7 @@ TEXT = "\n".join(LINES).encode() + b"\n"
 
 @pytest.fixture(scope="module", autouse=True)
 def guard() -> Iterator[None]:
-    with loopback_only(), nothing_kept():
+    with loopback_only(), closing_store_connections():
         yield
 
 
@@ -81,14 +81,14 @@ def module_web() -> Iterator[WebServer]:
 
 @pytest.fixture
 def web(module_web: WebServer) -> WebServer:
-    module_web.renew()
+    module_web.reset()
     return module_web
 
 
 @pytest.fixture
 def nobody() -> Iterator[str]:
     """A local port that refuses connections."""
-    with refusing() as port:
+    with closed_port() as port:
         yield port
 
 
@@ -189,7 +189,7 @@ def test_parquet_is_read_over_http_and_from_s3(web: WebServer, s3: S3Server) -> 
         assert len(splits) > 2
         found = records_of(splits)
         assert [(number, row["number"]) for number, row in found] == [(n, n) for n in range(9000)]
-    web.gives_ranges = False
+    web.supports_ranges = False
     files = describe_input(Parquet(web.address("a.parquet")))
     assert isinstance(files, FileInput)
     blocks = [block for block in read_file_blocks(files, 2) if isinstance(block, TextBlock)]
@@ -335,9 +335,9 @@ def test_memory_url_is_rejected_with_hint() -> None:
         describe_input("memory://a.txt")
 
 
-@pytest.mark.parametrize("lacks", ["gives_ranges", "tells_size"])
+@pytest.mark.parametrize("lacks", ["supports_ranges", "reports_size"])
 def test_file_without_range_support_is_downloaded_once(web: WebServer, lacks: str) -> None:
-    web.gives_ranges = False
+    web.supports_ranges = False
     setattr(web, lacks, False)
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
@@ -389,7 +389,7 @@ def test_failed_s3_request_is_retried(web: WebServer, how: str) -> None:
 
 @pytest.mark.usefixtures("small", "quick")
 @pytest.mark.parametrize(
-    ("how", "gives_ranges"),
+    ("how", "supports_ranges"),
     [
         *((how, True) for how in ("503", "truncated", "reset", "elsewhere")),
         *((how, False) for how in ("503", "truncated")),
@@ -399,15 +399,15 @@ def test_failed_s3_request_is_retried(web: WebServer, how: str) -> None:
     ],
 )
 def test_failed_http_request_is_retried(
-    web: WebServer, how: str, gives_ranges: bool, monkeypatch: pytest.MonkeyPatch
+    web: WebServer, how: str, supports_ranges: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "RESPONSE_S_MAX", 0.5 if how == "silent" else 60)
-    web.gives_ranges = gives_ranges
+    web.supports_ranges = supports_ranges
     web.files["a.txt"] = TEXT
     files = describe_input(web.address("a.txt"))
     assert isinstance(files, FileInput)
     web.failing["a.txt"] = 2, how
-    if gives_ranges:
+    if supports_ranges:
         splits = plan_file_splits(files, 2).splits
         web.failing["a.txt"] = 2, how
         assert records_of(splits) == list(enumerate(LINES))
@@ -502,7 +502,7 @@ def test_object_modified_during_read_raises_changed_error(
 
 def test_credentials_do_not_appear_in_repr(web: WebServer, s3: S3Server) -> None:
     web.files["a.txt"] = b"x"
-    web.wanted_headers = {"Authorization": f"Bearer {SECRET}"}
+    web.required_headers = {"Authorization": f"Bearer {SECRET}"}
     headers = {"headers": {"Authorization": f"Bearer {SECRET}"}}
     signed = f"http://ann:{SECRET}@{web.host}/a.txt?X-Amz-Signature={SECRET}"
     sources = [
@@ -513,7 +513,7 @@ def test_credentials_do_not_appear_in_repr(web: WebServer, s3: S3Server) -> None
         splits = splits_of(files)
         assert records_of(splits) == [(0, "x")]
         assert SECRET not in repr(splits) + repr(files)
-    web.wanted_headers = {}
+    web.required_headers = {}
     splits = splits_of(signed)
     assert records_of(splits) == [(0, "x")]
     assert SECRET not in repr(splits)
@@ -538,10 +538,10 @@ def test_credentials_do_not_appear_in_errors_or_logs(
         web.failing["a.txt"] = 1000, fault
         fails(signed)
     web.failing.clear()
-    web.wanted_headers = {"Authorization": "none"}
+    web.required_headers = {"Authorization": "none"}
     fails(signed)
     assert "no access to" in str(errors[-1])
-    web.wanted_headers = {}
+    web.required_headers = {}
     fails(signed.replace("a.txt", "none.txt"))
     once = {"retries": {"max_attempts": 0}}
     nowhere = {**s3.options, "endpoint_url": f"http://{nobody}", "config_kwargs": once}
@@ -631,14 +631,14 @@ def test_unknown_url_scheme_raises_error() -> None:
 
 
 def test_the_test_setup_blocks_connections_beyond_loopback() -> None:
-    from loopback_only import is_here
+    from loopback_only import is_loopback_host
 
-    assert all(map(is_here, ["127.0.0.1", "::1", "localhost", None, b"127.0.0.1"]))
-    assert not any(map(is_here, ["host.invalid", "192.0.2.1", "169.254.0.1", b"10.0.0.1"]))
+    assert all(map(is_loopback_host, ["127.0.0.1", "::1", "localhost", None, b"127.0.0.1"]))
+    assert not any(map(is_loopback_host, ["host.invalid", "192.0.2.1", "169.254.0.1", b"10.0.0.1"]))
 
 
-@pytest.mark.parametrize("gives_ranges", [True, False])
-def test_the_types_of_a_remote_file_are_inferred(web: WebServer, gives_ranges: bool) -> None:
-    web.files["n.csv"], web.gives_ranges = b"n\n1\n", gives_ranges
+@pytest.mark.parametrize("supports_ranges", [True, False])
+def test_the_types_of_a_remote_file_are_inferred(web: WebServer, supports_ranges: bool) -> None:
+    web.files["n.csv"], web.supports_ranges = b"n\n1\n", supports_ranges
     [record] = read_records(Csv(web.address("n.csv"), types="infer"))
     assert record.value == {"n": 1}

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from pyarrow import fs, parquet
 from support.faulty_proxy import proxy_for
 from support.loopback_only import loopback_only
-from support.store_servers import KEY, REGION, SECRET, nothing_kept, s3_server
+from support.store_servers import KEY, REGION, SECRET, closing_store_connections, s3_server
 from support.waiting import eventually
 
 from map_reduce import Parquet, ServerInterface
@@ -74,7 +74,7 @@ def test_disk_usage_of_shared_downloads_is_limited(folder, monkeypatch):
 
 @pytest.fixture(scope="module")
 def s3():
-    with loopback_only(), nothing_kept(), s3_server() as server:
+    with loopback_only(), closing_store_connections(), s3_server() as server:
         yield server
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from loopback_only import loopback_only
 from releases import Versions
-from store_servers import KEY, REGION, SECRET, WebServer, nothing_kept, web_server
+from store_servers import KEY, REGION, SECRET, WebServer, closing_store_connections, web_server
 
 from map_reduce import Files, Options, ServerInterface
 from map_reduce.client.inputs.describe import describe_input
@@ -44,7 +44,7 @@ class RefusingServer(WebServer):
 
 @pytest.fixture(scope="module")
 def module_web() -> Iterator[RefusingServer]:
-    with loopback_only(), nothing_kept(), web_server(RefusingServer) as server:
+    with loopback_only(), closing_store_connections(), web_server(RefusingServer) as server:
         yield server
 
 

@@ -14,7 +14,7 @@ pytest.importorskip("fsspec", reason="of the extra test")
 
 import fsspec
 from loopback_only import loopback_only
-from store_servers import nothing_kept
+from store_servers import closing_store_connections
 
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
@@ -35,7 +35,11 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     monkeypatch.setattr(timeouts, "RESPONSE_S_MAX", 0.1)
     monkeypatch.setattr(timeouts, "LIST_S_MAX", 0.1)
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001,))
-    with loopback_only(), nothing_kept(), socket.create_server(("127.0.0.1", 0)) as server:
+    with (
+        loopback_only(),
+        closing_store_connections(),
+        socket.create_server(("127.0.0.1", 0)) as server,
+    ):
         yield f"127.0.0.1:{server.getsockname()[1]}"
     connections.disconnect()
     for thread in threading.enumerate():

@@ -11,8 +11,8 @@ import pytest
 
 pytest.importorskip("aiohttp", reason="of the extra http")
 
-from loopback_only import loopback_only, refusing
-from store_servers import SECRET, WebServer, nothing_kept, web_server
+from loopback_only import closed_port, loopback_only
+from store_servers import SECRET, WebServer, closing_store_connections, web_server
 
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
@@ -32,8 +32,8 @@ LOGIN = "Basic " + base64.b64encode(f"eva:{SECRET}".encode()).decode()
 class Site(WebServer):
     """Records requests, responds with the ``refusals``, and then serves one file at any path."""
 
-    def renew(self):
-        super().renew()
+    def reset(self):
+        super().reset()
         self.requests, self.refusals = [], iter(())
         self.range_bytes_max = len(TEXT)
         self.version = lambda request: (TEXT, {})
@@ -60,20 +60,25 @@ class Site(WebServer):
 
 @pytest.fixture(scope="module")
 def sites():
-    with loopback_only(), nothing_kept(), web_server(Site) as one, web_server(Site) as two:
+    with (
+        loopback_only(),
+        closing_store_connections(),
+        web_server(Site) as one,
+        web_server(Site) as two,
+    ):
         yield one, two
 
 
 @pytest.fixture
 def web(sites, monkeypatch):
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
-    sites[0].renew()
+    sites[0].reset()
     return sites[0]
 
 
 @pytest.fixture
 def other(sites):
-    sites[1].renew()
+    sites[1].reset()
     return sites[1]
 
 
@@ -140,7 +145,7 @@ def test_credentials_are_read_from_netrc(web, tmp_path, monkeypatch, caplog, net
 def test_a_proxy_is_used_except_for_no_proxy(web, other, monkeypatch):
     monkeypatch.setenv("http_proxy", f"http://eva:{SECRET}@{other.host}")
     monkeypatch.setenv("no_proxy", web.host)
-    with refusing() as nobody:
+    with closed_port() as nobody:
         web.redirects["/a"] = address = f"http://{nobody}/b%3A?s=%2F"
         assert read(submit(web.address("a"))) == LINES
     assert other.paths() == {address}
@@ -149,7 +154,7 @@ def test_a_proxy_is_used_except_for_no_proxy(web, other, monkeypatch):
 
 def test_proxy_failure_names_proxy_without_its_password(web, monkeypatch):
     monkeypatch.setenv("no_proxy", "")
-    with refusing() as nobody:
+    with closed_port() as nobody:
         monkeypatch.setenv("http_proxy", f"eva:{SECRET}@{nobody}")
         with pytest.raises(InputUnreadableError, match=f"through the proxy.*{nobody}") as caught:
             submit(web.address("a"))

@@ -14,7 +14,7 @@ from pathlib import Path
 import forwarding_ssh
 import pytest
 from certificate_folders import FOREIGN_AUTHORITY, make_folder
-from pyro_by_hand import PATIENCE_S, PIECE_REQUEST, PING_REQUEST
+from raw_pyro import PIECE_REQUEST, PING_REQUEST, WAIT_S
 from waiting import eventually
 
 from map_reduce.dht.transport.connection_pool import DirectDialer
@@ -69,8 +69,8 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    monkeypatch.setattr(tunnel_module, "HEAD_START_S", PATIENCE_S)
-    monkeypatch.setattr(tunnel_module, "NEXT_HOST_S", PATIENCE_S)
+    monkeypatch.setattr(tunnel_module, "HEAD_START_S", WAIT_S)
+    monkeypatch.setattr(tunnel_module, "NEXT_HOST_S", WAIT_S)
     monkeypatch.setattr(tunnel_module, "DIRECT_VALID_S", 0.0)
     monkeypatch.setattr(tunnel_module, "SEARCH_PAUSE_S", 0.01)
     with contextlib.ExitStack() as stack:
@@ -91,9 +91,9 @@ def is_running(pid):
 
 def test_reachable_ports_need_no_ssh_even_if_node_is_down(site):
     client = site.connect("a", is_required=False)
-    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(site.node, PING_REQUEST, WAIT_S) == Done()
     with pytest.raises(NotListening):
-        client.call(site.reserve_port(), PING_REQUEST, PATIENCE_S)
+        client.call(site.reserve_port(), PING_REQUEST, WAIT_S)
     assert site.hosts() == []
 
 
@@ -102,7 +102,7 @@ def test_fallback_to_ssh_uses_one_login_for_both_ports(site, monkeypatch):
     client = site.connect("a", "b", is_required=False)
     reject_direct_connections(monkeypatch)
     for request in (PING_REQUEST, PIECE_REQUEST):
-        assert client.call(site.node, request, PATIENCE_S) == Done()
+        assert client.call(site.node, request, WAIT_S) == Done()
     assert site.hosts() == ["a"]
 
 
@@ -117,7 +117,7 @@ def test_blocked_port_and_failing_ssh_raise_generic_unreachable_error(site, monk
         assert type(caught.value) is Unreachable
         return site.hosts().count("off") >= 2
 
-    eventually(has_tried_twice, PATIENCE_S)
+    eventually(has_tried_twice, WAIT_S)
     # A rejected login is not retried, because servers ban clients after repeated failures.
     assert site.hosts().count("locked") == 1
 
@@ -125,7 +125,7 @@ def test_blocked_port_and_failing_ssh_raise_generic_unreachable_error(site, monk
 @pytest.mark.long
 def test_failing_ssh_hosts_are_skipped(site):
     client = site.connect("off", "locked", "strict", "a", "b")
-    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(site.node, PING_REQUEST, WAIT_S) == Done()
     assert [host for host, pid in site.logins() if is_running(pid)] == ["a"]
 
 
@@ -139,11 +139,11 @@ def test_hanging_login_is_killed_when_next_host_succeeds(site, monkeypatch):
 @pytest.mark.long
 def test_next_host_is_used_if_ssh_exits(site):
     client = site.connect("a", "b")
-    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(site.node, PING_REQUEST, WAIT_S) == Done()
     ((_, pid),) = site.logins()
     os.kill(pid, signal.SIGKILL)
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(site.node, PING_REQUEST, WAIT_S) == Done()
     assert site.hosts() == ["a", "b"]
 
 
@@ -151,15 +151,15 @@ def test_next_host_is_used_if_ssh_exits(site):
 def test_connection_refused_and_untrusted_certificate_are_detected_through_ssh(site):
     client = site.connect("a")
     with pytest.raises(NotListening):
-        client.call(site.reserve_port(), PING_REQUEST, PATIENCE_S)
+        client.call(site.reserve_port(), PING_REQUEST, WAIT_S)
     with pytest.raises(NotTrusted):
-        client.call(site.serve("other", authority=FOREIGN_AUTHORITY), PING_REQUEST, PATIENCE_S)
+        client.call(site.serve("other", authority=FOREIGN_AUTHORITY), PING_REQUEST, WAIT_S)
 
 
 @pytest.mark.long
 def test_routing_error_behind_tunnel_is_not_reported_as_connection_refused(site):
     with pytest.raises(Unreachable, match=r"apart cannot reach it .*No route") as caught:
-        site.connect("apart").call(site.node, PING_REQUEST, PATIENCE_S)
+        site.connect("apart").call(site.node, PING_REQUEST, WAIT_S)
     assert type(caught.value) is Unreachable
 
 
@@ -197,10 +197,10 @@ def test_ssh_process_and_folder_are_cleaned_up_when_script_is_killed(site):
     command = [sys.executable, "-c", KILLED_SCRIPT, *site.ssh]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as script:
         folder = Path(script.stdout.readline().decode().strip())
-        ((_, pid),) = eventually(site.logins, PATIENCE_S)
+        ((_, pid),) = eventually(site.logins, WAIT_S)
         assert folder.stat().st_mode & 0o777 == 0o700
         script.kill()
-        eventually(lambda: not is_running(pid), PATIENCE_S)
+        eventually(lambda: not is_running(pid), WAIT_S)
         assert not folder.exists()
         script.communicate()
 

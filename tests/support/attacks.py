@@ -28,7 +28,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from pathlib import Path
 
-from pyro_by_hand import (
+from raw_pyro import (
     BATCH,
     CALL,
     COMPRESSED,
@@ -37,7 +37,7 @@ from pyro_by_hand import (
     ITEMSTREAM,
     KEEPSERIALIZED,
     ONEWAY,
-    Hand,
+    RawClient,
 )
 
 from map_reduce.messages.identifiers import Address
@@ -50,7 +50,7 @@ KEPT_OPEN_MAX = 300
 HELLO = b"hmap-reduce/10 control " + b"1" * 32
 PROXY = {"__class__": "Pyro4.core.Proxy", "state": ["PYRO:x@127.0.0.1:9", [], [], [], 0.0, 0]}
 
-Attack = Callable[["Attacker", Hand], None]
+Attack = Callable[["Attacker", RawClient], None]
 
 
 class Evil:
@@ -78,140 +78,146 @@ class Attacker(threading.Thread):
         self.certs = certs
         self.made: Counter[str] = Counter()
         self.stop = threading.Event()
-        self.open: deque[Hand] = deque()
+        self.open: deque[RawClient] = deque()
 
     def run(self) -> None:
         while not self.stop.wait(PAUSE_S):
             attack = next(self.turns)
             self.made[attack.__name__] += 1
             try:
-                hand = Hand(self.draw.choice(self.addresses))
-                hand.sock.settimeout(0.05)
-                attack(self, hand)
+                raw_client = RawClient(self.draw.choice(self.addresses))
+                raw_client.sock.settimeout(0.05)
+                attack(self, raw_client)
             except (OSError, ValueError):
                 # The node is allowed to drop an attacker's connection.
                 pass
             else:
-                self.open.append(hand)
+                self.open.append(raw_client)
             while len(self.open) > KEPT_OPEN_MAX:
                 self.open.popleft().close()
         while self.open:
             self.open.pop().close()
 
 
-def disconnect(hand: Hand) -> None:
+def disconnect(raw_client: RawClient) -> None:
     with contextlib.suppress(TimeoutError):
-        hand.receive()
-    hand.close()
+        raw_client.receive()
+    raw_client.close()
 
 
-def silence(attacker: Attacker, hand: Hand) -> None:
+def silence(attacker: Attacker, raw_client: RawClient) -> None:
     pass
 
 
-def half_a_header(attacker: Attacker, hand: Hand) -> None:
-    hand.send(Hand.frame(CONNECT, HELLO)[: attacker.draw.randrange(1, 24)])
+def half_a_header(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.send(RawClient.frame(CONNECT, HELLO)[: attacker.draw.randrange(1, 24)])
 
 
-def half_a_greeting(attacker: Attacker, hand: Hand) -> None:
-    hand.send(Hand.frame(CONNECT, HELLO))
+def half_a_handshake(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.send(RawClient.frame(CONNECT, HELLO))
 
 
-def a_byte_now_and_then(attacker: Attacker, hand: Hand) -> None:
-    for byte in Hand.frame(CONNECT, HELLO)[:20]:
-        hand.sock.send(bytes([byte]))
+def trickle_bytes(attacker: Attacker, raw_client: RawClient) -> None:
+    for byte in RawClient.frame(CONNECT, HELLO)[:20]:
+        raw_client.sock.send(bytes([byte]))
         attacker.stop.wait(0.01)
 
 
-def garbage_and_reset(attacker: Attacker, hand: Hand) -> None:
-    hand.send(attacker.draw.randbytes(attacker.draw.randrange(64)))
-    hand.reset()
+def garbage_and_reset(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.send(attacker.draw.randbytes(attacker.draw.randrange(64)))
+    raw_client.reset()
 
 
-def another_protocol(attacker: Attacker, hand: Hand) -> None:
-    hand.send(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    disconnect(hand)
+def another_protocol(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.send(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    disconnect(raw_client)
 
 
-def pickled(attacker: Attacker, hand: Hand) -> None:
+def pickled(attacker: Attacker, raw_client: RawClient) -> None:
     kind = attacker.draw.choice((CONNECT, INVOKE))
-    hand.send(Hand.frame(kind, attacker.evil, serializer=attacker.draw.choice((4, 5, 7, 8, 77))))
-    disconnect(hand)
+    raw_client.send(
+        RawClient.frame(kind, attacker.evil, serializer=attacker.draw.choice((4, 5, 7, 8, 77)))
+    )
+    disconnect(raw_client)
 
 
-def marshalled(attacker: Attacker, hand: Hand) -> None:
+def marshalled(attacker: Attacker, raw_client: RawClient) -> None:
     tuple_bomb = b"(" + struct.pack("<i", 50_000_000)
     body = attacker.draw.choice((tuple_bomb, b"[" * 1000, marshal.dumps({"handshake": "x"})))
-    hand.send(Hand.frame(CONNECT, body, serializer=attacker.draw.choice((3, 77))))
-    disconnect(hand)
+    raw_client.send(RawClient.frame(CONNECT, body, serializer=attacker.draw.choice((3, 77))))
+    disconnect(raw_client)
 
 
-def a_proxy_to_call_back(attacker: Attacker, hand: Hand) -> None:
+def a_proxy_to_call_back(attacker: Attacker, raw_client: RawClient) -> None:
     body = json.dumps({"handshake": PROXY, "object": "Pyro.Daemon"}).encode()
-    hand.send(Hand.frame(CONNECT, body, serializer=attacker.draw.choice((1, 2, 6, 77))))
-    disconnect(hand)
+    raw_client.send(RawClient.frame(CONNECT, body, serializer=attacker.draw.choice((1, 2, 6, 77))))
+    disconnect(raw_client)
 
 
-def inflating(attacker: Attacker, hand: Hand) -> None:
+def inflating(attacker: Attacker, raw_client: RawClient) -> None:
     bomb = zlib.compress(bytes(1 << 24), 9)
-    hand.send(Hand.frame(attacker.draw.choice((CONNECT, INVOKE)), bomb, flags=COMPRESSED))
-    disconnect(hand)
+    raw_client.send(
+        RawClient.frame(attacker.draw.choice((CONNECT, INVOKE)), bomb, flags=COMPRESSED)
+    )
+    disconnect(raw_client)
 
 
-def other_flags(attacker: Attacker, hand: Hand) -> None:
+def other_flags(attacker: Attacker, raw_client: RawClient) -> None:
     flags = attacker.draw.choice((BATCH, ONEWAY, ITEMSTREAM, KEEPSERIALIZED))
     annotation = struct.pack("!4sH", b"BLBI", 5) + b"(\xff\xff\xff\x7f"
-    hand.send(Hand.frame(INVOKE, CALL, flags=flags, annotations=annotation))
-    disconnect(hand)
+    raw_client.send(RawClient.frame(INVOKE, CALL, flags=flags, annotations=annotation))
+    disconnect(raw_client)
 
 
-def what_is_registered(attacker: Attacker, hand: Hand) -> None:
-    hand.send(Hand.frame(INVOKE, b"cPyro.Daemon\nregistered\n"))
-    disconnect(hand)
+def what_is_registered(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.send(RawClient.frame(INVOKE, b"cPyro.Daemon\nregistered\n"))
+    disconnect(raw_client)
 
 
-def too_long(attacker: Attacker, hand: Hand) -> None:
-    hand.send(Hand.frame(attacker.draw.choice((CONNECT, INVOKE)), size=400 << 20))
+def too_long(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.send(RawClient.frame(attacker.draw.choice((CONNECT, INVOKE)), size=400 << 20))
     with contextlib.suppress(OSError):
         for _ in range(64):
-            hand.sock.sendall(bytes(1 << 16))
-    hand.close()
+            raw_client.sock.sendall(bytes(1 << 16))
+    raw_client.close()
 
 
-def a_wrong_proof(attacker: Attacker, hand: Hand) -> None:
-    hand.greet(secret=attacker.draw.randbytes(32))
-    hand.send(Hand.frame(INVOKE, CALL + attacker.evil))
-    disconnect(hand)
+def a_wrong_proof(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.handshake(secret=attacker.draw.randbytes(32))
+    raw_client.send(RawClient.frame(INVOKE, CALL + attacker.evil))
+    disconnect(raw_client)
 
 
-def a_handshake_that_stops(attacker: Attacker, hand: Hand) -> None:
+def a_handshake_that_stops(attacker: Attacker, raw_client: RawClient) -> None:
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = ssl.create_default_context().wrap_bio(incoming, outgoing, server_hostname="x")
     with contextlib.suppress(ssl.SSLWantReadError):
         client.do_handshake()
-    hand.send(outgoing.read()[: attacker.draw.choice((10, 100, 1000))])
+    raw_client.send(outgoing.read()[: attacker.draw.choice((10, 100, 1000))])
 
 
-def foreign_certificates(attacker: Attacker, hand: Hand) -> None:
+def foreign_certificates(attacker: Attacker, raw_client: RawClient) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     if attacker.certs is not None and attacker.draw.random() < 0.7:
         context.load_cert_chain(attacker.certs / "certificate.pem", attacker.certs / "key.pem")
-    hand.sock.settimeout(2)
-    hand.sock = context.wrap_socket(hand.sock)
-    hand.send(Hand.frame(CONNECT, b"hmap-reduce/10 control") + Hand.frame(INVOKE, attacker.evil))
-    disconnect(hand)
+    raw_client.sock.settimeout(2)
+    raw_client.sock = context.wrap_socket(raw_client.sock)
+    raw_client.send(
+        RawClient.frame(CONNECT, b"hmap-reduce/10 control") + RawClient.frame(INVOKE, attacker.evil)
+    )
+    disconnect(raw_client)
 
 
-def many_at_once(attacker: Attacker, hand: Hand) -> None:
-    hand.close()
+def many_at_once(attacker: Attacker, raw_client: RawClient) -> None:
+    raw_client.close()
     for _ in range(20):
-        attacker.open.append(Hand(attacker.draw.choice(attacker.addresses)))
+        attacker.open.append(RawClient(attacker.draw.choice(attacker.addresses)))
 
 
 ATTACKS: tuple[Attack, ...] = (
-    *(silence, half_a_header, half_a_greeting, a_byte_now_and_then, garbage_and_reset),
+    *(silence, half_a_header, half_a_handshake, trickle_bytes, garbage_and_reset),
     *(another_protocol, pickled, marshalled, a_proxy_to_call_back, inflating, other_flags),
     *(what_is_registered, too_long, a_wrong_proof, a_handshake_that_stops),
     *(foreign_certificates, many_at_once),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from typing import Any
 
-OF_TABLES = (
+CONTAINER_METHODS = (
     *("get", "pop", "items", "values", "setdefault", "popitem", "update", "clear"),
     *("__getitem__", "__setitem__", "__delitem__", "__contains__", "__iter__"),
 )
@@ -27,8 +27,8 @@ def guarded(kind: type, *names: str) -> Any:
 
 
 GUARDED = {
-    dict: guarded(dict, *OF_TABLES),
-    OrderedDict: guarded(OrderedDict, *OF_TABLES),
+    dict: guarded(dict, *CONTAINER_METHODS),
+    OrderedDict: guarded(OrderedDict, *CONTAINER_METHODS),
     set: guarded(set, "add", "discard", "clear", "__contains__", "__iter__"),
     deque: guarded(deque, "append", "popleft", "clear"),
 }

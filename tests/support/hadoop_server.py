@@ -44,13 +44,13 @@ def has_web() -> bool:
 
 
 class HadoopServer:
-    """A Hadoop daemon process. ``said`` holds its most recent log lines."""
+    """A Hadoop daemon process. ``recent_log`` holds its most recent log lines."""
 
     def __init__(self, folder: Path, kind: str) -> None:
         jars = [folder, f"{JARS}/*", *JERSEY]
         kind = f"org.apache.hadoop.hdfs.server.{kind}"
         self.command = [*_JAVA, "-cp", os.pathsep.join(map(str, jars)), kind]
-        self.said: deque[str] = deque(maxlen=50)
+        self.recent_log: deque[str] = deque(maxlen=50)
 
     def start(self, *lines: str) -> list[str]:
         """Start the daemon, and wait for log lines that match these patterns in order.
@@ -63,19 +63,19 @@ class HadoopServer:
         assert self._process.stdout is not None
         found = []
         for line in self._process.stdout:
-            self.said.append(line)
+            self.recent_log.append(line)
             if match := re.search(lines[len(found)], line):
                 found.append(match[match.re.groups])
                 if len(found) == len(lines):
-                    self._reader = threading.Thread(target=self._read_on, daemon=True)
+                    self._reader = threading.Thread(target=self._drain_log, daemon=True)
                     self._reader.start()
                     return found
-        raise AssertionError(f"{self.command[-1]} has ended: {''.join(self.said)}")
+        raise AssertionError(f"{self.command[-1]} has ended: {''.join(self.recent_log)}")
 
-    def _read_on(self) -> None:
+    def _drain_log(self) -> None:
         assert self._process.stdout is not None
         with self._process.stdout as log:
-            self.said.extend(log)
+            self.recent_log.extend(log)
 
     def kill(self) -> None:
         self._process.kill()
@@ -98,10 +98,10 @@ class Hadoop:
         self._names = HadoopServer(folder, "namenode.NameNode")
         self._data = HadoopServer(folder, "datanode.DataNode")
         self._ports = dict.fromkeys(("names", "web", "data", "data-web"), "0")
-        self._settle()
+        self._write_config()
         subprocess.run([*self._names.command, "-format"], check=True, capture_output=True)
 
-    def _settle(self) -> None:
+    def _write_config(self) -> None:
         at = {name: f"127.0.0.1:{port}" for name, port in self._ports.items()}
         settings = {
             "fs.defaultFS": f"hdfs://{at['names']}",
@@ -128,10 +128,10 @@ class Hadoop:
         self._ports["web"], self._ports["names"] = self._names.start(
             r"Jetty bound to port (\d+)", r"NameNode RPC up at: .*:(\d+)"
         )
-        self._settle()
+        self._write_config()
         self.start_data()
         # Write the assigned ports to the configuration, so that a restarted node keeps its address.
-        self._settle()
+        self._write_config()
         self.address = f"hdfs://127.0.0.1:{self._ports['names']}"
         self.web_address = f"webhdfs://127.0.0.1:{self._ports['web']}"
 

@@ -21,7 +21,7 @@ _EVENTS = {"socket.connect": 1, "socket.sendto": 1, "socket.sendmsg": 1, "socket
 _state = {"on": False, "set": False}
 
 
-def is_here(host: object) -> bool:
+def is_loopback_host(host: object) -> bool:
     """Return whether ``host`` is a loopback host. None and "" count as loopback."""
     if isinstance(host, bytes):
         host = host.decode("ascii", "replace")
@@ -33,26 +33,26 @@ def is_here(host: object) -> bool:
         return False
 
 
-def _look(event: str, args: tuple[object, ...]) -> None:
+def _audit(event: str, args: tuple[object, ...]) -> None:
     if _state["on"] and event in _EVENTS:
         where = args[_EVENTS[event]]
         if event == "socket.getaddrinfo":
             where = (where,)
         # An address that is not a tuple is the path of a Unix socket, which is always local.
-        if isinstance(where, tuple) and not is_here(where[0]):
+        if isinstance(where, tuple) and not is_loopback_host(where[0]):
             raise AssertionError(f"a test wanted to reach {where[0]!r}")
 
 
-def turn_on() -> None:
+def enable_guard() -> None:
     """Enable the guard in this process and its forked children."""
     if not _state["set"]:
-        sys.addaudithook(_look)
+        sys.addaudithook(_audit)
         _state["set"] = True
     _state["on"] = True
 
 
 @contextlib.contextmanager
-def refusing() -> Iterator[str]:
+def closed_port() -> Iterator[str]:
     """Reserve a loopback port that refuses connections, and yield its address."""
     with socket.socket() as own:
         own.bind(("127.0.0.1", 0))
@@ -68,7 +68,7 @@ def loopback_only() -> Iterator[None]:
     # Imported lazily, because subprocesses that load the guard do not need pytest.
     import pytest
 
-    with pytest.MonkeyPatch.context() as patch, refusing() as nobody:
+    with pytest.MonkeyPatch.context() as patch, closed_port() as nobody:
         for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
             patch.delenv(name)
         patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
@@ -77,7 +77,7 @@ def loopback_only() -> Iterator[None]:
         patch.setenv("AWS_ENDPOINT_URL", f"http://{nobody}")
         patch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
         patch.setenv("PYTHONPATH", str(FOLDER), prepend=os.pathsep)
-        turn_on()
+        enable_guard()
         try:
             yield
         finally:

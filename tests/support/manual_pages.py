@@ -20,7 +20,7 @@ COMMAND = re.compile(r"^    (map-reduce .*?)(?:\s+#.*)?$", re.MULTILINE)
 PRINTED = "#> "
 
 
-def like_a_clone(folder: Path) -> Path:
+def copy_examples(folder: Path) -> Path:
     """Copy ``examples`` into ``folder``. The manual's code must not need any other files."""
     shutil.copytree(ROOT / "examples", folder / "examples")
     return folder
@@ -44,7 +44,7 @@ def run(command, folder, timeout_s=100, **options):
     )
 
 
-def for_the_shell(command: str) -> str:
+def with_current_python(command: str) -> str:
     """Rewrite a ``map-reduce`` command to use the current interpreter."""
     return command.replace("map-reduce", f"'{sys.executable}' -m map_reduce", 1)
 
@@ -57,7 +57,7 @@ def run_command(command: str, folder: Path, typed: str = "") -> str:
             [sys.executable, "-m", "map_reduce", *shlex.split(command)[1:]], folder, input=typed
         )
     else:
-        done = run(for_the_shell(command), folder, shell=True, input=typed)
+        done = run(with_current_python(command), folder, shell=True, input=typed)
     assert done.returncode == 0, f"{command}: {done.stderr}"
     return done.stdout
 

@@ -14,7 +14,7 @@ import pytest
 
 
 @pytest.fixture(scope="module")
-def folder_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def module_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     folder = tmp_path_factory.mktemp("work")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
@@ -22,11 +22,11 @@ def folder_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
 
 
 @pytest.fixture
-def working_folder(folder_of_module: Path) -> Path:
+def working_folder(module_folder: Path) -> Path:
     """Empty the module's shared working directory, and return it."""
-    for path in folder_of_module.iterdir():
+    for path in module_folder.iterdir():
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
             path.unlink()
-    return folder_of_module
+    return module_folder

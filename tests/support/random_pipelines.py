@@ -28,7 +28,7 @@ FORMATS = (None, "arrow", None, "arrow", "pandas", "arrow", "polars")
 
 OPTIONS = ("cache", "seed", "on_bad_record", "limits")
 LIMITS = ({"concurrency": 3}, {"retry": Retry(2, backoff_s=0)}, {"rate": "100000/s"}, {})
-LEFT_OUT = "left out by "
+SKIPPED_PREFIX = "left out by "
 """Prefix of the keys in ``Case.calls`` that count a step's bad records."""
 
 
@@ -49,11 +49,11 @@ class Case(NamedTuple):
         for _ in range(1 + ("cache" in self.options)):
             handle = self.pipeline.start()
             items = handle.result(wait_s)
-            if problem := self.wrong(items, handle.counters, handle.skipped_total):
+            if problem := self.find_mismatch(items, handle.counters, handle.skipped_total):
                 return f"with the options {self.options}: {problem}", handle
         return None, handle
 
-    def wrong(self, items, counters, skipped=0):
+    def find_mismatch(self, items, counters, skipped=0):
         """Describe how a run differs from the expected outcome, or return None if it matches."""
         if Counter(items) != Counter(self.items):
             missing = [*Counter(self.items) - Counter(items)]
@@ -61,10 +61,12 @@ class Case(NamedTuple):
             return f"missing: {missing[:5]}, extra: {extra[:5]}\n{self.pipeline}"
         if self.is_ordered and items != self.items:
             return f"the items are in another order\n{self.pipeline}"
-        bad = [count for name, count in self.calls.items() if name.startswith(LEFT_OUT)]
+        bad = [count for name, count in self.calls.items() if name.startswith(SKIPPED_PREFIX)]
         if None not in bad and skipped != sum(bad):
             return f"{skipped} records were left out, not {sum(bad)}\n{self.pipeline}"
-        calls = {name: n for name, n in self.calls.items() if n and not name.startswith(LEFT_OUT)}
+        calls = {
+            name: n for name, n in self.calls.items() if n and not name.startswith(SKIPPED_PREFIX)
+        }
         counters = {name: n for name, n in counters.items() if self.calls.get(name, 0) is not None}
         if counters != calls:
             return f"the calls are {counters}, not {calls}\n{self.pipeline}"
@@ -80,7 +82,7 @@ def calls_of_both(first, second):
 def draw_case(server, seed, sizes=(0, 1, 5, 40, 40, 150, 150, 600), options=OPTIONS):
     """Generate the case for ``seed``, choosing from the given input sizes and options."""
     chosen = draw_options(seed, options)
-    return _Drawer(server, seed, sizes, chosen).draw()._replace(options=chosen)
+    return _CaseGenerator(server, seed, sizes, chosen).draw()._replace(options=chosen)
 
 
 def draw_options(seed, options=OPTIONS):
@@ -157,7 +159,7 @@ def unmerge(row):
     return key, digest(-1 if number is None else number for number in numbers)
 
 
-class _Drawer:
+class _CaseGenerator:
     def __init__(self, server, seed, sizes, options):
         self.server, self.sizes, self.chosen = server, sizes, options
         self.options = Options(
@@ -231,7 +233,7 @@ class _Drawer:
         source = case.pipeline.rebalance() if divisor and len(self.cases) > 1 else case.pipeline
         pipeline = getattr(source, method)(checked, **self.limits())
         after = self.then(case, pipeline, apply(function, good), calls=len(good))
-        left_out = {LEFT_OUT + self.name: len(case.items) - len(good)}
+        left_out = {SKIPPED_PREFIX + self.name: len(case.items) - len(good)}
         return after._replace(calls=after.calls | left_out)
 
     def step_map(self, case):
@@ -310,7 +312,7 @@ class _Drawer:
             except ValueError:
                 bad += 1
         after = self.then(case, pipeline, items, calls=calls)
-        return after._replace(calls=after.calls | {LEFT_OUT + name: bad})
+        return after._replace(calls=after.calls | {SKIPPED_PREFIX + name: bad})
 
     def step_sample(self, case):
         fraction = self.random.choice((0, 1, 1, 1))

@@ -44,7 +44,7 @@ class RecordNode:
         self.own = LocalReplica(address, store)
         peers = Peers(self.transport, timeout_s=ring.timeout_s, me=self.me, handler=self.answer)
         self.records = ring.make_records(peers, self.me, self.own)
-        self.care = RecordRepair(
+        self.repair = RecordRepair(
             carry_out=partial(execute_record_effect, self.records),
             own=self.own,
             ring=lambda: [node.me for node in ring.nodes],
@@ -110,13 +110,13 @@ class RecordRing:
         """Reduce the expected node count, so that lost nodes count as permanently removed."""
         self.nodes_expected = len(self.nodes)
 
-    def look(self, span_s: float) -> None:
+    def run_repair(self, span_s: float) -> None:
         """Advance the clock by ``span_s``, running each node's record repair at every step."""
         until_s = self.clock.now + span_s
         while self.clock.now < until_s:
             self.clock.now += min(STEP_S, span_s)
             for node in [*self.nodes]:
-                node.care.step()
+                node.repair.step()
 
     def make_records(self, peers: Peers, me: Member, own: LocalReplica | None) -> Records:
         return Records(

@@ -214,27 +214,27 @@ class FakeCluster:
         self.watch.written(batch)
         return self.feed(Committed(batch.number))
 
-    def tick(self, seconds: float = 1.0, signs: bool = True) -> None:
+    def tick(self, seconds: float = 1.0, heartbeats: bool = True) -> None:
         self.now_s += seconds
-        if signs:
+        if heartbeats:
             for at in self.nodes:
-                self.feed(self.sign_of(at))
+                self.feed(self.heartbeat_of(at))
         self.feed(Tick())
 
-    def wait(self, seconds: float, signs: bool = False) -> None:
+    def wait(self, seconds: float, heartbeats: bool = False) -> None:
         """Advance the clock in one-second ticks."""
         for _ in range(int(seconds)):
             if self.ending is None:
-                self.tick(1.0, signs)
+                self.tick(1.0, heartbeats)
 
-    def sign_of(self, at: Member) -> AttemptsRunning:
+    def heartbeat_of(self, at: Member) -> AttemptsRunning:
         running = self.nodes[at].running
         return AttemptsRunning("job", at, tuple(Running(attempt, 3, 30) for attempt in running))
 
-    def take_over(self, deaf: Collection[Member] = ()) -> None:
+    def take_over(self, unresponsive: Collection[Member] = ()) -> None:
         """Replace the master with a new one that recovers from the ledger and the nodes' reports.
 
-        The nodes in ``deaf`` do not respond, and keep working for the old master.
+        The nodes in ``unresponsive`` do not respond, and keep working for the old master.
         """
         ledger, old = self.watch.ledger, self.scheduler
         if ledger.ending is not None:
@@ -249,7 +249,7 @@ class FakeCluster:
         self.starts.clear()
         self.batches.clear()
         self.events.clear()
-        holdings = {at: self._holding(at) for at in self.nodes if at not in deaf}
+        holdings = {at: self._holding(at) for at in self.nodes if at not in unresponsive}
         listed = tuple(NodeSlots(at, node.slots) for at, node in self.nodes.items())
         maps, finals = tuple(ledger.maps.values()), tuple(ledger.finals.values())
         troubles = tuple(chain.from_iterable(ledger.troubles.values()))
@@ -277,18 +277,18 @@ class FakeCluster:
         attempts = *node.running, *unwritten
         return JobAdopted(attempts, lost, tuple(map(node.ends.get, attempts)))
 
-    def know(self) -> None:
+    def announce_nodes(self) -> None:
         listed = (NodeSlots(at, node.slots) for at, node in self.nodes.items())
         self.feed(NodesKnown(tuple(listed)))
 
     def join(self, *members: Member, slots: int = 2) -> None:
         self.nodes.update({at: FakeNode(slots) for at in members})
-        self.know()
+        self.announce_nodes()
 
     def crash(self, at: Member, noticed: bool = True) -> None:
         del self.nodes[at]
         if noticed:
-            self.know()
+            self.announce_nodes()
 
     def take(self, start: Start) -> Event:
         """Deliver a start request to its node, and return the node's response."""
@@ -312,7 +312,7 @@ class FakeCluster:
         node.ends[attempt], node.rests[attempt] = rest.first, rest
         return GivenBack(attempt, attempt.epoch, at, rest)
 
-    def find_keys_slow(self, at: Member, attempt: AttemptId) -> GivenBack:
+    def report_slow_keys(self, at: Member, attempt: AttemptId) -> GivenBack:
         """Return the event by which a slow attempt offers to release some of its keys."""
         return GivenBack(attempt, attempt.epoch, at, Rest(0, 0, 0, 0.05, 0.0))
 

@@ -13,16 +13,16 @@ def run_sequentially(
     groups: dict[Any, list[Any]] = {}
     for key, value in records:
         for k, v in map(key, value):
-            groups.setdefault(one_nan(k), []).append(v)
+            groups.setdefault(normalize_nans(k), []).append(v)
     return {k: reduce(k, values) for k, values in groups.items()}
 
 
-def one_nan(key: Any) -> Any:
+def normalize_nans(key: Any) -> Any:
     """Replace every NaN in a key with the same object, so that a dict groups all NaNs together."""
     if isinstance(key, float) and key != key:
         return math.nan
     if type(key) is tuple:
-        return tuple(map(one_nan, key))
+        return tuple(map(normalize_nans, key))
     return key
 
 

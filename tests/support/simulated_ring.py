@@ -24,14 +24,14 @@ class ChangedWork(SyntheticWork):
         return msgspec.structs.replace(super().spec(*args), **self._fields)
 
 
-def run_of(splits: int = 4, **fields: Any) -> CheckedRun:
+def start_run(splits: int = 4, **fields: Any) -> CheckedRun:
     """Create five single-slot nodes, and submit a job to the first."""
     run = CheckedRun(JobPlan(1, True, 5, 1, splits, False, 0.0, 0.0, ()), ChangedWork(**fields))
     run.nodes[0].masters.submit(run.cluster.spec.job_id, run.specification)
     return run
 
 
-def after(run: CheckedRun, seconds: float) -> None:
+def advance(run: CheckedRun, seconds: float) -> None:
     """Advance the simulation by ``seconds``."""
     run.world.run_until(run.world.now_us + int(seconds * SECOND_US))
 

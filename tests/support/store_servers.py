@@ -30,7 +30,7 @@ REGION = "eu-west-1"
 
 
 @contextlib.contextmanager
-def nothing_kept() -> Iterator[None]:
+def closing_store_connections() -> Iterator[None]:
     """On exit, close all storage connections and stop fsspec's I/O thread."""
     try:
         yield
@@ -59,17 +59,17 @@ class WebServer:
     """An HTTP server that serves the contents of ``files`` by path.
 
     Attributes:
-        gives_ranges, tells_size: whether it supports range requests, and reports file sizes.
+        supports_ranges, reports_size: whether it supports range requests, and reports file sizes.
         failing: the remaining failure count and the failure mode for each path. The modes are
             "503", "truncated", "reset", "silent" and "elsewhere" (sends the wrong byte range).
         redirects: the redirect URL for each path.
         together: a barrier that each request must pass before it gets a response.
         asked: the request count for each path.
-        wanted_headers: the headers that every request must have.
+        required_headers: the headers that every request must have.
     """
 
     def __init__(self) -> None:
-        self.renew()
+        self.reset()
         self.ended = threading.Event()
         self._lock = threading.Lock()
         outer = self
@@ -97,15 +97,15 @@ class WebServer:
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
         self._thread.start()
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """Reset the server to its initial state."""
         self.files: dict[str, bytes] = {}
-        self.gives_ranges = self.tells_size = True
+        self.supports_ranges = self.reports_size = True
         self.failing: dict[str, tuple[int, str]] = {}
         self.asked: Counter[str] = Counter()
         self.redirects: dict[str, str] = {}
         self.together = threading.Barrier(1)
-        self.wanted_headers: dict[str, str] = {}
+        self.required_headers: dict[str, str] = {}
 
     def close(self) -> None:
         self.ended.set()
@@ -140,7 +140,7 @@ class WebServer:
             return self._send(request, 403, b"too few at a time")
         if path in self.redirects:
             return self._send(request, 302, b"", {"Location": self.redirects[path]})
-        if any(request.headers.get(name) != value for name, value in self.wanted_headers.items()):
+        if any(request.headers.get(name) != value for name, value in self.required_headers.items()):
             return self._send(request, 401, b"who are you?")
         if path not in self.files and (not path or path.endswith("/")):
             names = {
@@ -155,7 +155,7 @@ class WebServer:
         data = self.files[path]
         headers = {"ETag": f'"{hashlib.sha1(data).hexdigest()}"'}
         asked = re.fullmatch(r"bytes=(\d+)-(\d+)", request.headers.get("Range", ""))
-        if asked is None or not self.gives_ranges:
+        if asked is None or not self.supports_ranges:
             return self._send(request, 200, data, headers, fault)
         start, end = int(asked[1]), min(int(asked[2]) + 1, len(data))
         if start >= len(data):
@@ -177,7 +177,7 @@ class WebServer:
         request.send_response(status)
         for name, value in (headers or {}).items():
             request.send_header(name, value)
-        if self.tells_size or status != 200:
+        if self.reports_size or status != 200:
             request.send_header("Content-Length", str(len(data)))
         else:
             request.send_header("Connection", "close")
@@ -201,8 +201,8 @@ class HdfsServer(WebServer):
         denied: the paths for which read permission is denied.
     """
 
-    def renew(self) -> None:
-        super().renew()
+    def reset(self) -> None:
+        super().reset()
         self.changed_ms = 1_700_000_000_000
         self.denied: set[str] = set()
 

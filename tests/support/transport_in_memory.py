@@ -144,7 +144,7 @@ class MemoryTransport:
             if self.closed:
                 exchange.ended.set()
         try:
-            deadline += answering.await_news(request, exchange)
+            deadline += answering.await_long_poll(request, exchange)
             if not self.closed:
                 answering.take(exchange)
                 exchange.ended.wait(max(0.0, deadline - time.monotonic()))
@@ -179,7 +179,7 @@ class MemoryTransport:
     def post(self, peer: Address, request: Request, timeout_s: float) -> None:
         """Do nothing. Posting needs an open connection, and this transport has none."""
 
-    def await_news(self, request: Request, exchange: _Exchange) -> float:
+    def await_long_poll(self, request: Request, exchange: _Exchange) -> float:
         """Block until a long poll completes or either transport closes. Return the seconds waited.
 
         Called by the requesting transport.

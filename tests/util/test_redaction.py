@@ -17,8 +17,8 @@ import pytest
 
 pytest.importorskip("aiohttp", reason="of the extra test")
 
-from loopback_only import loopback_only, refusing
-from store_servers import WebServer, nothing_kept, web_server
+from loopback_only import closed_port, loopback_only
+from store_servers import WebServer, closing_store_connections, web_server
 
 from map_reduce import Csv, Files, Job
 from map_reduce.client.history.listing import past_jobs
@@ -57,7 +57,7 @@ class EchoServer(WebServer):
 
 @pytest.fixture(scope="module")
 def web() -> Iterator[WebServer]:
-    with loopback_only(), nothing_kept(), web_server(EchoServer) as server:
+    with loopback_only(), closing_store_connections(), web_server(EchoServer) as server:
         server.files |= {"a.txt": b"1\nx\n", "latin.txt": b"\xe4\n"}
         server.failing |= {"busy": (10**6, "503"), "reset": (10**6, "reset")}
         server.redirects |= {"circle": "/circle", "moved": f"/echo?signature={HIDDEN}"}
@@ -76,7 +76,7 @@ def test_url_secrets_do_not_appear_in_errors_or_logs(
 ) -> None:
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001,))
     caplog.set_level("DEBUG")
-    with refusing() as nobody:
+    with closed_port() as nobody:
         paths = ("missing", "busy", "reset", "circle", "moved", "echo", "echo/*.txt", "no/*.txt")
         places = [*((web.host, path) for path in paths), (nobody, "a"), ("127.0.0.1:99999", "a")]
         for host, path in places:

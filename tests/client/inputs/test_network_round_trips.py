@@ -17,7 +17,7 @@ from map_reduce.session.local_cluster import LocalCluster
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
 NODES = 3
-PATIENCE_S = 60
+WAIT_S = 60
 ITEMS = [os.urandom(100) for _ in range(5000)]
 
 
@@ -66,7 +66,7 @@ def has_input(messages):
 
 
 def test_list_upload_and_result_fetch_send_requests_concurrently(server, watch):
-    gate = threading.Barrier(NODES + 1, timeout=PATIENCE_S)
+    gate = threading.Barrier(NODES + 1, timeout=WAIT_S)
     stores, fetches = [], []
 
     def note(messages):
@@ -99,7 +99,7 @@ def test_upload_of_large_input_buffers_bounded_bytes(server, watch, monkeypatch)
 
 def test_file_check_is_sent_to_all_nodes_concurrently(server, watch, tmp_path):
     (path := tmp_path / "lines.txt").write_text("a\nb\n")
-    gate = threading.Barrier(NODES, timeout=PATIENCE_S)
+    gate = threading.Barrier(NODES, timeout=WAIT_S)
     passed = []
     watch(lambda messages: isinstance(messages[0], CheckFiles) and passed.append(gate.wait()))
     assert server.read(path).count() == 2
@@ -107,7 +107,7 @@ def test_file_check_is_sent_to_all_nodes_concurrently(server, watch, tmp_path):
 
 
 def test_members_and_slot_counts_are_refreshed_in_one_round_trip(server, watch, monkeypatch):
-    gate = threading.Barrier(2 + NODES, timeout=PATIENCE_S)
+    gate = threading.Barrier(2 + NODES, timeout=WAIT_S)
     # Flush pending releases, because a resent release would block at the barrier.
     server._session.flush()
     monkeypatch.setattr(server._session, "_capacity_expires_s", 0)
@@ -129,10 +129,10 @@ def test_slot_count_query_is_retried_after_outage(server, watch, monkeypatch):
 
 
 def test_release_request_is_not_resent_if_reply_is_read_late(server, watch, monkeypatch):
-    monkeypatch.setattr("map_reduce.session.cluster.LATE_READ_S", PATIENCE_S)
+    monkeypatch.setattr("map_reduce.session.cluster.LATE_READ_S", WAIT_S)
     assert server.read([1]).collect() == [1]
     ((posted, _),) = server._session._unread
-    assert select.select([posted], [], [], PATIENCE_S)[0]
+    assert select.select([posted], [], [], WAIT_S)[0]
     posted.deadline, sent = 0, []
     watch(sent.extend)
     server._session.flush()
@@ -153,7 +153,7 @@ class LoadsOnlyHere:
 
 @pytest.mark.parametrize("ending", ["well", "badly", "never"])
 def test_function_check_error_takes_precedence_over_input_error(server, ending, monkeypatch):
-    monkeypatch.setattr("map_reduce.client.checks.function_check.CHECK_S_MAX", PATIENCE_S)
+    monkeypatch.setattr("map_reduce.client.checks.function_check.CHECK_S_MAX", WAIT_S)
 
     def items():
         yield from ITEMS

@@ -415,9 +415,9 @@ def test_only_strong_validators_are_used_as_file_versions(info, is_strong):
 def test_remote_files_are_identified_by_their_versions(tmp_path, monkeypatch):
     pytest.importorskip("moto", reason="of the extra test")
     from loopback_only import loopback_only
-    from store_servers import nothing_kept, s3_server, web_server
+    from store_servers import closing_store_connections, s3_server, web_server
 
-    with loopback_only(), nothing_kept(), s3_server() as s3, web_server() as web:
+    with loopback_only(), closing_store_connections(), s3_server() as s3, web_server() as web:
         web.files["a"] = lines(3).encode()
         before = digests(web.address("a"))
         assert digests(web.address("a")) == before

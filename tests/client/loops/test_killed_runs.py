@@ -9,10 +9,10 @@ import time
 from contextlib import suppress
 from typing import NamedTuple
 
-import drawn_answers
 import psutil
 import pytest
-from drawn_answers import CONCURRENCY, ITEMS, Call, count_calls, list_calls
+import random_results
+from random_results import CONCURRENCY, ITEMS, Call, count_calls, list_calls
 from waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
@@ -62,10 +62,10 @@ def run_program(kind, folder, how=None, after_calls=ITEMS, is_slow=False):
     """Run the program to completion, or send it the signal ``how`` after ``after_calls`` calls."""
     (folder / "calls").touch()
     before, killed_s = count_calls(folder), 0.0
-    drawn_answers.prepare(folder, before + after_calls + CALLS_DURING_KILL_MAX, is_slow)
+    random_results.prepare(folder, before + after_calls + CALLS_DURING_KILL_MAX, is_slow)
     with open(folder / "printed", "w") as printed:
         program = subprocess.Popen(
-            [sys.executable, drawn_answers.__file__, kind, folder],
+            [sys.executable, random_results.__file__, kind, folder],
             stdout=printed,
             start_new_session=True,
         )

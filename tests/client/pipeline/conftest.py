@@ -21,7 +21,7 @@ class CallLog:
         self.path = path
         path.touch()
 
-    def noting(self, name, function=lambda item: item):
+    def wrap(self, name, function=lambda item: item):
         path = self.path
 
         def noted(*arguments):

@@ -70,7 +70,7 @@ class PipelineWork(StagedUserWork):
         for part in parts:
             for keys, values in read_result_lists(io.BytesIO(part), "", unpickle_next):
                 items += zip(keys, values, strict=True) if keys else values
-        return self.case.wrong(items, counters)
+        return self.case.find_mismatch(items, counters)
 
 
 def simulate_case(case, plan, create_gauge=None, *, streams=False):

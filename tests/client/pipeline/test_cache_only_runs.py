@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 @pytest.mark.parametrize("form", ["loop", "column", "batches"])
 @may_start_over
 def test_uncached_items_get_default_if_calls_max_is_zero(worker_server, calls, form, dedupe):
-    spell = calls.noting("call", str)
+    spell = calls.wrap("call", str)
     options = Options(cache=True, on_bad_record="skip:5%")
 
     def run(numbers, **limits):

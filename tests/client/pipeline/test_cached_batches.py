@@ -70,7 +70,7 @@ def test_per_item_mode_reuses_results_cached_for_whole_batches(embed):
 @pytest.mark.long
 def test_dataframe_rows_are_cached_individually(read, calls):
     pytest.importorskip("pandas")
-    double = calls.noting("double", lambda frame: frame.assign(twice=2 * frame["n"]))
+    double = calls.wrap("double", lambda frame: frame.assign(twice=2 * frame["n"]))
     for numbers in ([1, 2, 3], [3, 1]):
         rows = read([{"n": n} for n in numbers], options=Options(cache=True))
         doubled = rows.map_batches(double, format="pandas", per_item=True)
@@ -79,14 +79,14 @@ def test_dataframe_rows_are_cached_individually(read, calls):
 
 
 def test_take_processes_only_one_batch(read, calls):
-    steps = read(TEXTS, options=Options(cache=True)).map_batches(calls.noting("ask"), 10, retry=2)
+    steps = read(TEXTS, options=Options(cache=True)).map_batches(calls.wrap("ask"), 10, retry=2)
     assert steps.take(3) == TEXTS[:3]
     assert calls.count("ask") == 1
 
 
 @pytest.mark.long
 def test_wrong_number_of_results_is_retried_and_then_raises(read, calls):
-    short = calls.noting("short", lambda batch: batch[1:])
+    short = calls.wrap("short", lambda batch: batch[1:])
     with pytest.raises(MapError, match=r"got 3 items and returned 2.*\n.*map_batches\(noted\)"):
         read([1, 2, 3]).map_batches(short, per_item=True, retry=2).start().result()
     assert calls.count("short") == 2

@@ -23,7 +23,7 @@ def run(job):
 
 
 def test_cached_calls_are_reused_after_limits_and_other_steps_change(read, calls, options):
-    ask = calls.noting("ask")
+    ask = calls.wrap("ask")
     read(range(5), options=options()).map(ask, concurrency=2).collect()
     later = read(range(-1, 6), options=options()).filter(bool).map(ask, rate="1000/s", retry=2)
     result, report = run(later.start())
@@ -34,7 +34,7 @@ def test_cached_calls_are_reused_after_limits_and_other_steps_change(read, calls
 
 def test_rerun_updates_later_stages_when_failed_call_succeeds(read, calls, options, tmp_path):
     marker = tmp_path / "is-up"
-    ask = calls.noting("ask", lambda n: n if n != 2 or marker.exists() else 1 / 0)
+    ask = calls.wrap("ask", lambda n: n if n != 2 or marker.exists() else 1 / 0)
     skipping = options(on_bad_record="skip:1")
     asked = read(range(4), options=skipping).map(ask, concurrency=2)
     joined = read(range(50), options=skipping).join(asked, on=abs, how="semi")
@@ -89,7 +89,7 @@ def test_the_report_says_that_the_function_has_changed(server, options):
 
 @pytest.mark.slow
 def test_results_that_need_many_cache_lookups_keep_their_order(read, calls, options):
-    ask = calls.noting("ask", lambda n: bytes([n]) * (600_000 if n % 3 else 1))
+    ask = calls.wrap("ask", lambda n: bytes([n]) * (600_000 if n % 3 else 1))
     read(range(0, 80, 2), options=options()).map(ask, concurrency=2).count()
     answers = read(range(60), options=options()).map(ask, retry=2)
     assert answers.map(lambda data: data[-1]).collect() == [*range(60)]

@@ -76,7 +76,7 @@ def test_changing_fused_steps_invalidates_cached_stage(sales, monkeypatch):
 
 
 def test_costly_step_stays_cached_when_later_steps_use_other_columns(sales, calls):
-    ask = calls.noting("ask")
+    ask = calls.wrap("ask")
     rows = sales().filter(lambda row: ask(row["id"]) == 1).sort("id")
     assert "all columns, for the cache, since filter(" in rows.select("price").explain()
     assert rows.select("price").collect() == [{"price": 10}]
@@ -85,7 +85,7 @@ def test_costly_step_stays_cached_when_later_steps_use_other_columns(sales, call
 
 
 def test_adding_branch_does_not_repeat_calls_of_costly_map(sales, calls):
-    ask, rows = calls.noting("ask"), sales()
+    ask, rows = calls.wrap("ask"), sales()
     notes = rows.map(lambda row: ask(row["note"]))
     assert "1 of 4 columns" in notes.explain()
     assert notes.collect() == [row["note"] for row in ROWS]
@@ -95,7 +95,7 @@ def test_adding_branch_does_not_repeat_calls_of_costly_map(sales, calls):
 
 def test_cheap_steps_reuse_stages_cached_by_stable_plan(sales, calls):
     rows = sales().sort("price")
-    rows.map(calls.noting("ask")).collect()
+    rows.map(calls.wrap("ask")).collect()
     assert run(rows.select("id")) == ([{"id": row["id"]} for row in ROWS], [True, True, False])
 
 
@@ -112,7 +112,7 @@ def test_costly_step_reads_all_columns_even_if_pruned_stages_are_cached(sales):
 
 
 def test_second_job_on_sorted_handle_reuses_cached_calls(server, sales, calls):
-    ask = calls.noting("ask")
+    ask = calls.wrap("ask")
     for _ in range(2):
         handle = sales().sort("shop").start()
         job = server.startup(

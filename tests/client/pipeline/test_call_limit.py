@@ -35,7 +35,7 @@ with ServerInterface() as server:
 
 def test_run_stops_at_calls_max_and_next_run_makes_only_remaining_calls(read, calls):
     numbers = read(range(70), options=Options(cache=Cache(values=uuid.uuid4().hex)))
-    asked = numbers.map(calls.noting("ask"), concurrency=4, calls_max=35)
+    asked = numbers.map(calls.wrap("ask"), concurrency=4, calls_max=35)
     with pytest.raises(CallLimitError, match=r"test_call_limit.py.*calls_max=35.*in the cache"):
         asked.collect()
     assert calls.count("ask") == 35
@@ -53,7 +53,7 @@ def test_cancelled_run_caches_all_completed_calls(read, calls, tmp_path):
         return n
 
     numbers = read(range(8), options=Options(cache=True))
-    asked = numbers.map(calls.noting("ask", answer), concurrency=1)
+    asked = numbers.map(calls.wrap("ask", answer), concurrency=1)
     job = asked.start()
     eventually((tmp_path / "waiting").exists)
     job.cancel()
@@ -74,7 +74,7 @@ def test_calls_max_flag_limits_run_and_error_names_function(tmp_path, monkeypatc
 
 @pytest.mark.long
 def test_retries_count_toward_calls_max(server, calls):
-    ask = calls.noting("ask", lambda n: 1 / 0)
+    ask = calls.wrap("ask", lambda n: 1 / 0)
     options = Options(retry=Retry(9, backoff_s=0), calls_max=4)
     with pytest.raises(CallLimitError):
         server.startup([1], lambda _, n: ask(n), reducers.sum, options=options).result()
@@ -84,7 +84,7 @@ def test_retries_count_toward_calls_max(server, calls):
 @pytest.mark.long
 def test_calls_max_applies_across_rounds_of_take(read, calls):
     with pytest.raises(CallLimitError, match="calls_max=5"):
-        read(range(50)).filter(calls.noting("ask", lambda n: n > 40), calls_max=5).take(2)
+        read(range(50)).filter(calls.wrap("ask", lambda n: n > 40), calls_max=5).take(2)
     assert calls.count("ask") == 5
 
 
@@ -92,9 +92,7 @@ def test_calls_max_applies_across_rounds_of_take(read, calls):
 def test_calls_max_applies_to_loop_over_generator(server, calls):
     first = server._session.cluster.items_per_chunk * 2
     with pytest.raises(CallLimitError):
-        list(
-            server.map(calls.noting("ask"), iter(range(9 * first)), concurrency=50, calls_max=first)
-        )
+        list(server.map(calls.wrap("ask"), iter(range(9 * first)), concurrency=50, calls_max=first))
     assert calls.count("ask") == first
 
 

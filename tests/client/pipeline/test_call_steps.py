@@ -37,7 +37,7 @@ def test_async_map_filter_flat_map_and_map_batches_return_expected_items(read):
 
 
 def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
-    ask = calls.noting("ask")
+    ask = calls.wrap("ask")
     steps = read([1]).map(ask, concurrency=5, rate="600/min").map_batches(ask, 4, retry=2)
     text = steps.explain()
     assert (
@@ -63,14 +63,14 @@ def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
     ids=["branches", "sort", "top", "join", "first items of branches"],
 )
 def test_function_is_called_once_per_item(read, calls, finish, expected):
-    asked = read(range(6)).map(calls.noting("ask"), concurrency=3)
+    asked = read(range(6)).map(calls.wrap("ask"), concurrency=3)
     assert finish(asked, read) == expected
     assert calls.count("ask") == 6
 
 
 @pytest.mark.long
 def test_take_processes_only_the_items_that_it_returns(read, calls):
-    first, second = calls.noting("first"), calls.noting("second")
+    first, second = calls.wrap("first"), calls.wrap("second")
     steps = read(itertools.count()).map(first, concurrency=50).map(str).map(second, retry=2)
     assert steps.take(3) == ["0", "1", "2"]
     assert (calls.count("first"), calls.count("second")) == (3, 3)
@@ -78,14 +78,14 @@ def test_take_processes_only_the_items_that_it_returns(read, calls):
 
 @pytest.mark.long
 def test_take_after_sort_processes_only_first_items(read, calls):
-    steps = read(range(500)).sort(reverse=True).map(calls.noting("ask"), concurrency=50)
+    steps = read(range(500)).sort(reverse=True).map(calls.wrap("ask"), concurrency=50)
     assert steps.take(2) == [499, 498]
     assert calls.count("ask") == 2
 
 
 @pytest.mark.long
 def test_take_processes_more_items_while_filter_drops_them(read, calls):
-    asked = read(range(5000)).map(calls.noting("ask"), concurrency=50)
+    asked = read(range(5000)).map(calls.wrap("ask"), concurrency=50)
     assert asked.filter(lambda number: number % 5 == 4).take(3) == [4, 9, 14]
     assert calls.count("ask") < 30
 
@@ -93,7 +93,7 @@ def test_take_processes_more_items_while_filter_drops_them(read, calls):
 @pytest.mark.long
 def test_take_processes_only_one_batch(read, calls):
     large = [str(number) * 50_000 for number in range(9)]
-    steps = read(large).map_batches(calls.noting("ask"), size=4, concurrency=5)
+    steps = read(large).map_batches(calls.wrap("ask"), size=4, concurrency=5)
     assert steps.take(3) == large[:3]
     assert calls.count("ask") == 1
 

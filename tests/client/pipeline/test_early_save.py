@@ -81,7 +81,7 @@ def test_slow_steps_are_deferred_to_last_stage(server, tmp_path, calls):
             take_time(0.1)
         return row
 
-    pipeline = server.read(ROWS).sort("n").map(calls.noting("step", step))
+    pipeline = server.read(ROWS).sort("n").map(calls.wrap("step", step))
     assert numbers_in(pipeline.save(tmp_path / "out", "jsonl")) == [*range(len(ROWS))]
     assert last_stage(pipeline).records
     assert calls.count("step") == len(ROWS)

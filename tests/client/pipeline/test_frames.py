@@ -228,7 +228,7 @@ def test_seed_applies_to_random_generator_in_frame_function(read, table):
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["plain", "managed"])
 def test_cache_key_includes_function_and_frame_format(read, table, tmp_path, calls, limits):
     def run(name, format, column):
-        noted = calls.noting("f", lambda f: pa.table({column: [type(f).__name__] * len(f)}))
+        noted = calls.wrap("f", lambda f: pa.table({column: [type(f).__name__] * len(f)}))
         steps = read(table, options=Options(cache=True)).map_batches(noted, format=format, **limits)
         return saved(steps, tmp_path / name).to_pydict(), calls.count("f")
 

@@ -31,20 +31,20 @@ def test_limit_returns_first_items(read, either_way, count):
 
 @pytest.mark.long
 def test_step_after_limit_is_called_only_for_kept_items(read, either_way, calls):
-    paid = read(range(20_000)).limit(9).map(calls.noting("paid"), concurrency=4)
+    paid = read(range(20_000)).limit(9).map(calls.wrap("paid"), concurrency=4)
     assert paid.collect() == [*range(9)]
     assert calls.count("paid") == 9
     assert paid.filter(lambda n: n > 7).take(3) == [8]
 
 
 def test_limit_on_infinite_input_processes_only_first_items(read, calls):
-    endless = read(itertools.count()).map(calls.noting("paid"), concurrency=4)
+    endless = read(itertools.count()).map(calls.wrap("paid"), concurrency=4)
     assert endless.limit(5).count() == 5
     assert calls.count("paid") == 5
 
 
 def test_step_shared_by_limit_and_another_branch_runs_once(read, calls):
-    numbers = read(range(6)).map(calls.noting("map"))
+    numbers = read(range(6)).map(calls.wrap("map"))
     assert numbers.limit(2).concat(numbers).collect() == [0, 1, *range(6)]
     assert calls.count("map") == 6
 
@@ -82,7 +82,7 @@ def test_step_numbers_in_errors_include_persist_and_limit(read):
 
 @pytest.mark.long
 def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
-    kept = read(range(4)).map(calls.noting("map")).persist()
+    kept = read(range(4)).map(calls.wrap("map")).persist()
     assert "map(noted)" in kept.explain()
     assert calls.count("map") == 0
     with ThreadPoolExecutor() as pool:
@@ -145,7 +145,7 @@ def test_persisted_items_on_ring_ignore_ttl_and_are_released_on_close():
 
 
 def test_each_collect_of_persisted_items_returns_new_copies(read, calls):
-    persisted = read(range(2)).map(calls.noting("wrap", lambda n: [n])).persist()
+    persisted = read(range(2)).map(calls.wrap("wrap", lambda n: [n])).persist()
     persisted.collect()[0].append("changed")
     assert persisted.collect() == [[0], [1]]
     assert persisted.map(len).collect() == [1, 1]

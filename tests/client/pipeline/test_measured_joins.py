@@ -26,10 +26,10 @@ def check(pipeline, expected):
 @pytest.mark.long
 @pytest.mark.parametrize("is_left", [True, False])
 def test_join_broadcasts_side_that_is_small_after_filtering(read, calls, is_left):
-    few = read([*FEW, *[None] * 5000]).filter(calls.noting("filter"))
+    few = read([*FEW, *[None] * 5000]).filter(calls.wrap("filter"))
     sides = [(few, FEW), (read(MANY), MANY)][:: 1 if is_left else -1]
     (left, lefts), (right, rights) = sides
-    key = calls.noting("key", lambda item: item[0])
+    key = calls.wrap("key", lambda item: item[0])
     check(left.join(right, key), join_lists(lefts, rights, "inner"))
     assert calls.count("filter") == len(FEW) + 5000
     assert calls.count("key") == len(FEW) + len(MANY)
@@ -80,7 +80,7 @@ def test_unpicklable_join_side_works_if_other_side_is_filtered(read):
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
 def test_small_side_of_outer_join_prefilters_large_side(read, calls, how):
     lefts, rights = (MANY, FEW) if how == "right" else (FEW, MANY)
-    key = calls.noting("key", lambda item: item[0])
+    key = calls.wrap("key", lambda item: item[0])
     check(read(lefts).join(read(rights), key, how), join_lists(lefts, rights, how))
     assert calls.count("key") == len(FEW) + len(MANY)
 

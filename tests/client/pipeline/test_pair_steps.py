@@ -137,7 +137,7 @@ def test_seed_applies_to_map_values(read):
 @pytest.mark.parametrize("cache", [True, Cache(version="1")])
 def test_cache_keys_depend_on_functions(read, calls, cache):
     pairs = read(PAIRS, options=Options(cache=cache))
-    noted = pairs.map_values(calls.noting("map"))
+    noted = pairs.map_values(calls.wrap("map"))
     assert dict(noted.fold_by_key(max)) == dict(noted.fold_by_key(max)) == {"a": 3, "b": 5}
     assert calls.count("map") == len(PAIRS)
     assert dict(noted.fold_by_key(min)) == {"a": 2, "b": 5}

@@ -27,7 +27,7 @@ def terabyte(tmp_path):
 
 
 def test_take_maps_only_required_items(read, terabyte, calls):
-    numbers = read(terabyte).map(calls.noting("map", int))
+    numbers = read(terabyte).map(calls.wrap("map", int))
     assert numbers.filter(lambda n: n % 3 == 0).take(5) == [0, 3, 6, 9, 12]
     assert calls.count("map") == 13
 
@@ -41,7 +41,7 @@ def test_take_continues_until_enough_items_pass_filter(read, terabyte):
 @pytest.mark.long
 def test_take_works_after_map_batches_that_changes_item_count(read, terabyte, calls):
     numbers = read(terabyte).map(int)
-    sums = numbers.map_batches(calls.noting("batch", lambda batch: [sum(batch)]), size=2)
+    sums = numbers.map_batches(calls.wrap("batch", lambda batch: [sum(batch)]), size=2)
     assert sums.take(3) == [1, 5, 9]
     assert calls.count("batch") == 3
     assert numbers.map_batches(lambda batch: batch * 2, size=2).take(5) == [0, 1, 0, 1, 2]
@@ -52,7 +52,7 @@ def test_take_stops_infinite_flat_map(read):
 
 
 def test_take_does_not_store_all_items_to_rebalance_them(read, calls):
-    assert read(range(100)).map(calls.noting("map")).rebalance().map(str).take(2) == ["0", "1"]
+    assert read(range(100)).map(calls.wrap("map")).rebalance().map(str).take(2) == ["0", "1"]
     assert calls.count("map") == 2
 
 
@@ -92,7 +92,7 @@ def test_saved_items_can_be_read_again(read, tmp_path, format, count):
 
 def test_non_empty_output_folder_is_rejected_before_anything_runs(read, tmp_path, calls):
     with pytest.raises(OutputError):
-        read([1]).map(calls.noting("map")).save(tmp_path)
+        read([1]).map(calls.wrap("map")).save(tmp_path)
     assert not calls.count("map")
 
 

@@ -64,7 +64,7 @@ ENDINGS = {
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS)
 def test_only_a_new_file_is_mapped(read, calls, logs, ending):
     def action(options=CACHE):
-        return ending(read(logs / "*", options=options).map(calls.noting("parse", int)))
+        return ending(read(logs / "*", options=options).map(calls.wrap("parse", int)))
 
     assert run(calls, action)[1] == {"parse": 30}
     write(logs / "1a.log", [100, 101])
@@ -79,8 +79,8 @@ def test_cached_join_maps_only_newly_added_file(read, calls, logs, tmp_path, how
     write(small / "a", [1, 2, 77])
 
     def action(options=CACHE):
-        left = read(logs / "*").map(calls.noting("left", int))
-        right = read(small / "*", options=options).map(calls.noting("right", int))
+        left = read(logs / "*").map(calls.wrap("left", int))
+        right = read(small / "*", options=options).map(calls.wrap("right", int))
         return sorted(left.join(right, lambda number: number, how).collect(), key=repr)
 
     first, called = run(calls, action)
@@ -95,8 +95,8 @@ def test_cached_join_maps_only_newly_added_file(read, calls, logs, tmp_path, how
 @pytest.mark.long
 def test_cached_join_side_is_reused_after_other_side_outgrows_it(read, calls, logs, tmp_path):
     def action():
-        left = read(logs / "*", options=CACHE).map(calls.noting("left", int))
-        right = read(tmp_path / "*.txt").map(calls.noting("right", int))
+        left = read(logs / "*", options=CACHE).map(calls.wrap("left", int))
+        right = read(tmp_path / "*.txt").map(calls.wrap("right", int))
         return sorted(left.join(right, lambda number: number).collect())
 
     write(tmp_path / "a.txt", [1, 77])
@@ -110,14 +110,14 @@ def summed(read, calls, logs, options=CACHE):
         counter("lines").add()
         return int(line) % 4, int(line)
 
-    pairs = read(logs / "*", options=options).map(calls.noting("parse", parse))
-    return pairs.reduce_by_key(calls.noting("add", lambda key, values: sum(values)))
+    pairs = read(logs / "*", options=options).map(calls.wrap("parse", parse))
+    return pairs.reduce_by_key(calls.wrap("add", lambda key, values: sum(values)))
 
 
 @pytest.mark.long
 def test_cached_stage_is_reused_after_later_step_changes(read, calls, logs):
     def action(function, options=CACHE):
-        handle = summed(read, calls, logs, options).map(calls.noting("later", function)).start()
+        handle = summed(read, calls, logs, options).map(calls.wrap("later", function)).start()
         return sorted(handle.result()), handle.counters, handle.progress.records
 
     assert run(calls, lambda: action(str))[1] == {"parse": 30, "add": 4, "later": 4}
@@ -127,9 +127,7 @@ def test_cached_stage_is_reused_after_later_step_changes(read, calls, logs):
 
 @pytest.mark.long
 def test_map_output_is_reused_after_reducer_changes(read, calls, logs):
-    pairs = read(logs / "*", options=CACHE).map(
-        calls.noting("parse", lambda line: (len(line), line))
-    )
+    pairs = read(logs / "*", options=CACHE).map(calls.wrap("parse", lambda line: (len(line), line)))
     pairs.reduce_by_key(lambda key, values: values[0]).collect()
     last = pairs.reduce_by_key(lambda key, values: values[-1])
     assert run(calls, lambda: sorted(last.collect())) == ([(1, "9"), (2, "29")], {})
@@ -138,7 +136,7 @@ def test_map_output_is_reused_after_reducer_changes(read, calls, logs):
 @pytest.mark.long
 def test_map_after_group_by_is_cached(read, calls, logs):
     sizes = (
-        read(logs / "*", options=CACHE).group_by(len).map(calls.noting("size", lambda g: len(g[1])))
+        read(logs / "*", options=CACHE).group_by(len).map(calls.wrap("size", lambda g: len(g[1])))
     )
     assert run(calls, lambda: sorted(sizes.collect())) == ([10, 20], {"size": 2})
     assert run(calls, lambda: sorted(sizes.collect())) == ([10, 20], {})
@@ -147,7 +145,7 @@ def test_map_after_group_by_is_cached(read, calls, logs):
 @pytest.mark.long
 def test_two_equal_branches_are_both_reused(read, calls, logs):
     both = summed(read, calls, logs).concat(summed(read, calls, logs))
-    totals = both.map(calls.noting("later", sum))
+    totals = both.map(calls.wrap("later", sum))
     expected = totals.collect()
     assert len(expected) == 8
     assert run(calls, totals.collect) == (expected, {})
@@ -167,7 +165,7 @@ def test_items_that_do_not_pickle_can_be_counted(read, logs):
 
 @pytest.mark.long
 def test_take_does_not_cache_partial_output_as_complete(read, calls, logs):
-    numbers = read(logs / "*", options=CACHE).map(calls.noting("parse", int))
+    numbers = read(logs / "*", options=CACHE).map(calls.wrap("parse", int))
     assert numbers.take(2) == [0, 1]
     assert numbers.rebalance().concat(numbers).take(2) == [0, 1]
     assert numbers.collect() == list(range(30))
@@ -269,8 +267,8 @@ def test_rerun_reuses_partial_output_of_failed_stage(read, calls, logs, tmp_path
         assert int(text) < 29 or repaired.exists()
         return int(text)
 
-    texts = read(logs / "*", options=CACHE).map(calls.noting("parse", lambda line: line.rjust(999)))
-    numbers = texts.rebalance().map(calls.noting("later", later))
+    texts = read(logs / "*", options=CACHE).map(calls.wrap("parse", lambda line: line.rjust(999)))
+    numbers = texts.rebalance().map(calls.wrap("later", later))
     with pytest.raises(MapError):
         numbers.collect()
     eventually(lambda: re.search(r"would reuse [12]\d of 30 items", numbers.explain()))
@@ -284,7 +282,7 @@ def test_rerun_reuses_partial_output_of_failed_stage(read, calls, logs, tmp_path
 @pytest.mark.long
 def test_iterator_is_cached_by_its_items_and_explain_does_not_consume_it(read, calls):
     def numbers():
-        return read(iter(range(20)), options=CACHE).map(calls.noting("negate", lambda n: -n))
+        return read(iter(range(20)), options=CACHE).map(calls.wrap("negate", lambda n: -n))
 
     assert "only a run can tell" in numbers().explain()
     assert run(calls, numbers().count) == (20, {"negate": 20})
@@ -379,7 +377,7 @@ def test_ring_cache_serves_next_client_even_right_after_node_dies(calls, logs):
         with ring.server() as server:
             sums = summed(server.read, calls, logs)
             names = server.read([(key, "x" * 9000) for key in range(3)])
-            joined = sums.join(names, 0, "left").map(calls.noting("later", function))
+            joined = sums.join(names, 0, "left").map(calls.wrap("later", function))
             return sorted(joined.collect())
 
     totals = [sum(range(key, 30, 4)) for key in range(4)]

@@ -105,10 +105,10 @@ def test_sample_is_determined_by_its_seed(read):
 
 
 def test_each_function_is_called_once_for_each_item(read, calls):
-    shared = read(range(200)).map(calls.noting("shared"))
-    ordered = shared.sort(calls.noting("key")).filter(calls.noting("filter", lambda n: n < 50))
-    joined = ordered.join(shared, on=calls.noting("on"))
-    totals = joined.map(calls.noting("pair", lambda pair: (0, pair[0] + 0.5)))
+    shared = read(range(200)).map(calls.wrap("shared"))
+    ordered = shared.sort(calls.wrap("key")).filter(calls.wrap("filter", lambda n: n < 50))
+    joined = ordered.join(shared, on=calls.wrap("on"))
+    totals = joined.map(calls.wrap("pair", lambda pair: (0, pair[0] + 0.5)))
     assert totals.reduce_by_key(lambda _, values: sum(values)).collect() == [(0, 1250.0)]
     names = "shared", "key", "filter", "on", "pair"
     assert [*map(calls.count, names)] == [200, 200, 200, 250, 50]

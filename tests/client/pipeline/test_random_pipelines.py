@@ -94,7 +94,7 @@ def test_inline_and_worker_runs_share_cache_entries(inline_server, worker_server
         check(draw_case(first, seed), seed)
         case = draw_case(second, seed)
         handle = case.pipeline.start()
-        problem = case.wrong(handle.result(WAIT_S), handle.counters, handle.skipped_total)
+        problem = case.find_mismatch(handle.result(WAIT_S), handle.counters, handle.skipped_total)
         assert problem is None, f"seed {seed}: {problem}"
         calls = handle._monitor.status().figures.calls_started
         assert calls <= handle.skipped_total, f"seed {seed}: only failed calls are made again"

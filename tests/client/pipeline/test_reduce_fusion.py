@@ -54,7 +54,7 @@ def test_slow_steps_are_deferred_to_next_stage_in_order_and_called_once(read, ca
         take_time(0.02)
         return n % 3
 
-    numbers = read(range(24)).sort(reverse=reverse).filter(calls.noting("work", work))
+    numbers = read(range(24)).sort(reverse=reverse).filter(calls.wrap("work", work))
     items, stages = run(numbers)
     assert items == sorted((n for n in range(24) if n % 3), reverse=reverse)
     assert calls.count("work") == 24

@@ -99,7 +99,7 @@ REJECTIONS = {
 @pytest.mark.long
 @pytest.mark.parametrize(("build", "result", "error"), REJECTIONS.values(), ids=REJECTIONS)
 def test_rejected_result_is_retried(worker_server, calls, build, result, error):
-    pipeline = build(worker_server.read(ROWS), calls.noting("call", lambda _: result))
+    pipeline = build(worker_server.read(ROWS), calls.wrap("call", lambda _: result))
     with pytest.raises(error) as caught:
         pipeline.collect()
     assert isinstance(caught.value, UserCodeError)
@@ -109,7 +109,7 @@ def test_rejected_result_is_retried(worker_server, calls, build, result, error):
 @pytest.mark.long
 @pytest.mark.parametrize("format", ["jsonl", "parquet"])
 def test_unwritable_row_is_retried(worker_server, calls, tmp_path, format):
-    rows = worker_server.read(ROWS).map(calls.noting("call", lambda _: {"a": threading.Lock()}))
+    rows = worker_server.read(ROWS).map(calls.wrap("call", lambda _: {"a": threading.Lock()}))
     with pytest.raises(OutputError):
         rows.save(tmp_path / "out", format)
     assert calls.count("call") == 2
@@ -117,9 +117,7 @@ def test_unwritable_row_is_retried(worker_server, calls, tmp_path, format):
 
 def test_invalid_pair_is_not_retried(worker_server, calls):
     with pytest.raises(BadPairError):
-        worker_server.read(ROWS).map(calls.noting("call", len)).reduce_by_key(
-            reducers.max
-        ).collect()
+        worker_server.read(ROWS).map(calls.wrap("call", len)).reduce_by_key(reducers.max).collect()
     assert calls.count("call") == 1
 
 
@@ -127,13 +125,13 @@ def test_invalid_pair_is_not_retried(worker_server, calls):
 def test_error_code_that_equals_the_batch_length_is_retried(worker_server, calls, size):
     batches = worker_server.read([size]).flat_map(range)
     with pytest.raises(TypeError, match=f"returned {size} instead of a list"):
-        batches.map_batches(calls.noting("call", len), size=size).collect()
+        batches.map_batches(calls.wrap("call", len), size=size).collect()
     assert calls.count("call") == 2
 
 
 def test_error_for_int_warns_of_repeated_call(worker_server, calls):
     with pytest.raises(TypeError, match=r"returned -1 instead of a list.*calls the function again"):
-        worker_server.read(ROWS).map_batches(calls.noting("call", lambda _: -1)).collect()
+        worker_server.read(ROWS).map_batches(calls.wrap("call", lambda _: -1)).collect()
     assert calls.count("call") == 2
 
 
@@ -148,7 +146,7 @@ def test_numpy_scalar_is_rejected_unless_it_is_iterable(read):
 @pytest.mark.parametrize("seed", [None, 1])
 @pytest.mark.parametrize("on_bad_record", ["fail", "skip"])
 def test_a_batch_can_return_nothing(read, calls, arguments, seed, on_bad_record):
-    note = calls.noting("row")
+    note = calls.wrap("row")
 
     def insert(rows):
         for number in range(len(rows)):

@@ -188,7 +188,7 @@ def test_cache_distinguishes_select_and_aggregate_arguments(read, calls, table, 
         rows = read(table, options=Options(cache=cache)).select("city", x=function)
         return rows.aggregate(**{name: ("x", reducer)}).collect()
 
-    amount = calls.noting("amount", lambda row: int(row["amount"]))
+    amount = calls.wrap("amount", lambda row: int(row["amount"]))
     assert run(amount, "a", reducers.sum) == run(amount, "a", reducers.sum) == [{"a": 15}]
     assert calls.count("amount") == 3
     assert run(amount, "a", reducers.max) == [{"a": 7}]

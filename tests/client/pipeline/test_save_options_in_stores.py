@@ -14,7 +14,7 @@ pytest.importorskip("moto", reason="of the extra test")
 pytest.importorskip("pyarrow")
 
 from loopback_only import loopback_only
-from store_servers import S3Server, nothing_kept, s3_server
+from store_servers import S3Server, closing_store_connections, s3_server
 
 from map_reduce import Parquet, Pipeline, ServerInterface
 from map_reduce.client.history import replay
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def s3() -> Iterator[S3Server]:
-    with loopback_only(), nothing_kept(), s3_server() as server:
+    with loopback_only(), closing_store_connections(), s3_server() as server:
         yield server
 
 

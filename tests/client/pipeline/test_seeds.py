@@ -186,7 +186,7 @@ def test_different_seed_does_not_reuse_cached_results(servers, cache):
 
 def test_adding_sample_does_not_invalidate_earlier_cached_calls(servers, calls):
     items = servers[2].read(range(8), options=Options(cache=Cache(version="calls")))
-    answers = items.map(calls.noting("ask"), concurrency=2)
+    answers = items.map(calls.wrap("ask"), concurrency=2)
     assert answers.collect() == answers.sample(1).collect() == [*range(8)]
     assert calls.count("ask") == 8
 

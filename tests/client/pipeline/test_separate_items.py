@@ -342,7 +342,7 @@ ENDINGS = {
 @pytest.mark.parametrize("make", [joined, grouped])
 def test_good_items_from_bad_row_are_cached_for_later_steps(read, make, ending, calls, tmp_path):
     numbers = make(read, [0, 1, 2, 4, 10], rule="skip:1", cache=True)
-    checked = numbers.map(calls.noting("check", check))
+    checked = numbers.map(calls.wrap("check", check))
     if make is joined:
         checked = checked.sort()
     for _ in range(2):
@@ -353,7 +353,7 @@ def test_good_items_from_bad_row_are_cached_for_later_steps(read, make, ending, 
 
 @pytest.mark.long
 def test_changing_bad_record_limit_repeats_no_call(read, calls):
-    noted = calls.noting("check", check)
+    noted = calls.wrap("check", check)
     for rule in "skip", "skip:1":
         numbers = joined(read, [0, 1, 2, 4, 10], rule=rule, cache=True)
         assert numbers.map(noted).sort().map(abs).collect() == [0, 1, 2, 10]
@@ -362,7 +362,7 @@ def test_changing_bad_record_limit_repeats_no_call(read, calls):
 
 @pytest.mark.long
 def test_limit_error_for_cached_items_suggests_disabling_separate_items(read, calls):
-    noted = calls.noting("check", check)
+    noted = calls.wrap("check", check)
 
     def sort(**options):
         return joined(read, [0, 1, 2, 4], rule="skip:1", cache=True, **options).map(noted).sort()
@@ -394,7 +394,7 @@ def test_limit_error_omits_separate_items_hint_if_it_would_not_help(read):
 
 @pytest.mark.long
 def test_enabling_separate_items_recomputes_stage_that_skipped_whole_rows(read, calls):
-    noted = calls.noting("check", check)
+    noted = calls.wrap("check", check)
 
     def sort(rule, **options):
         return joined(read, [0, 1, 2, 4], rule=rule, cache=True, **options).map(noted).sort()

@@ -136,7 +136,7 @@ def test_staging_folder_is_removed_only_if_its_script_is_gone(server, tmp_path):
 def test_the_cache_does_not_depend_on_the_destination(tmp_path, changed, calls):
     source = tmp_path / "lines.txt"
     source.write_text("a\n")
-    widen = calls.noting("widen", lambda line: line * 100_000)
+    widen = calls.wrap("widen", lambda line: line * 100_000)
     with ServerInterface(slots=1, quiet=True) as server:
         lines = server.read(source, options=Options(cache=True)).map(widen)
         for name in ("first", "second"):

@@ -99,7 +99,7 @@ def test_progress_shows_the_calls(server):
 
 @pytest.mark.long
 def test_sorted_job_calls_map_once_per_record(server, calls):
-    spread = calls.noting("map", lambda _, number: [(number * 7 % 300, "x" * 5000)])
+    spread = calls.wrap("map", lambda _, number: [(number * 7 % 300, "x" * 5000)])
     job = server.startup(range(300), spread, reducers.count, sort=True, options=LIMITED)
     assert list(job.result()) == list(range(300))
     assert calls.count("map") == 300
@@ -174,7 +174,7 @@ def test_a_failed_reduce_can_be_replayed(server):
 
 @pytest.mark.long
 def test_an_estimate_makes_few_calls(server, calls):
-    map = calls.noting("map", words)
+    map = calls.wrap("map", words)
     text = str(server.explain(["a"] * 6000, map, total, options=Options(rate="100/s")))
     assert calls.count("map") == 8
     assert "map was called for 8 of them" in text

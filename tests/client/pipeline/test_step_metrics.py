@@ -157,7 +157,7 @@ def test_explain_shows_item_counts_of_last_run(read):
 
 @pytest.mark.long
 def test_work_from_the_cache_is_not_counted(read, calls):
-    numbers = read(range(100), options=Options(cache=True)).filter(calls.noting("even", is_even))
+    numbers = read(range(100), options=Options(cache=True)).filter(calls.wrap("even", is_even))
     numbers = numbers.sort().map(str)
     assert counts(run(numbers)) == {1: (100, 50), 2: (50, 50), 3: (50, 50)}
     again = run(numbers)

@@ -63,7 +63,7 @@ def test_edited_function_reuses_cache_and_warns_until_version_changes(read, vers
 
 @pytest.mark.parametrize("method", ["map", "map_batches"])
 def test_editing_item_class_does_not_repeat_calls(read, calls, version, method):
-    ask = calls.noting("ask")
+    ask = calls.wrap("ask")
     for word in "old", "new":
         review = define(f"class Review(int):\n def show(self): return '{word}'")
         asked = getattr(read([review(1)], options=CACHE), method)(ask, version=version)
@@ -76,14 +76,14 @@ def test_seeded_step_makes_calls_only_for_new_items_or_new_seed(read, calls, ver
         texts.map(ask, version=version).collect()
         return calls.count("ask")
 
-    ask, seeded = calls.noting("ask"), Options(cache=True, seed=1)
+    ask, seeded = calls.wrap("ask"), Options(cache=True, seed=1)
     assert count_calls(read(["a", "b"], options=seeded)) == 2
     assert count_calls(read(["new", "a", "b"], options=seeded).filter(bool)) == 3
     assert count_calls(read(["a", "b"], options=Options(cache=True, seed=2))) == 5
 
 
 def test_editing_other_steps_does_not_repeat_versioned_calls(read, calls, version):
-    ask = partial(calls.noting("ask", lambda text, model: text.upper()), "cat")
+    ask = partial(calls.wrap("ask", lambda text, model: text.upper()), "cat")
     texts = read(["a", "", "b"], options=CACHE)
     declared = read(["a", "", "b"], options=Options(cache=Cache(values=1)))
     assert texts.map(ask, version=version).map(len).sort().collect() == [3] * 3
@@ -167,7 +167,7 @@ def test_cache_version_warns_about_edited_function_in_job(server, version, retry
 
 
 def test_versioned_functools_partial_is_not_called_again_after_adding_step(read, calls, version):
-    ask = partial(calls.noting("ask", max), "b")
+    ask = partial(calls.wrap("ask", max), "b")
     texts = read(["a"], options=Options(cache=Cache(version=version)))
     assert texts.map(ask, retry=2).collect() == texts.filter(bool).map(ask, retry=2).collect()
     assert calls.count("ask") == 1
@@ -182,7 +182,7 @@ def test_client_object_that_prevents_caching_warns_before_first_call(
     monkeypatch.syspath_prepend(tmp_path)
     service = importlib.import_module("paid_service")
     request.addfinalizer(partial(sys.modules.pop, "paid_service"))
-    texts, ask = read(["a"], options=CACHE), calls.noting("ask", service.ask)
+    texts, ask = read(["a"], options=CACHE), calls.wrap("ask", service.ask)
     with warnings.catch_warnings():
         warnings.simplefilter("error", MapReduceWarning)
         with pytest.raises(MapReduceWarning, match=r"`paid_service\.client` cannot.*@per_worker"):

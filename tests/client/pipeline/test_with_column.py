@@ -160,7 +160,7 @@ def test_server_map_and_with_column_share_cached_results(fresh, function, names,
 
 @pytest.mark.long
 def test_next_run_repeats_only_failed_calls(fresh, calls):
-    call = calls.noting("call", int)
+    call = calls.wrap("call", int)
     assert [*fresh.map(call, TEXTS, default=None, options=CACHED)] == NUMBERS
     rows = fresh.read(ROWS, options=CACHED).with_column("n", call, "text", default=None)
     for _ in range(2):

@@ -13,7 +13,7 @@ pytest.importorskip("pyarrow")
 
 from faulty_proxy import Proxy, Request, proxy_for
 from loopback_only import loopback_only
-from store_servers import S3Server, nothing_kept, s3_server
+from store_servers import S3Server, closing_store_connections, s3_server
 
 from map_reduce import Parquet, ServerInterface
 from map_reduce.client.results import store_manifest
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def s3() -> Iterator[S3Server]:
-    with loopback_only(), nothing_kept(), s3_server() as server:
+    with loopback_only(), closing_store_connections(), s3_server() as server:
         yield server
 
 

@@ -11,8 +11,8 @@ import pytest
 
 pytest.importorskip("moto", reason="of the extra test")
 
-from loopback_only import loopback_only, refusing
-from store_servers import SECRET, S3Server, nothing_kept, s3_server
+from loopback_only import closed_port, loopback_only
+from store_servers import SECRET, S3Server, closing_store_connections, s3_server
 
 from map_reduce.client.results import object_store, store_manifest
 from map_reduce.client.results.destinations import open_destination
@@ -27,7 +27,7 @@ PARTS = [[[("a", 1), ("b", 2)]], [], [[("c", 3)]]]
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[S3Server]:
-    with loopback_only(), nothing_kept(), s3_server() as server:
+    with loopback_only(), closing_store_connections(), s3_server() as server:
         yield server
 
 
@@ -140,7 +140,7 @@ def test_unusable_destinations_are_rejected(s3: S3Server, tmp_path: Path) -> Non
         OutputError, match=r"in folders or at s3://, gs:// and hdfs://; save them in a folder"
     ):
         open_destination("https://127.0.0.1/out")
-    with refusing() as nobody:
+    with closed_port() as nobody:
         once = {"retries": {"max_attempts": 0}}
         options = {**s3.options, "endpoint_url": f"http://{nobody}", "config_kwargs": once}
         with pytest.raises(OutputError, match="cannot save results in s3://books/out") as caught:

@@ -19,7 +19,7 @@ pytest.importorskip("moto", reason="of the extra test")
 from faulty_proxy import Proxy, Request, proxy_for, refusal
 from loopback_only import loopback_only
 from seaweed_server import seaweed_server
-from store_servers import S3Server, nothing_kept, s3_server
+from store_servers import S3Server, closing_store_connections, s3_server
 from waiting import eventually
 
 from map_reduce import Files, ServerInterface
@@ -129,7 +129,7 @@ def s3(request, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     chosen = (
         seaweed_server(SEAWEEDFS, tmp_path_factory.mktemp("weed")) if SEAWEEDFS else s3_server()
     )
-    with loopback_only(), nothing_kept(), chosen as server:
+    with loopback_only(), closing_store_connections(), chosen as server:
         if request.param == "versioned":
             server.files.make_bucket_versioned("books")
         yield server

@@ -7,7 +7,7 @@ import select
 import threading
 
 import pytest
-from pyro_by_hand import PATIENCE_S, TOKEN
+from raw_pyro import TOKEN, WAIT_S
 from waiting import eventually
 
 from map_reduce.dht.records.parallel import ParallelRequester
@@ -31,7 +31,7 @@ class Answering:
         self.transport.serve(self._answer)
 
     def _answer(self, request: Request) -> Message:
-        self.may_answer.wait(PATIENCE_S)
+        self.may_answer.wait(WAIT_S)
         return No(str(self.number))
 
     def connections(self) -> int:
@@ -53,10 +53,10 @@ class Asker:
     def __init__(self) -> None:
         self.nodes = [Answering(number) for number in range(3)]
         self.transport = PyroTransport(TOKEN)
-        self.peers = Peers(self.transport, timeout_s=10 * PATIENCE_S)
+        self.peers = Peers(self.transport, timeout_s=10 * WAIT_S)
         self.parallel = GuardedParallel(self.peers, "asking", threads_max=8)
 
-    def ask(self, enough: int = 3, within_s: float = PATIENCE_S) -> list[int]:
+    def ask(self, enough: int = 3, within_s: float = WAIT_S) -> list[int]:
         """Ping all nodes, and return the numbers of those that replied."""
         messages = {Member(node.address, 1): Ping() for node in self.nodes}
         replies = self.parallel.ask(messages, within_s, lambda replies: len(replies) >= enough)
@@ -90,7 +90,7 @@ def test_slow_node_does_not_delay_quorum_and_late_reply_is_discarded(asker):
     silent.may_answer.clear()
     # The long timeout means that waiting for the slow node would add its reply to the result.
     for _ in range(3):
-        assert asker.ask(enough=2, within_s=10 * PATIENCE_S) == [0, 2]
+        assert asker.ask(enough=2, within_s=10 * WAIT_S) == [0, 2]
     silent.number = 7
     silent.may_answer.set()
     assert asker.ask() == [0, 2, 7]
@@ -104,7 +104,7 @@ def test_connection_is_reused_after_late_reply(asker, monkeypatch):
     assert asker.ask(enough=2) == [0, 2]
     asker.nodes[1].may_answer.set()
     [late] = asker.parallel._unread
-    assert select.select([late], [], [], PATIENCE_S)[0]
+    assert select.select([late], [], [], WAIT_S)[0]
     monkeypatch.setattr(asker.parallel._peer_queues, "run", None)
     assert asker.ask() == [0, 1, 2]
 

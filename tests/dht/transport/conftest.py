@@ -16,7 +16,7 @@ from typing import Any
 import cloudpickle
 import pytest
 import serpent
-from pyro_by_hand import PATIENCE_S, TOKEN, Hand, Node, Transports
+from raw_pyro import TOKEN, WAIT_S, Node, RawClient, Transports
 
 from map_reduce.dht.transport.credentials import Credentials
 from map_reduce.dht.transport.pyro import PyroTransport
@@ -24,14 +24,14 @@ from map_reduce.messages.identifiers import Address
 
 
 @pytest.fixture
-def hands() -> Iterator[Callable[[Address], Hand]]:
+def raw_clients() -> Iterator[Callable[[Address], RawClient]]:
     """A factory for raw clients, which are closed on teardown."""
     with contextlib.ExitStack() as stack:
 
-        def make(address: Address) -> Hand:
-            hand = Hand(address)
-            stack.callback(hand.close)
-            return hand
+        def make(address: Address) -> RawClient:
+            raw_client = RawClient(address)
+            stack.callback(raw_client.close)
+            return raw_client
 
         yield make
 
@@ -43,13 +43,13 @@ def impostor() -> Iterator[Callable[[Callable[[socket.socket], None]], Address]]
 
         def start(behave: Callable[[socket.socket], None]) -> Address:
             listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-            listener.settimeout(PATIENCE_S)
+            listener.settimeout(WAIT_S)
             threads = stack.enter_context(ThreadPoolExecutor(8))
             made: list[socket.socket] = []
 
             def one(sock: socket.socket) -> None:
                 with sock, contextlib.suppress(OSError):
-                    sock.settimeout(PATIENCE_S)
+                    sock.settimeout(WAIT_S)
                     behave(sock)
 
             def accept() -> None:

@@ -9,17 +9,17 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from pyro_by_hand import (
+from raw_pyro import (
     CALL,
-    FEW,
-    GREETING_SENT,
+    HANDLERS_MAX,
+    HELLO_FRAME,
     INVOKE,
-    PATIENCE_S,
     PIECE_REQUEST,
     PING_REQUEST,
-    Hand,
-    Hands,
+    WAIT_S,
     Node,
+    RawClient,
+    RawClients,
     Transports,
 )
 from waiting import eventually
@@ -38,32 +38,32 @@ from map_reduce.messages import Done
 from map_reduce.messages.identifiers import Address
 
 
-def silent(hand: Hand) -> None:
+def silent(raw_client: RawClient) -> None:
     pass
 
 
-def half_a_header(hand: Hand) -> None:
-    hand.send(GREETING_SENT[:5])
+def half_a_header(raw_client: RawClient) -> None:
+    raw_client.send(HELLO_FRAME[:5])
 
 
-def half_a_greeting(hand: Hand) -> None:
-    hand.send(GREETING_SENT[:-3])
+def half_a_handshake(raw_client: RawClient) -> None:
+    raw_client.send(HELLO_FRAME[:-3])
 
 
-def greeted_and_idle(hand: Hand) -> None:
-    hand.greet()
+def greeted_and_idle(raw_client: RawClient) -> None:
+    raw_client.handshake()
 
 
-def half_a_request(hand: Hand) -> None:
-    hand.greet()
-    hand.send(Hand.frame(INVOKE, CALL, size=BODY_BYTES_MAX))
+def half_a_request(raw_client: RawClient) -> None:
+    raw_client.handshake()
+    raw_client.send(RawClient.frame(INVOKE, CALL, size=BODY_BYTES_MAX))
 
 
-def never_reads_its_replies(hand: Hand) -> None:
-    hand.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    hand.greet()
-    ask = Hand.frame(INVOKE, CALL + wire.encode_request(PIECE_REQUEST))
-    hand.send(ask * 8)
+def never_reads_its_replies(raw_client: RawClient) -> None:
+    raw_client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    raw_client.handshake()
+    ask = RawClient.frame(INVOKE, CALL + wire.encode_request(PIECE_REQUEST))
+    raw_client.send(ask * 8)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def never_reads_its_replies(hand: Hand) -> None:
     [
         silent,
         half_a_header,
-        half_a_greeting,
+        half_a_handshake,
         greeted_and_idle,
         half_a_request,
         never_reads_its_replies,
@@ -79,52 +79,54 @@ def never_reads_its_replies(hand: Hand) -> None:
     ids=lambda behave: behave.__name__,
 )
 def test_excess_idle_connections_do_not_block_callers(
-    node: Node, hands: Hands, behave: Callable[[Hand], None]
+    node: Node, raw_clients: RawClients, behave: Callable[[RawClient], None]
 ) -> None:
-    for _ in range(5 * FEW):
-        behave(hands(node.address))
-    eventually(lambda: node.threads() >= FEW)
+    for _ in range(5 * HANDLERS_MAX):
+        behave(raw_clients(node.address))
+    eventually(lambda: node.threads() >= HANDLERS_MAX)
     node.assert_unharmed()
-    eventually(lambda: node.threads() <= FEW)
+    eventually(lambda: node.threads() <= HANDLERS_MAX)
 
 
-def test_node_survives_garbage_and_resets_at_connection_limit(node: Node, hands: Hands) -> None:
-    for _ in range(FEW):
-        hands(node.address).greet()
+def test_node_survives_garbage_and_resets_at_connection_limit(
+    node: Node, raw_clients: RawClients
+) -> None:
+    for _ in range(HANDLERS_MAX):
+        raw_clients(node.address).handshake()
     for number in range(200):
-        hand = hands(node.address)
-        hand.send(b"\xff" * (number % 25))
-        hand.reset()
+        raw_client = raw_clients(node.address)
+        raw_client.send(b"\xff" * (number % 25))
+        raw_client.reset()
     node.assert_unharmed()
 
 
 def test_node_survives_resets_while_all_handlers_are_busy(
-    node: Node, client: PyroTransport, hands: Hands
+    node: Node, client: PyroTransport, raw_clients: RawClients
 ) -> None:
     node.pause.clear()
-    busy = [hands(node.address) for _ in range(FEW)]
-    for hand in busy:
-        hand.greet()
-        hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-    eventually(lambda: len(node.handled) == FEW)
+    busy = [raw_clients(node.address) for _ in range(HANDLERS_MAX)]
+    for raw_client in busy:
+        raw_client.handshake()
+        raw_client.send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+    eventually(lambda: len(node.handled) == HANDLERS_MAX)
     for number in range(200):
-        hand = hands(node.address)
-        hand.send(b"\xff" * (number % 25))
-        hand.reset()
-    turned_away = hands(node.address)
+        raw_client = raw_clients(node.address)
+        raw_client.send(b"\xff" * (number % 25))
+        raw_client.reset()
+    turned_away = raw_clients(node.address)
     assert turned_away.receive() == b""
     with pytest.raises(Unreachable):
-        client.call(node.address, PING_REQUEST, PATIENCE_S)
+        client.call(node.address, PING_REQUEST, WAIT_S)
     node.pause.set()
     # No connection with a request in progress was dropped.
-    for hand in busy:
-        assert wire.decode_reply(hand.receive()[25:]) == Done()
+    for raw_client in busy:
+        assert wire.decode_reply(raw_client.receive()[25:]) == Done()
     node.assert_unharmed()
 
 
 def test_error_accepting_one_connection_does_not_affect_later_connections(
     node: Node,
-    hands: Hands,
+    raw_clients: RawClients,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -138,7 +140,7 @@ def test_error_accepting_one_connection_does_not_affect_later_connections(
 
     monkeypatch.setattr(ConnectionServer, "_admit", admit)
     for _ in range(3):
-        assert hands(node.address).receive() == b""
+        assert raw_clients(node.address).receive() == b""
     eventually(lambda: caplog.text.count("a connection could not be accepted") == 3)
     node.assert_unharmed()
 
@@ -158,50 +160,50 @@ def test_node_recovers_from_file_descriptor_exhaustion(
 
 
 def test_connection_becomes_idle_after_reply(node: Node, client: PyroTransport) -> None:
-    client.call(node.address, PING_REQUEST, PATIENCE_S)
+    client.call(node.address, PING_REQUEST, WAIT_S)
     eventually(lambda: node.stages() == [ConnectionStage.IDLE])
 
 
 def test_eviction_closes_longest_idle_connection_and_keeps_busy_connection(
-    node: Node, hands: Hands
+    node: Node, raw_clients: RawClients
 ) -> None:
     node.pause.clear()
-    working = hands(node.address)
-    working.greet()
-    working.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+    working = raw_clients(node.address)
+    working.handshake()
+    working.send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
     eventually(lambda: len(node.handled) == 1)
-    sending = hands(node.address)
+    sending = raw_clients(node.address)
     half_a_request(sending)
     eventually(lambda: ConnectionStage.RECEIVING in node.stages())
-    idle = [hands(node.address) for _ in range(FEW - 2)]
-    for number, hand in enumerate(idle, 1):
-        hand.greet()
+    idle = [raw_clients(node.address) for _ in range(HANDLERS_MAX - 2)]
+    for number, raw_client in enumerate(idle, 1):
+        raw_client.handshake()
         eventually(lambda expected=number: node.stages().count(ConnectionStage.IDLE) == expected)  # type: ignore[misc]
-    quiet = hands(node.address)
+    quiet = raw_clients(node.address)
     # The longest-idle connection was evicted to admit ``quiet``.
     assert idle[0].receive() == b""
-    hands(node.address).greet()
+    raw_clients(node.address).handshake()
     # ``quiet`` has not completed its handshake, so it is evicted before ``idle[1]``.
     assert quiet.receive() == b""
     node.pause.set()
     assert wire.decode_reply(working.receive()[25:]) == Done()
-    idle[1].send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+    idle[1].send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
     assert wire.decode_reply(idle[1].receive()[25:]) == Done()
 
 
-def hand_from(host: str, address: Address, hands: Hands) -> Hand:
+def hand_from(host: str, address: Address, raw_clients: RawClients) -> RawClient:
     """Open a raw connection from the given loopback source address."""
-    hand = hands(address)
-    hand.close()
-    hand.sock = socket.create_connection(
-        (address.host, address.port), PATIENCE_S, source_address=(host, 0)
+    raw_client = raw_clients(address)
+    raw_client.close()
+    raw_client.sock = socket.create_connection(
+        (address.host, address.port), WAIT_S, source_address=(host, 0)
     )
-    return hand
+    return raw_client
 
 
-def greeted(hand: Hand) -> Hand:
-    assert hand.greet()
-    return hand
+def greeted(raw_client: RawClient) -> RawClient:
+    assert raw_client.handshake()
+    return raw_client
 
 
 ONLY_LINUX = pytest.mark.skipif(
@@ -211,21 +213,19 @@ ONLY_LINUX = pytest.mark.skipif(
 
 @ONLY_LINUX
 def test_connection_flood_from_one_address_does_not_block_other_handshakes(
-    hands: Hands, transport: Transports
+    raw_clients: RawClients, transport: Transports
 ) -> None:
-    node = transport(
-        limits=ConnectionLimits(handshakes_per_address_max=3, handshake_s_max=PATIENCE_S)
-    )
+    node = transport(limits=ConnectionLimits(handshakes_per_address_max=3, handshake_s_max=WAIT_S))
     address = node.listen(Address("127.0.0.1", 0))
     node.serve(lambda request: Done())
-    slow = hand_from("127.0.0.3", address, hands)
-    settled = greeted(hand_from("127.0.0.2", address, hands))
-    flood = [hand_from("127.0.0.2", address, hands) for _ in range(10)]
-    for hand in flood[:7]:
-        assert hand.receive() == b""
-    for hand in (settled, greeted(slow), greeted(flood[-1])):
-        hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-        assert wire.decode_reply(hand.receive()[25:]) == Done()
+    slow = hand_from("127.0.0.3", address, raw_clients)
+    settled = greeted(hand_from("127.0.0.2", address, raw_clients))
+    flood = [hand_from("127.0.0.2", address, raw_clients) for _ in range(10)]
+    for raw_client in flood[:7]:
+        assert raw_client.receive() == b""
+    for raw_client in (settled, greeted(slow), greeted(flood[-1])):
+        raw_client.send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+        assert wire.decode_reply(raw_client.receive()[25:]) == Done()
 
 
 def test_per_address_limits_apply_only_outside_loopback() -> None:
@@ -240,56 +240,56 @@ def test_per_address_limits_apply_only_outside_loopback() -> None:
 
 @ONLY_LINUX
 def test_address_at_connection_limit_evicts_only_its_own_connections(
-    hands: Hands, transport: Transports
+    raw_clients: RawClients, transport: Transports
 ) -> None:
     node = transport(request_handlers_max=4, limits=ConnectionLimits(connections_per_address_max=2))
     address = node.listen(Address("127.0.0.1", 0))
     node.serve(lambda request: Done())
 
-    others = greeted(hand_from("127.0.0.3", address, hands))
-    greedy = [greeted(hand_from("127.0.0.2", address, hands)) for _ in range(6)]
-    for hand in greedy[:4]:
-        assert hand.receive() == b""
-    for hand in (others, *greedy[4:]):
-        hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-        assert wire.decode_reply(hand.receive()[25:]) == Done()
-        hand.close()
+    others = greeted(hand_from("127.0.0.3", address, raw_clients))
+    greedy = [greeted(hand_from("127.0.0.2", address, raw_clients)) for _ in range(6)]
+    for raw_client in greedy[:4]:
+        assert raw_client.receive() == b""
+    for raw_client in (others, *greedy[4:]):
+        raw_client.send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+        assert wire.decode_reply(raw_client.receive()[25:]) == Done()
+        raw_client.close()
 
 
 @pytest.mark.parametrize("stage", ["handshake", "idle", "frame"])
 def test_stalled_connection_times_out_in_every_stage(
-    hands: Hands, transport: Transports, stage: str
+    raw_clients: RawClients, transport: Transports, stage: str
 ) -> None:
     short: dict[str, float] = {f"{stage}_s_max": 0.1}
     node = transport(limits=ConnectionLimits(**short))  # type: ignore[arg-type]
     address = node.listen(Address("127.0.0.1", 0))
     node.serve(lambda request: Done())
-    hand = hands(address)
+    raw_client = raw_clients(address)
     if stage != "handshake":
-        assert hand.greet() != b""
+        assert raw_client.handshake() != b""
     if stage == "frame":
-        hand.send(Hand.frame(INVOKE, CALL, size=1000))
-    assert hand.receive() == b""
+        raw_client.send(RawClient.frame(INVOKE, CALL, size=1000))
+    assert raw_client.receive() == b""
 
 
 @pytest.mark.parametrize("stage", ["greeting", "frame"])
 def test_trickling_bytes_does_not_extend_connection_timeout(
-    hands: Hands, transport: Transports, stage: str
+    raw_clients: RawClients, transport: Transports, stage: str
 ) -> None:
     node = transport(limits=ConnectionLimits(handshake_s_max=0.2, frame_s_max=0.2))
     address = node.listen(Address("127.0.0.1", 0))
     node.serve(lambda request: Done())
-    hand = hands(address)
-    data = GREETING_SENT
+    raw_client = raw_clients(address)
+    data = HELLO_FRAME
     if stage == "frame":
-        assert hand.greet() != b""
-        data = Hand.frame(INVOKE, CALL, size=1 << 20) + bytes(1 << 20)
-    hand.sock.settimeout(0.02)
+        assert raw_client.handshake() != b""
+        data = RawClient.frame(INVOKE, CALL, size=1 << 20) + bytes(1 << 20)
+    raw_client.sock.settimeout(0.02)
     ended = False
     for place in range(len(data)):
         try:
-            hand.sock.send(data[place : place + 1])
-            ended = hand.sock.recv(100) == b""
+            raw_client.sock.send(data[place : place + 1])
+            ended = raw_client.sock.recv(100) == b""
         except TimeoutError:
             continue
         except ConnectionError:
@@ -303,26 +303,26 @@ def test_node_keeps_serving_during_concurrent_connection_attacks(
     node: Node, client: PyroTransport
 ) -> None:
     draw = random.Random(5)
-    behaviours = [silent, half_a_header, half_a_greeting, greeted_and_idle, half_a_request]
-    made: list[Hand] = []
+    behaviours = [silent, half_a_header, half_a_handshake, greeted_and_idle, half_a_request]
+    made: list[RawClient] = []
 
     def attack(number: int) -> None:
-        hand = Hand(node.address)
-        made.append(hand)
-        behaviours[number % len(behaviours)](hand)
+        raw_client = RawClient(node.address)
+        made.append(raw_client)
+        behaviours[number % len(behaviours)](raw_client)
         if draw.random() < 0.5:
-            hand.reset()
+            raw_client.reset()
 
     answered = 0
     with ThreadPoolExecutor(4) as threads:
         attacks = [threads.submit(attack, number) for number in range(200)]
         while not all(attack.done() for attack in attacks):
             try:
-                answered += client.call(node.address, PING_REQUEST, PATIENCE_S) == Done()
+                answered += client.call(node.address, PING_REQUEST, WAIT_S) == Done()
             except ClusterError:
                 # Occasional rejections are acceptable, as long as some calls succeed.
                 continue
-    for hand in made:
-        hand.close()
+    for raw_client in made:
+        raw_client.close()
     assert answered
     node.assert_unharmed()

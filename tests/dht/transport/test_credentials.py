@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from certificate_folders import AUTHORITY, FOREIGN_AUTHORITY, LOOPBACK, make_folder, write_folder
-from pyro_by_hand import PATIENCE_S, PIECE_REQUEST, PING_REQUEST, Impostor, Transports
+from raw_pyro import PIECE_REQUEST, PING_REQUEST, WAIT_S, Impostor, Transports
 
 from map_reduce.dht.transport.certificates import issue, new_authority
 from map_reduce.dht.transport.credentials import (
@@ -180,9 +180,9 @@ def test_host_name_certificate_works_by_name_but_not_by_ip_address(
     server.serve(lambda request: Done())
     assert address.host == "node1.test"
     for request in (PING_REQUEST, PIECE_REQUEST):
-        assert caller.call(address, request, PATIENCE_S) == Done()
+        assert caller.call(address, request, WAIT_S) == Done()
     with pytest.raises(NotTrusted, match="for another address"):
-        client.call(Address("127.0.0.1", address.port), PING_REQUEST, PATIENCE_S)
+        client.call(Address("127.0.0.1", address.port), PING_REQUEST, WAIT_S)
 
 
 def test_clients_and_nodes_can_call_control_and_bulk_ports(
@@ -192,7 +192,7 @@ def test_clients_and_nodes_can_call_control_and_bulk_ports(
     node = transport(Certificates(make_folder(tmp_path / "n2")))
     for caller in (client, node):
         for request in (PING_REQUEST, PIECE_REQUEST):
-            assert caller.call(address, request, PATIENCE_S) == Done()
+            assert caller.call(address, request, WAIT_S) == Done()
 
 
 def test_ring_messages_require_node_certificate_for_sender_host(
@@ -202,12 +202,12 @@ def test_ring_messages_require_node_certificate_for_sender_host(
     node = transport(Certificates(make_folder(tmp_path / "n2")))
     me = Member(Address("127.0.0.1", 9), 1)
     notify = Notify(me)
-    refused = client.call(address, Request("", None, notify), PATIENCE_S)
+    refused = client.call(address, Request("", None, notify), WAIT_S)
     assert isinstance(refused, No)
     assert "client bob" in refused.reason
-    assert node.call(address, Request("", me, notify), PATIENCE_S) == Done()
+    assert node.call(address, Request("", me, notify), WAIT_S) == Done()
     elsewhere = Request("", Member(Address("192.0.2.1", 9), 1), notify)
-    assert "not for 192.0.2.1" in str(node.call(address, elsewhere, PATIENCE_S))
+    assert "not for 192.0.2.1" in str(node.call(address, elsewhere, WAIT_S))
 
 
 def swapped(certificates: Certificates, folder: Path) -> Certificates:
@@ -241,7 +241,7 @@ def test_caller_with_invalid_certificate_is_rejected(
     honest = Certificates(make_folder(tmp_path / "bob", Role.CLIENT))
     liar = transport(swapped(honest, folder))
     with pytest.raises(Unreachable, match=f"{says}|closed|reset"):
-        liar.call(address, PING_REQUEST, PATIENCE_S)
+        liar.call(address, PING_REQUEST, WAIT_S)
 
 
 def test_caller_without_certificate_is_rejected(
@@ -253,7 +253,7 @@ def test_caller_without_certificate_is_rejected(
     context.load_verify_locations(tmp_path / "bob" / AUTHORITIES_NAME)
     certificates._loaded = certificates._loaded._replace(client=context)
     with pytest.raises(Unreachable, match=r"requires a certificate|closed|reset"):
-        transport(certificates).call(address, PING_REQUEST, PATIENCE_S)
+        transport(certificates).call(address, PING_REQUEST, WAIT_S)
 
 
 @pytest.mark.parametrize(
@@ -284,7 +284,7 @@ def test_caller_rejects_node_with_invalid_certificate(
     swapped(honest, folder)
     for request in (PING_REQUEST, PIECE_REQUEST):
         with pytest.raises(NotTrusted, match=f"{address}.*{says}"):
-            client.call(address, request, PATIENCE_S)
+            client.call(address, request, WAIT_S)
     assert asked == []
 
 
@@ -314,7 +314,7 @@ def test_aborted_tls_handshake_is_not_logged_as_rejection(
     node = serve(make_folder(tmp_path / "n1"))
     with (
         caplog.at_level(logging.DEBUG, "map_reduce.transport"),
-        socket.create_connection((node.host, node.port), PATIENCE_S) as caller,
+        socket.create_connection((node.host, node.port), WAIT_S) as caller,
     ):
         caller.sendall(first_of_tls() + end)
         caller.shutdown(socket.SHUT_WR)
@@ -332,9 +332,9 @@ def test_token_and_certificate_peers_reject_each_other(
     with_token = by_token.listen(ANYWHERE)
     by_token.serve(lambda request: Done())
     with pytest.raises(NotTrusted, match="does not speak TLS"):
-        client.call(with_token, PING_REQUEST, PATIENCE_S)
+        client.call(with_token, PING_REQUEST, WAIT_S)
     with pytest.raises(Unreachable, match=r"requires certificates.*MR_CERTS_FOLDER") as caught:
-        transport(Token(bytes(32))).call(with_certificates, PING_REQUEST, PATIENCE_S)
+        transport(Token(bytes(32))).call(with_certificates, PING_REQUEST, WAIT_S)
     # If ``connected`` were true, the caller would treat the node as busy and retry.
     assert not caught.value.connected
 
@@ -348,7 +348,7 @@ def test_server_with_old_tls_version_is_rejected(
     context.load_cert_chain(folder / "certificate.pem", folder / KEY_NAME)
     address = impostor(lambda sock: context.wrap_socket(sock, server_side=True) and None)
     with pytest.raises(NotTrusted):
-        client.call(address, PING_REQUEST, PATIENCE_S)
+        client.call(address, PING_REQUEST, WAIT_S)
 
 
 def test_renewed_certificates_are_used_for_new_connections(
@@ -358,18 +358,18 @@ def test_renewed_certificates_are_used_for_new_connections(
     certificates = Certificates(make_folder(bob, Role.CLIENT))
     first = transport(certificates)
     address = serve(make_folder(node))
-    assert first.call(address, PING_REQUEST, PATIENCE_S) == Done()
+    assert first.call(address, PING_REQUEST, WAIT_S) == Done()
     kept = first._pool.take(address)
     assert kept is not None
     first._pool.release(kept)
     with caplog.at_level(logging.INFO, "map_reduce.transport"):
         make_folder(node, authority=FOREIGN_AUTHORITY)
         with pytest.raises(NotTrusted):
-            transport(certificates).call(address, PING_REQUEST, PATIENCE_S)
+            transport(certificates).call(address, PING_REQUEST, WAIT_S)
         # The pooled connection still works.
-        assert first.call(address, PING_REQUEST, PATIENCE_S) == Done()
+        assert first.call(address, PING_REQUEST, WAIT_S) == Done()
         make_folder(bob, Role.CLIENT, authority=FOREIGN_AUTHORITY)
-        assert transport(certificates).call(address, PING_REQUEST, PATIENCE_S) == Done()
+        assert transport(certificates).call(address, PING_REQUEST, WAIT_S) == Done()
     assert caplog.text.count("new certificates are in use") >= 2
 
 
@@ -390,10 +390,10 @@ def test_old_certificates_stay_in_use_while_new_files_are_inconsistent(
     address = serve(make_folder(node))
     key = (node / KEY_NAME).read_bytes()
     (node / KEY_NAME).write_bytes(make_folder(tmp_path / "n2").joinpath(KEY_NAME).read_bytes())
-    assert client.call(address, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(address, PING_REQUEST, WAIT_S) == Done()
     assert "the old ones stay in use" in caplog.text
     (node / KEY_NAME).write_bytes(key)
-    assert client.call(address, PIECE_REQUEST, PATIENCE_S) == Done()
+    assert client.call(address, PIECE_REQUEST, WAIT_S) == Done()
 
 
 @pytest.mark.long
@@ -413,7 +413,7 @@ def test_authority_rotation_causes_no_downtime(
         for folder in folders.values():
             caller = transport(Certificates(folder))
             for address in addresses:
-                assert caller.call(address, PING_REQUEST, PATIENCE_S) == Done()
+                assert caller.call(address, PING_REQUEST, WAIT_S) == Done()
 
     all_reach_all()
     for folder in folders.values():
@@ -428,4 +428,4 @@ def test_authority_rotation_causes_no_downtime(
         all_reach_all()
     old = transport(Certificates(make_folder(tmp_path / "old", Role.CLIENT, trusted=both)))
     with pytest.raises(Unreachable):
-        old.call(addresses[0], PING_REQUEST, PATIENCE_S)
+        old.call(addresses[0], PING_REQUEST, WAIT_S)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from pyro_by_hand import INVOKE, RESULT, Hand
+from raw_pyro import INVOKE, RESULT, RawClient
 
 from map_reduce.dht.transport import channel, pyro_server
 from map_reduce.dht.transport.channel import BODY_BYTES_MAX, Channel
@@ -30,20 +30,20 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, digest_of
 
 COMPRESSED = 2
-PATIENCE_S = 60.0
+WAIT_S = 60.0
 MIB = 1 << 20
 
 
 def soon() -> float:
-    return time.monotonic() + PATIENCE_S
+    return time.monotonic() + WAIT_S
 
 
 @pytest.fixture
 def sockets() -> Iterator[tuple[socket.socket, socket.socket]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        one = socket.create_connection(listener.getsockname(), PATIENCE_S)
+        one = socket.create_connection(listener.getsockname(), WAIT_S)
         other, _ = listener.accept()
-    other.settimeout(PATIENCE_S)
+    other.settimeout(WAIT_S)
     with one, other:
         yield one, other
 
@@ -66,7 +66,7 @@ def test_compressed_frame_round_trips(ends: tuple[Channel, Channel], body: bytes
     with ThreadPoolExecutor(1) as threads:
         sending = threads.submit(ends[0].send, INVOKE, 7, body[:3], body[3:], soon())
         frame = ends[1].receive((INVOKE,), soon())
-        sending.result(PATIENCE_S)
+        sending.result(WAIT_S)
     assert tuple(frame) == (INVOKE, 7, body)
 
 
@@ -78,7 +78,7 @@ def test_invalid_compressed_frames_are_rejected(
     ends: tuple[Channel, Channel], stated_bytes: int, real_bytes: int, why: str
 ) -> None:
     body = stated_bytes.to_bytes(4, "little") + zlib.compress(bytes(real_bytes))
-    ends[0].sock.sendall(Hand.frame(INVOKE, body, flags=COMPRESSED))
+    ends[0].sock.sendall(RawClient.frame(INVOKE, body, flags=COMPRESSED))
     with pytest.raises(ProtocolError, match=why):
         ends[1].receive((INVOKE,), soon())
 
@@ -154,5 +154,5 @@ def test_only_remote_client_connections_use_compression(
     # Token authentication requires loopback, so the node's address must still count as loopback.
     monkeypatch.setattr(Address, "is_loopback", property(lambda one: is_loopback or one is node))
     request = Request("c", None, MESSAGES[way])
-    assert caller.call(node, request, PATIENCE_S) == put_or_get(request)
+    assert caller.call(node, request, WAIT_S) == put_or_get(request)
     assert len(inflated) == frames

@@ -7,15 +7,15 @@ import sys
 import threading
 
 import pytest
-from pyro_by_hand import (
+from raw_pyro import (
     CALL,
-    GREETING_SENT,
+    HELLO_FRAME,
     INVOKE,
-    PATIENCE_S,
     PING_REQUEST,
-    Hand,
-    Hands,
+    WAIT_S,
     Node,
+    RawClient,
+    RawClients,
     Transports,
 )
 from waiting import eventually
@@ -73,8 +73,8 @@ def caller(
     transport: Transports, dialer: CountingDialer, deaf: DeafNode, monkeypatch: pytest.MonkeyPatch
 ) -> PyroTransport:
     """A transport whose calls to the stalled node timed out, with a handshake still pending."""
-    monkeypatch.setattr(connection_pool, "HANDSHAKE_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(connection_pool, "BACKGROUND_CONNECT_S_MAX", PATIENCE_S)
+    monkeypatch.setattr(connection_pool, "HANDSHAKE_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(connection_pool, "BACKGROUND_CONNECT_S_MAX", WAIT_S)
     made = transport(dialer=dialer)
     for _ in range(CALLS):
         with pytest.raises(Unreachable) as failure:
@@ -101,19 +101,21 @@ def test_disconnected_callers_are_not_assigned_threads(
 
     monkeypatch.setattr(ConnectionServer, "_serve", count)
     for number in range(60):
-        hand = Hand(deaf.address)
-        hand.send(GREETING_SENT if number % 3 else b"")
-        hand.close() if number % 2 else hand.reset()
+        raw_client = RawClient(deaf.address)
+        raw_client.send(HELLO_FRAME if number % 3 else b"")
+        raw_client.close() if number % 2 else raw_client.reset()
     deaf.recover()
-    assert client.call(deaf.address, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(deaf.address, PING_REQUEST, WAIT_S) == Done()
     assert len(served) == 1
 
 
-def test_request_is_handled_even_if_caller_has_disconnected(node: Node, hands: Hands) -> None:
-    hand = hands(node.address)
-    hand.greet()
-    hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-    hand.close()
+def test_request_is_handled_even_if_caller_has_disconnected(
+    node: Node, raw_clients: RawClients
+) -> None:
+    raw_client = raw_clients(node.address)
+    raw_client.handshake()
+    raw_client.send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+    raw_client.close()
     eventually(lambda: node.handled == [Ping()])
 
 
@@ -122,18 +124,18 @@ def test_calls_to_slow_node_share_one_handshake_and_reuse_its_connection(
 ) -> None:
     assert len(dialer.made) == 2
     deaf.recover()
-    assert caller.call(deaf.address, PING_REQUEST, PATIENCE_S) == Done()
+    assert caller.call(deaf.address, PING_REQUEST, WAIT_S) == Done()
     assert len(dialer.made) == 2
 
 
 def test_next_call_detects_shutdown_of_slow_node(deaf: DeafNode, caller: PyroTransport) -> None:
     deaf.transport.close()
     with pytest.raises(NotListening):
-        caller.call(deaf.address, PING_REQUEST, PATIENCE_S / 2)
+        caller.call(deaf.address, PING_REQUEST, WAIT_S / 2)
 
 
 def test_slow_node_does_not_delay_calls_to_other_nodes(caller: PyroTransport, node: Node) -> None:
-    assert caller.call(node.address, PING_REQUEST, PATIENCE_S / 2) == Done()
+    assert caller.call(node.address, PING_REQUEST, WAIT_S / 2) == Done()
 
 
 def test_close_aborts_background_handshake(caller: PyroTransport) -> None:

@@ -18,7 +18,7 @@ import cloudpickle
 import msgspec
 import pytest
 import serpent
-from pyro_by_hand import (
+from raw_pyro import (
     BATCH,
     CALL,
     COMPRESSED,
@@ -31,13 +31,13 @@ from pyro_by_hand import (
     KEEPSERIALIZED,
     META_ON_CONNECT,
     ONEWAY,
-    OURS,
     PING,
     PING_REQUEST,
     RESULT,
-    Hand,
-    Hands,
+    SERIALIZER_ID,
     Node,
+    RawClient,
+    RawClients,
 )
 
 from map_reduce.dht.transport import wire
@@ -70,32 +70,32 @@ CALLS = {
 
 @pytest.mark.parametrize("serializer", [*range(1, 9), 0, 42, 65535])
 def test_frame_with_foreign_serializer_closes_connection(
-    node: Node, hands: Hands, trap: list[str], serializer: int
+    node: Node, raw_clients: RawClients, trap: list[str], serializer: int
 ) -> None:
-    newcomer = hands(node.address)
-    newcomer.send(Hand.frame(CONNECT, GREETINGS.get(serializer, b""), serializer=serializer))
+    newcomer = raw_clients(node.address)
+    newcomer.send(RawClient.frame(CONNECT, GREETINGS.get(serializer, b""), serializer=serializer))
     assert newcomer.receive() == b""
-    greeted = hands(node.address)
-    assert greeted.greet()[24:].startswith(b"hmap-reduce/10 bulk")
+    greeted = raw_clients(node.address)
+    assert greeted.handshake()[24:].startswith(b"hmap-reduce/10 bulk")
     body = CALLS.get(serializer, b"")
-    greeted.send(Hand.frame(INVOKE, body, serializer=serializer))
+    greeted.send(RawClient.frame(INVOKE, body, serializer=serializer))
     assert greeted.receive() == b""
     node.assert_unharmed()
 
 
 @pytest.mark.parametrize("body", [*CALLS.values(), CALL, b"", b"c", b"h", b"b"])
 def test_foreign_payload_with_our_serializer_id_is_not_deserialized(
-    node: Node, hands: Hands, trap: list[str], body: bytes
+    node: Node, raw_clients: RawClients, trap: list[str], body: bytes
 ) -> None:
-    newcomer = hands(node.address)
-    newcomer.send(Hand.frame(CONNECT, body))
+    newcomer = raw_clients(node.address)
+    newcomer.send(RawClient.frame(CONNECT, body))
     assert newcomer.receive()[6:8] in (b"", struct.pack("!H", CONNECTFAIL))
-    greeted = hands(node.address)
-    greeted.greet()
-    greeted.send(Hand.frame(INVOKE, CALL + body))
+    greeted = raw_clients(node.address)
+    greeted.handshake()
+    greeted.send(RawClient.frame(INVOKE, CALL + body))
     reply = wire.decode_reply(greeted.receive()[25:])
     assert "the request is invalid" in str(reply)
-    greeted.send(Hand.frame(INVOKE, b"x" + body))
+    greeted.send(RawClient.frame(INVOKE, b"x" + body))
     assert greeted.receive() == b""
     assert node.handled == []
     node.assert_unharmed()
@@ -105,42 +105,46 @@ def test_foreign_payload_with_our_serializer_id_is_not_deserialized(
     "flag", [EXCEPTION, COMPRESSED, ONEWAY, BATCH, META_ON_CONNECT, ITEMSTREAM, KEEPSERIALIZED, 128]
 )
 def test_frame_with_any_flag_closes_connection(
-    node: Node, hands: Hands, trap: list[str], flag: int
+    node: Node, raw_clients: RawClients, trap: list[str], flag: int
 ) -> None:
     request = CALL + wire.encode_request(PING_REQUEST)
     bodies = {COMPRESSED: zlib.compress(request)}
-    newcomer = hands(node.address)
-    newcomer.send(Hand.frame(CONNECT, HELLO, flags=flag))
+    newcomer = raw_clients(node.address)
+    newcomer.send(RawClient.frame(CONNECT, HELLO, flags=flag))
     assert newcomer.receive() == b""
-    greeted = hands(node.address)
-    greeted.greet()
-    greeted.send(Hand.frame(INVOKE, bodies.get(flag, request), flags=flag))
+    greeted = raw_clients(node.address)
+    greeted.handshake()
+    greeted.send(RawClient.frame(INVOKE, bodies.get(flag, request), flags=flag))
     assert greeted.receive() == b""
     assert node.handled == []
     node.assert_unharmed()
 
 
 @pytest.mark.long
-def test_decompression_bomb_is_rejected(node: Node, hands: Hands, trap: list[str]) -> None:
+def test_decompression_bomb_is_rejected(
+    node: Node, raw_clients: RawClients, trap: list[str]
+) -> None:
     bomb = zlib.compress(bytes(1 << 26), 9)
     for kind, flags in product((CONNECT, INVOKE), (0, COMPRESSED)):
-        hand = hands(node.address)
+        raw_client = raw_clients(node.address)
         if kind == INVOKE:
-            hand.greet()
-        hand.send(Hand.frame(kind, bomb, flags=flags))
-        assert hand.receive() == b""
+            raw_client.handshake()
+        raw_client.send(RawClient.frame(kind, bomb, flags=flags))
+        assert raw_client.receive() == b""
     node.assert_unharmed()
 
 
-def test_frame_with_annotation_closes_connection(node: Node, hands: Hands, trap: list[str]) -> None:
+def test_frame_with_annotation_closes_connection(
+    node: Node, raw_clients: RawClients, trap: list[str]
+) -> None:
     blob = marshal.dumps(("info", "map_reduce", "rpc"))
     for name, value in ((b"BLBI", blob), (b"CORR", bytes(16)), (b"HMAC", bytes(20))):
         annotation = struct.pack("!4sH", name, len(value)) + value
         for flags in (0, KEEPSERIALIZED):
-            hand = hands(node.address)
-            hand.greet()
-            hand.send(Hand.frame(INVOKE, CALL, flags=flags, annotations=annotation))
-            assert hand.receive() == b""
+            raw_client = raw_clients(node.address)
+            raw_client.handshake()
+            raw_client.send(RawClient.frame(INVOKE, CALL, flags=flags, annotations=annotation))
+            assert raw_client.receive() == b""
     node.assert_unharmed()
 
 
@@ -156,12 +160,12 @@ def test_frame_with_annotation_closes_connection(node: Node, hands: Hands, trap:
     ],
 )
 def test_call_to_other_object_or_method_is_rejected(
-    node: Node, hands: Hands, caplog: pytest.LogCaptureFixture, target: str, method: str
+    node: Node, raw_clients: RawClients, caplog: pytest.LogCaptureFixture, target: str, method: str
 ) -> None:
-    hand = hands(node.address)
-    hand.greet()
-    hand.send(Hand.frame(INVOKE, f"c{target}\n{method}\nmap_reduce".encode()))
-    assert hand.receive() == b""
+    raw_client = raw_clients(node.address)
+    raw_client.handshake()
+    raw_client.send(RawClient.frame(INVOKE, f"c{target}\n{method}\nmap_reduce".encode()))
+    assert raw_client.receive() == b""
     assert node.handled == []
     # A traceback would mean that the call was attempted instead of rejected.
     assert "Traceback" not in caplog.text
@@ -173,23 +177,25 @@ def test_call_to_other_object_or_method_is_rejected(
     [
         b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"!" * 24,
-        Hand.frame(CONNECT, HELLO, tag=b"pyro"),
-        Hand.frame(CONNECT, HELLO, version=47),
-        Hand.frame(CONNECT, HELLO)[:-14] + b"\xff" * 14,
+        RawClient.frame(CONNECT, HELLO, tag=b"pyro"),
+        RawClient.frame(CONNECT, HELLO, version=47),
+        RawClient.frame(CONNECT, HELLO)[:-14] + b"\xff" * 14,
         # A call without a handshake.
-        Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)),
-        Hand.frame(PING, b"ping"),
-        Hand.frame(RESULT, b"b"),
-        Hand.frame(CONNECT, size=513),
-        Hand.frame(CONNECT, size=-1),
-        Hand.frame(CONNECT, size=0x7FFFFFFF),
+        RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)),
+        RawClient.frame(PING, b"ping"),
+        RawClient.frame(RESULT, b"b"),
+        RawClient.frame(CONNECT, size=513),
+        RawClient.frame(CONNECT, size=-1),
+        RawClient.frame(CONNECT, size=0x7FFFFFFF),
     ],
     ids=range(11),
 )
-def test_malformed_handshake_gets_no_response(node: Node, hands: Hands, data: bytes) -> None:
-    hand = hands(node.address)
-    hand.send(data)
-    assert hand.receive() == b""
+def test_malformed_handshake_gets_no_response(
+    node: Node, raw_clients: RawClients, data: bytes
+) -> None:
+    raw_client = raw_clients(node.address)
+    raw_client.send(data)
+    assert raw_client.receive() == b""
     assert node.handled == []
     node.assert_unharmed()
 
@@ -203,54 +209,54 @@ def test_malformed_handshake_gets_no_response(node: Node, hands: Hands, data: by
     ],
 )
 def test_requests_after_rejected_handshake_are_not_handled(
-    node: Node, hands: Hands, hello: bytes
+    node: Node, raw_clients: RawClients, hello: bytes
 ) -> None:
-    hand = hands(node.address)
-    hand.send(Hand.frame(CONNECT, hello))
-    reply = hand.receive()
+    raw_client = raw_clients(node.address)
+    raw_client.send(RawClient.frame(CONNECT, hello))
+    reply = raw_client.receive()
     assert reply[6:8] in (b"", struct.pack("!H", CONNECTFAIL))
     assert b"bulk" not in reply
-    hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
-    assert hand.receive() == b""
+    raw_client.send(RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
+    assert raw_client.receive() == b""
     assert node.handled == []
     node.assert_unharmed()
 
 
-def test_bulk_daemon_requires_matching_instance_id(node: Node, hands: Hands) -> None:
-    _, _, port, instance = hands(node.address).greet()[25:].decode().split()
+def test_bulk_daemon_requires_matching_instance_id(node: Node, raw_clients: RawClients) -> None:
+    _, _, port, instance = raw_clients(node.address).handshake()[25:].decode().split()
     bulk = Address(node.address.host, int(port))
     for plane in ("control", "", instance[:-1]):
-        hand = hands(bulk)
-        assert hand.greet(plane)[6:8] == struct.pack("!H", CONNECTFAIL)
-        assert hand.receive() == b""
-    assert hands(bulk).greet(instance)[6:8] == struct.pack("!H", CONNECTOK)
+        raw_client = raw_clients(bulk)
+        assert raw_client.handshake(plane)[6:8] == struct.pack("!H", CONNECTFAIL)
+        assert raw_client.receive() == b""
+    assert raw_clients(bulk).handshake(instance)[6:8] == struct.pack("!H", CONNECTOK)
     node.assert_unharmed()
 
 
 @pytest.mark.parametrize("size", [BODY_BYTES_MAX + 1, 0x7FFFFFFF, -1])
-def test_oversized_frame_closes_connection(node: Node, hands: Hands, size: int) -> None:
-    hand = hands(node.address)
-    hand.greet()
-    hand.send(Hand.frame(INVOKE, CALL, size=size))
-    assert hand.receive() == b""
+def test_oversized_frame_closes_connection(node: Node, raw_clients: RawClients, size: int) -> None:
+    raw_client = raw_clients(node.address)
+    raw_client.handshake()
+    raw_client.send(RawClient.frame(INVOKE, CALL, size=size))
+    assert raw_client.receive() == b""
     node.assert_unharmed()
 
 
-def test_node_survives_random_frames(node: Node, hands: Hands) -> None:
+def test_node_survives_random_frames(node: Node, raw_clients: RawClients) -> None:
     """The frames have valid checksums but random fields. Half of them follow a handshake."""
     draw = random.Random(4)
     for number in range(200):
-        hand = hands(node.address)
+        raw_client = raw_clients(node.address)
         if number % 2:
-            hand.greet()
-        frame = Hand.frame(
+            raw_client.handshake()
+        frame = RawClient.frame(
             draw.choice([CONNECT, INVOKE, draw.randrange(1 << 16)]),
             draw.randbytes(draw.randrange(80)),
             flags=draw.choice([0, draw.randrange(1 << 16)]),
-            serializer=draw.choice([OURS, draw.randrange(1 << 16)]),
+            serializer=draw.choice([SERIALIZER_ID, draw.randrange(1 << 16)]),
             annotations=draw.choice([b"", draw.randbytes(8)]),
         )
-        hand.send(draw.choice([frame, draw.randbytes(len(frame))]))
-        hand.close()
+        raw_client.send(draw.choice([frame, draw.randbytes(len(frame))]))
+        raw_client.close()
     assert node.handled == []
     node.assert_unharmed()

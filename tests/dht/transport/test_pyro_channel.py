@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from Pyro4.message import Message as PyroMessage
-from pyro_by_hand import INVOKE, RESULT, Hand
+from raw_pyro import INVOKE, RESULT, RawClient
 
 from map_reduce.dht.transport.channel import (
     BODY_BYTES_MAX,
@@ -20,18 +20,18 @@ from map_reduce.dht.transport.channel import (
 )
 from map_reduce.errors import ProtocolError
 
-PATIENCE_S = 30.0
+WAIT_S = 30.0
 
 
 def soon() -> float:
-    return time.monotonic() + PATIENCE_S
+    return time.monotonic() + WAIT_S
 
 
 @pytest.fixture
 def ends() -> Iterator[tuple[Channel, Channel]]:
     """Two channels that are connected to each other."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        one = socket.create_connection(listener.getsockname(), PATIENCE_S)
+        one = socket.create_connection(listener.getsockname(), WAIT_S)
         other, _ = listener.accept()
     channels = Channel(one), Channel(other)
     yield channels
@@ -53,7 +53,7 @@ def test_frame_body_of_any_length_round_trips(ends: tuple[Channel, Channel], len
     with ThreadPoolExecutor(1) as threads:
         sending = threads.submit(ends[0].send, INVOKE, 65535, body[:10], body[10:], soon())
         frame = ends[1].receive((RESULT, INVOKE), soon())
-        sending.result(PATIENCE_S)
+        sending.result(WAIT_S)
     assert tuple(frame) == (INVOKE, 65535, body)
 
 
@@ -61,7 +61,7 @@ def test_frame_format_matches_pyro4(ends: tuple[Channel, Channel]) -> None:
     ends[0].send(INVOKE, 3, b"head ", b"body", soon())
     by_pyro4 = PyroMessage(INVOKE, b"head body", 77, 0, 3).to_bytes()
     assert ends[1].sock.recv(100) == by_pyro4
-    assert by_pyro4 == Hand.frame(INVOKE, b"head body", sequence=3)
+    assert by_pyro4 == RawClient.frame(INVOKE, b"head body", sequence=3)
 
 
 def test_consecutive_frames_are_separated(ends: tuple[Channel, Channel]) -> None:
@@ -72,7 +72,7 @@ def test_consecutive_frames_are_separated(ends: tuple[Channel, Channel]) -> None
 
 
 def test_memory_grows_with_received_bytes_not_declared_size(ends: tuple[Channel, Channel]) -> None:
-    ends[0].sock.sendall(Hand.frame(INVOKE, bytes(INITIAL_BUFFER_BYTES), size=BODY_BYTES_MAX))
+    ends[0].sock.sendall(RawClient.frame(INVOKE, bytes(INITIAL_BUFFER_BYTES), size=BODY_BYTES_MAX))
     ends[0].sock.shutdown(socket.SHUT_WR)
     tracemalloc.start()
     try:
@@ -87,7 +87,7 @@ def test_memory_grows_with_received_bytes_not_declared_size(ends: tuple[Channel,
 def test_connection_lost_error_reports_whether_frame_was_partly_received(
     ends: tuple[Channel, Channel], sent: int
 ) -> None:
-    ends[0].sock.sendall(Hand.frame(INVOKE, b"0123456789")[:sent])
+    ends[0].sock.sendall(RawClient.frame(INVOKE, b"0123456789")[:sent])
     ends[0].close()
     with pytest.raises(ConnectionLost) as caught:
         ends[1].receive((INVOKE,), soon())
@@ -99,11 +99,11 @@ def test_aborting_channel_wakes_blocked_reader(ends: tuple[Channel, Channel]) ->
         waiting = threads.submit(ends[1].receive, (INVOKE,), soon())
         ends[1].abort()
         with pytest.raises(ConnectionLost):
-            waiting.result(PATIENCE_S)
+            waiting.result(WAIT_S)
 
 
 def test_incomplete_frame_times_out(ends: tuple[Channel, Channel]) -> None:
-    ends[0].sock.sendall(Hand.frame(INVOKE, b"0123456789")[:-1])
+    ends[0].sock.sendall(RawClient.frame(INVOKE, b"0123456789")[:-1])
     with pytest.raises(TimeoutError):
         ends[1].receive((INVOKE,), soon(), frame_s_max=0.05)
 
@@ -111,15 +111,15 @@ def test_incomplete_frame_times_out(ends: tuple[Channel, Channel]) -> None:
 @pytest.mark.parametrize(
     ("frame", "why"),
     [
-        (Hand.frame(INVOKE, b"rest", serializer=4), "serializer 4"),
-        (Hand.frame(INVOKE, b"rest", flags=2), "flags 0x2"),
-        (Hand.frame(INVOKE, annotations=b"rest"), "4 bytes of annotations"),
-        (Hand.frame(INVOKE, b"rest", size=11), "11 of body"),
-        (Hand.frame(INVOKE, b"rest", size=-1), "-1 of body"),
-        (Hand.frame(RESULT, b"rest"), "type 5"),
-        (Hand.frame(INVOKE, b"rest", tag=b"JRMI"), "invalid data"),
-        (Hand.frame(INVOKE, b"rest", version=47), "protocol version"),
-        (Hand.frame(INVOKE)[:-1] + b"!rest", "checksum"),
+        (RawClient.frame(INVOKE, b"rest", serializer=4), "serializer 4"),
+        (RawClient.frame(INVOKE, b"rest", flags=2), "flags 0x2"),
+        (RawClient.frame(INVOKE, annotations=b"rest"), "4 bytes of annotations"),
+        (RawClient.frame(INVOKE, b"rest", size=11), "11 of body"),
+        (RawClient.frame(INVOKE, b"rest", size=-1), "-1 of body"),
+        (RawClient.frame(RESULT, b"rest"), "type 5"),
+        (RawClient.frame(INVOKE, b"rest", tag=b"JRMI"), "invalid data"),
+        (RawClient.frame(INVOKE, b"rest", version=47), "protocol version"),
+        (RawClient.frame(INVOKE)[:-1] + b"!rest", "checksum"),
     ],
 )
 def test_body_is_not_read_after_rejected_header(

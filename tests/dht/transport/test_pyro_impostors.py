@@ -9,21 +9,21 @@ import zlib
 from collections.abc import Callable
 
 import pytest
-from pyro_by_hand import (
+from raw_pyro import (
     COMPRESSED,
     CONNECTFAIL,
     CONNECTOK,
     EXCEPTION,
-    GREETING_SENT,
+    HELLO_FRAME,
     ITEMSTREAM,
     META_ON_CONNECT,
-    PATIENCE_S,
     PIECE_REQUEST,
     PING_REQUEST,
     RESULT,
-    Hand,
+    WAIT_S,
     Impostor,
-    greet_well,
+    RawClient,
+    accept_handshake_and_request,
     prove_as_daemon,
 )
 from waiting import take_time
@@ -49,7 +49,7 @@ def instead_of_a_greeting(answer: bytes, proves: bool) -> Callable[[socket.socke
 
 def instead_of_a_reply(answer: bytes) -> Callable[[socket.socket], None]:
     def behave(sock: socket.socket) -> None:
-        greet_well(sock)
+        accept_handshake_and_request(sock)
         sock.sendall(answer)
         sock.recv(65536)
 
@@ -63,19 +63,19 @@ PICKLED = pickle.dumps(ValueError("hello"))
     "answer",
     [
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
-        *(Hand.frame(CONNECTOK, PICKLED, serializer=number) for number in range(9)),
-        Hand.frame(CONNECTOK, PICKLED),
-        Hand.frame(CONNECTOK, zlib.compress(PICKLED), flags=COMPRESSED),
-        Hand.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token", flags=META_ON_CONNECT),
-        Hand.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token", annotations=b"CORR\x00\x00"),
-        Hand.frame(CONNECTOK, b"hmap-reduce/1 bulk 9 token"),
-        Hand.frame(CONNECTOK, b"hmap-reduce/10 bulk -9 token"),
-        Hand.frame(CONNECTOK, b"hmap-reduce/10"),
-        Hand.frame(CONNECTOK, b"h" + b"x" * 1000),
-        Hand.frame(CONNECTOK, size=0x7FFFFFFF),
-        Hand.frame(CONNECTFAIL, b"hgo away"),
-        Hand.frame(CONNECTFAIL, PICKLED, serializer=4),
-        Hand.frame(RESULT, b"b"),
+        *(RawClient.frame(CONNECTOK, PICKLED, serializer=number) for number in range(9)),
+        RawClient.frame(CONNECTOK, PICKLED),
+        RawClient.frame(CONNECTOK, zlib.compress(PICKLED), flags=COMPRESSED),
+        RawClient.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token", flags=META_ON_CONNECT),
+        RawClient.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token", annotations=b"CORR\x00\x00"),
+        RawClient.frame(CONNECTOK, b"hmap-reduce/1 bulk 9 token"),
+        RawClient.frame(CONNECTOK, b"hmap-reduce/10 bulk -9 token"),
+        RawClient.frame(CONNECTOK, b"hmap-reduce/10"),
+        RawClient.frame(CONNECTOK, b"h" + b"x" * 1000),
+        RawClient.frame(CONNECTOK, size=0x7FFFFFFF),
+        RawClient.frame(CONNECTFAIL, b"hgo away"),
+        RawClient.frame(CONNECTFAIL, PICKLED, serializer=4),
+        RawClient.frame(RESULT, b"b"),
         b"",
     ],
 )
@@ -91,25 +91,25 @@ def test_client_rejects_invalid_server_handshake(
 ) -> None:
     address = impostor(instead_of_a_greeting(answer, proves))
     with pytest.raises((ProtocolError, Unreachable), match=str(address)):
-        client.call(address, request_, PATIENCE_S if answer else 0.1)
+        client.call(address, request_, WAIT_S if answer else 0.1)
 
 
 @pytest.mark.parametrize(
     "answer",
     [
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
-        *(Hand.frame(RESULT, PICKLED, serializer=number, sequence=1) for number in range(9)),
-        Hand.frame(RESULT, PICKLED, flags=EXCEPTION, sequence=1),
-        Hand.frame(RESULT, PICKLED, flags=EXCEPTION, sequence=1, serializer=4),
-        Hand.frame(RESULT, PICKLED, sequence=1),
-        Hand.frame(RESULT, b"b" + PICKLED, sequence=1),
-        Hand.frame(RESULT, b"b" + b"\x91" * 100_000, sequence=1),
-        Hand.frame(RESULT, b"hmap-reduce/10", sequence=1),
-        Hand.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=2),
-        Hand.frame(RESULT, b"b", flags=ITEMSTREAM, sequence=1),
-        Hand.frame(RESULT, zlib.compress(bytes(1 << 26)), flags=COMPRESSED, sequence=1),
-        Hand.frame(RESULT, b"", size=BODY_BYTES_MAX + 1, sequence=1),
-        Hand.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token"),
+        *(RawClient.frame(RESULT, PICKLED, serializer=number, sequence=1) for number in range(9)),
+        RawClient.frame(RESULT, PICKLED, flags=EXCEPTION, sequence=1),
+        RawClient.frame(RESULT, PICKLED, flags=EXCEPTION, sequence=1, serializer=4),
+        RawClient.frame(RESULT, PICKLED, sequence=1),
+        RawClient.frame(RESULT, b"b" + PICKLED, sequence=1),
+        RawClient.frame(RESULT, b"b" + b"\x91" * 100_000, sequence=1),
+        RawClient.frame(RESULT, b"hmap-reduce/10", sequence=1),
+        RawClient.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=2),
+        RawClient.frame(RESULT, b"b", flags=ITEMSTREAM, sequence=1),
+        RawClient.frame(RESULT, zlib.compress(bytes(1 << 26)), flags=COMPRESSED, sequence=1),
+        RawClient.frame(RESULT, b"", size=BODY_BYTES_MAX + 1, sequence=1),
+        RawClient.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token"),
     ],
 )
 def test_client_rejects_invalid_reply_frames(
@@ -117,14 +117,14 @@ def test_client_rejects_invalid_reply_frames(
 ) -> None:
     address = impostor(instead_of_a_reply(answer))
     with pytest.raises(ProtocolError, match=str(address)):
-        client.call(address, PING_REQUEST, PATIENCE_S)
+        client.call(address, PING_REQUEST, WAIT_S)
 
 
 def test_client_accepts_valid_handcrafted_reply(client: PyroTransport, impostor: Impostor) -> None:
     """This control case shows that the tests above do not pass because of a broken fake server."""
-    answer = Hand.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=1)
+    answer = RawClient.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=1)
     address = impostor(instead_of_a_reply(answer))
-    assert client.call(address, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(address, PING_REQUEST, WAIT_S) == Done()
 
 
 def trickle(data: bytes) -> Callable[[socket.socket], None]:
@@ -137,12 +137,12 @@ def trickle(data: bytes) -> Callable[[socket.socket], None]:
 
 
 def greet_and_trickle(sock: socket.socket) -> None:
-    greet_well(sock)
-    trickle(Hand.frame(RESULT, b"b" + bytes(100_000), sequence=1))(sock)
+    accept_handshake_and_request(sock)
+    trickle(RawClient.frame(RESULT, b"b" + bytes(100_000), sequence=1))(sock)
 
 
 @pytest.mark.parametrize(
-    "behave", [trickle(GREETING_SENT * 1000), greet_and_trickle], ids=["greeting", "reply"]
+    "behave", [trickle(HELLO_FRAME * 1000), greet_and_trickle], ids=["greeting", "reply"]
 )
 def test_call_times_out_if_server_trickles_bytes(
     client: PyroTransport, impostor: Impostor, behave: Callable[[socket.socket], None]
@@ -156,8 +156,8 @@ def test_call_times_out_if_server_does_not_read(client: PyroTransport, impostor:
     release = threading.Event()
 
     def behave(sock: socket.socket) -> None:
-        greet_well(sock)
-        release.wait(PATIENCE_S)
+        accept_handshake_and_request(sock)
+        release.wait(WAIT_S)
 
     address = impostor(behave)
     body = Request("", None, Piece(bytes(4_000_000), 1))
@@ -172,14 +172,14 @@ def test_request_is_not_retried_after_truncated_reply(
     asked: list[int] = []
 
     def behave(sock: socket.socket) -> None:
-        greet_well(sock)
-        sock.sendall(Hand.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=1))
+        accept_handshake_and_request(sock)
+        sock.sendall(RawClient.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=1))
         sock.recv(65536)
         asked.append(1)
-        sock.sendall(Hand.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=2)[:20])
+        sock.sendall(RawClient.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=2)[:20])
 
     address = impostor(behave)
-    assert client.call(address, PING_REQUEST, PATIENCE_S) == Done()
+    assert client.call(address, PING_REQUEST, WAIT_S) == Done()
     with pytest.raises(Unreachable, match="closed the connection"):
-        client.call(address, PING_REQUEST, PATIENCE_S)
+        client.call(address, PING_REQUEST, WAIT_S)
     assert asked == [1]

@@ -10,20 +10,20 @@ from types import SimpleNamespace
 
 import pytest
 from Pyro4 import message
-from pyro_by_hand import (
+from raw_pyro import (
     CALL,
-    FEW,
+    HANDLERS_MAX,
     INVOKE,
-    PATIENCE_S,
     PING,
     PING_REQUEST,
     RESULT,
     TOKEN,
-    Hand,
-    Hands,
+    WAIT_S,
     Impostor,
+    RawClient,
+    RawClients,
     Transports,
-    greet_well,
+    accept_handshake_and_request,
 )
 from waiting import eventually
 
@@ -40,8 +40,8 @@ from map_reduce.scheduling.master.long_poll import LongPolls
 
 LONG_S = 3600.0
 HELD = Request("", None, GetJob("a job", hold_s=LONG_S))
-ASKED_AT_WORK = Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST))
-ASKED = Hand.frame(INVOKE, CALL + wire.encode_request(HELD), sequence=5)
+ASKED_AT_WORK = RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST))
+ASKED = RawClient.frame(INVOKE, CALL + wire.encode_request(HELD), sequence=5)
 
 
 class HoldingNode:
@@ -67,49 +67,52 @@ def kind_of(frame: bytes) -> int:
 
 
 def test_node_sends_keepalives_until_reply(
-    holding: HoldingNode, hands: Hands, monkeypatch: pytest.MonkeyPatch
+    holding: HoldingNode, raw_clients: RawClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", 0.01)
-    hand = hands(holding.address)
-    hand.greet()
-    hand.send(ASKED)
-    frame_bytes = len(Hand.frame(PING))
+    raw_client = raw_clients(holding.address)
+    raw_client.handshake()
+    raw_client.send(ASKED)
+    frame_bytes = len(RawClient.frame(PING))
     for _ in range(3):
-        sign = hand.sock.recv(frame_bytes, socket.MSG_WAITALL)
+        sign = raw_client.sock.recv(frame_bytes, socket.MSG_WAITALL)
         assert kind_of(sign) == PING
-        assert sign == Hand.frame(PING, sequence=5)
+        assert sign == RawClient.frame(PING, sequence=5)
     holding.changes.notify("a job")
-    while kind_of(frame := hand.sock.recv(frame_bytes, socket.MSG_WAITALL)) == PING:
+    while kind_of(frame := raw_client.sock.recv(frame_bytes, socket.MSG_WAITALL)) == PING:
         pass
     assert kind_of(frame) == RESULT
 
 
-@pytest.mark.parametrize("leave", [Hand.close, Hand.reset, lambda hand: hand.send(ASKED)])
+@pytest.mark.parametrize(
+    "leave", [RawClient.close, RawClient.reset, lambda raw_client: raw_client.send(ASKED)]
+)
 def test_long_poll_is_released_when_caller_disconnects(
     holding: HoldingNode,
-    hands: Hands,
+    raw_clients: RawClients,
     monkeypatch: pytest.MonkeyPatch,
-    leave: Callable[[Hand], None],
+    leave: Callable[[RawClient], None],
 ) -> None:
     monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", 0.05)
-    hand = hands(holding.address)
-    hand.greet()
-    hand.send(ASKED)
+    raw_client = raw_clients(holding.address)
+    raw_client.handshake()
+    raw_client.send(ASKED)
     eventually(lambda: len(holding.holds._open) == 1)
-    leave(hand)
+    leave(raw_client)
     eventually(lambda: not holding.holds._open)
     assert not holding.changes._waiting
 
 
 def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
-    hands: Hands, transport: Transports, monkeypatch: pytest.MonkeyPatch
+    raw_clients: RawClients, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Suppress keepalives, so that the callers receive only replies.
     monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", LONG_S)
     changes = ChangeListeners()
     holds = LongPolls(changes, lambda message: False, lambda name: False, holds_max=100)
     node = transport(
-        request_handlers_max=FEW, limits=ConnectionLimits(connections_per_address_max=FEW)
+        request_handlers_max=HANDLERS_MAX,
+        limits=ConnectionLimits(connections_per_address_max=HANDLERS_MAX),
     )
     address = node.listen(Address("127.0.0.1", 0))
     at_work, go_on = threading.Semaphore(0), threading.Event()
@@ -117,30 +120,30 @@ def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
     def handle(request: Request) -> Message:
         at_work.release()
         if isinstance(request.body, Ping):
-            go_on.wait(PATIENCE_S)
+            go_on.wait(WAIT_S)
         return Done()
 
-    def asking(frame: bytes) -> Hand:
-        hand = hands(address)
-        hand.greet()
-        hand.send(frame)
-        return hand
+    def asking(frame: bytes) -> RawClient:
+        raw_client = raw_clients(address)
+        raw_client.handshake()
+        raw_client.send(frame)
+        return raw_client
 
     node.serve(handle, holds.try_hold)
-    held = [asking(ASKED) for _ in range(FEW)]
-    eventually(lambda: len(holds._open) == FEW)
-    held += [asking(ASKED) for _ in range(FEW)]
-    eventually(lambda: len(holds._open) == 2 * FEW)
-    busy = [asking(ASKED_AT_WORK) for _ in range(FEW)]
-    for _ in range(FEW):
-        assert at_work.acquire(timeout=PATIENCE_S)
+    held = [asking(ASKED) for _ in range(HANDLERS_MAX)]
+    eventually(lambda: len(holds._open) == HANDLERS_MAX)
+    held += [asking(ASKED) for _ in range(HANDLERS_MAX)]
+    eventually(lambda: len(holds._open) == 2 * HANDLERS_MAX)
+    busy = [asking(ASKED_AT_WORK) for _ in range(HANDLERS_MAX)]
+    for _ in range(HANDLERS_MAX):
+        assert at_work.acquire(timeout=WAIT_S)
     # Every connection is busy or in a long poll, so the new connection is rejected.
-    assert hands(address).receive() == b""
-    assert len(holds._open) == 2 * FEW
+    assert raw_clients(address).receive() == b""
+    assert len(holds._open) == 2 * HANDLERS_MAX
     go_on.set()
     changes.notify("a job")
-    for hand in held + busy:
-        assert wire.decode_reply(hand.receive()[25:]) == Done()
+    for raw_client in held + busy:
+        assert wire.decode_reply(raw_client.receive()[25:]) == Done()
 
 
 def in_a_thread(caller: PyroTransport, address: Address, timeout_s: float) -> None:
@@ -148,7 +151,7 @@ def in_a_thread(caller: PyroTransport, address: Address, timeout_s: float) -> No
     with ThreadPoolExecutor(1) as threads:
         call = threads.submit(caller.call, address, HELD, timeout_s)
         try:
-            call.result(PATIENCE_S)
+            call.result(WAIT_S)
         finally:
             caller.close()
 
@@ -160,9 +163,9 @@ def test_long_poll_fails_when_keepalives_stop(
     over = threading.Event()
 
     def silent(sock: socket.socket) -> None:
-        greet_well(sock)
-        sock.sendall(Hand.frame(PING, sequence=1) * 3)
-        over.wait(PATIENCE_S)
+        accept_handshake_and_request(sock)
+        sock.sendall(RawClient.frame(PING, sequence=1) * 3)
+        over.wait(WAIT_S)
 
     address = impostor(silent)
     try:
@@ -177,16 +180,16 @@ def test_client_skips_keepalives_and_validates_reply_sequence_number(
     impostor: Impostor, transport: Transports, sequence: int
 ) -> None:
     def alive(sock: socket.socket) -> None:
-        greet_well(sock)
-        result = Hand.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=sequence)
-        sock.sendall(Hand.frame(PING, sequence=1) * 3 + result)
+        accept_handshake_and_request(sock)
+        result = RawClient.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=sequence)
+        sock.sendall(RawClient.frame(PING, sequence=1) * 3 + result)
 
     address = impostor(alive)
     if sequence == 1:
-        assert transport().call(address, HELD, PATIENCE_S) == Done()
+        assert transport().call(address, HELD, WAIT_S) == Done()
     else:
         with pytest.raises(ProtocolError, match="reply 2 to request 1"):
-            transport().call(address, HELD, PATIENCE_S)
+            transport().call(address, HELD, WAIT_S)
 
 
 def test_each_keepalive_extends_deadline_up_to_long_poll_timeout(

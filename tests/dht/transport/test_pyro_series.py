@@ -14,7 +14,7 @@ from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef, Done, Message, No, Ping, PutPiece, Request
 from map_reduce.messages.identifiers import CHUNK_BYTES, DIGEST_BYTES, Address
 
-PATIENCE_S = 30.0
+WAIT_S = 30.0
 REF = BlockRef("a block", 4, bytes(DIGEST_BYTES))
 PIECES = [Request("", None, PutPiece(REF, offset, bytes(CHUNK_BYTES))) for offset in range(4)]
 
@@ -54,7 +54,7 @@ def test_series_pipelines_requests_with_separate_deadlines(
     note("post")
     note("read_reply")
     pieces = [Request("", None, PutPiece(REF, offset, bytes(size))) for offset in range(4)]
-    replies = transport().call_series(serve(transport(), tell_offset), pieces, always, PATIENCE_S)
+    replies = transport().call_series(serve(transport(), tell_offset), pieces, always, WAIT_S)
     assert replies == [No("0"), No("1"), No("2"), No("3")]
     assert steps == [
         *["post"] * under_way,
@@ -66,9 +66,9 @@ def test_series_pipelines_requests_with_separate_deadlines(
 
 def test_aborted_series_leaves_no_unread_reply_on_connection(transport: Transports) -> None:
     client, address = transport(), serve(transport(), tell_offset)
-    replies = client.call_series(address, PIECES, lambda reply: False, PATIENCE_S)
+    replies = client.call_series(address, PIECES, lambda reply: False, WAIT_S)
     assert replies == [No("0"), No("1")]
-    assert client.call(address, PIECES[3], PATIENCE_S) == No("3")
+    assert client.call(address, PIECES[3], WAIT_S) == No("3")
 
 
 def test_series_is_retried_if_pooled_connection_drops(transport: Transports) -> None:
@@ -84,8 +84,8 @@ def test_series_is_retried_if_pooled_connection_drops(transport: Transports) -> 
         return tell_offset(request)
 
     address = serve(server, cut_once)
-    client.call(address, PIECES[3], PATIENCE_S)
-    assert client.call_series(address, PIECES[:2], always, PATIENCE_S) == [No("0"), No("1")]
+    client.call(address, PIECES[3], WAIT_S)
+    assert client.call_series(address, PIECES[:2], always, WAIT_S) == [No("0"), No("1")]
     assert offsets == [3, 0, 0, 1]
 
 
@@ -101,8 +101,8 @@ def test_first_requests_use_connections_opened_in_advance(
 
     monkeypatch.setattr(client._pool, "open", note_opener)
     client.connect_ahead([address])
-    assert client.call(address, PIECES[0], PATIENCE_S) == Done()
-    assert client.call(address, Request("", None, Ping()), PATIENCE_S) == Done()
+    assert client.call(address, PIECES[0], WAIT_S) == Done()
+    assert client.call(address, Request("", None, Ping()), WAIT_S) == Done()
     # The count varies, because either handshake can supply the address of the bulk daemon.
     assert len(openers) in (2, 3)
     assert threading.current_thread() not in openers
@@ -112,7 +112,7 @@ def test_series_to_frozen_node_times_out(transport: Transports) -> None:
     thawed = threading.Event()
 
     def freeze(request: Request) -> Message:
-        thawed.wait(PATIENCE_S)
+        thawed.wait(WAIT_S)
         return Done()
 
     address = serve(transport(), freeze)

@@ -25,7 +25,7 @@ from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreach
 from map_reduce.messages import Done, GetPiece, Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
 
-PATIENCE_S = 30.0
+WAIT_S = 30.0
 ANYWHERE = Address("127.0.0.1", 0)
 PING = Request("", None, Ping())
 PIECE = Request("", None, GetPiece("a block", 0, 1))
@@ -64,8 +64,8 @@ def test_node_serves_on_any_loopback_address(client: PyroTransport, node: Node, 
     address = node("here", Address(host, 0))
     assert address.host == host
     assert address.port > 0
-    assert client.call(address, PING, PATIENCE_S) == No("here")
-    assert client.call(address, PIECE, PATIENCE_S) == No("here")
+    assert client.call(address, PING, WAIT_S) == No("here")
+    assert client.call(address, PIECE, WAIT_S) == No("here")
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "192.0.2.1", "::", "example.org"])
@@ -73,7 +73,7 @@ def test_non_loopback_address_requires_certificates(client: PyroTransport, host:
     with pytest.raises(ConfigError, match=r"certs init.*certs issue NAME --host.*MR_CERTS_FOLDER"):
         client.listen(Address(host, 0))
     with pytest.raises(Unreachable, match="without certificates"):
-        client.call(Address(host, 9), PING, PATIENCE_S)
+        client.call(Address(host, 9), PING, WAIT_S)
 
 
 def test_unreachable_error_includes_cause(client: PyroTransport) -> None:
@@ -82,7 +82,7 @@ def test_unreachable_error_includes_cause(client: PyroTransport) -> None:
         with pytest.raises(Unreachable, match=rf"{address}: no reply to Ping within 0.05 s"):
             client.call(address, PING, 0.05)
     with pytest.raises(Unreachable, match=rf"{address}: no program listens there"):
-        client.call(address, PING, PATIENCE_S)
+        client.call(address, PING, WAIT_S)
 
 
 def find_free_address() -> Address:
@@ -97,9 +97,9 @@ def test_connections_are_refused_until_node_serves(
     starting = transport()
     address = starting.listen(find_free_address())
     with pytest.raises(NotListening):
-        client.call(address, PING, PATIENCE_S)
+        client.call(address, PING, WAIT_S)
     starting.serve(lambda request: Done())
-    assert client.call(address, PING, PATIENCE_S) == Done()
+    assert client.call(address, PING, WAIT_S) == Done()
 
 
 def test_explicit_port_stays_unbound_until_serve_on_macos(
@@ -111,8 +111,8 @@ def test_explicit_port_stays_unbound_until_serve_on_macos(
     with socket.socket() as other:
         other.bind((address.host, address.port))
     starting.serve(lambda request: Done())
-    assert client.call(address, PING, PATIENCE_S) == Done()
-    assert client.call(address, PIECE, PATIENCE_S) == Done()
+    assert client.call(address, PING, WAIT_S) == Done()
+    assert client.call(address, PIECE, WAIT_S) == Done()
 
 
 def test_ephemeral_port_stays_bound_after_listen_on_macos(
@@ -145,29 +145,29 @@ def test_busy_bulk_handlers_do_not_delay_control_requests(
     def handler(request: Request) -> Message:
         if request == PIECE:
             inside.release()
-            release.wait(PATIENCE_S)
+            release.wait(WAIT_S)
         return Done()
 
     busy = transport(bulk_handlers_max=2)
     address = busy.listen(ANYWHERE)
     busy.serve(handler)
     with ThreadPoolExecutor(2) as threads:
-        pieces = [threads.submit(client.call, address, PIECE, PATIENCE_S) for _ in range(2)]
-        assert all(inside.acquire(timeout=PATIENCE_S) for _ in pieces)
+        pieces = [threads.submit(client.call, address, PIECE, WAIT_S) for _ in range(2)]
+        assert all(inside.acquire(timeout=WAIT_S) for _ in pieces)
         # All bulk handlers are busy, so another bulk request is rejected.
         with pytest.raises(Unreachable):
-            client.call(address, PIECE, PATIENCE_S)
-        assert client.call(address, PING, PATIENCE_S) == Done()
+            client.call(address, PIECE, WAIT_S)
+        assert client.call(address, PING, WAIT_S) == Done()
         release.set()
-        assert [piece.result(PATIENCE_S) for piece in pieces] == [Done(), Done()]
+        assert [piece.result(WAIT_S) for piece in pieces] == [Done(), Done()]
 
 
 def test_bulk_port_is_rediscovered_if_reused_by_another_node(
     client: PyroTransport, node: Node
 ) -> None:
     meant, other = node("meant"), node("other")
-    client.call(meant, PIECE, PATIENCE_S)
-    client.call(other, PIECE, PATIENCE_S)
+    client.call(meant, PIECE, WAIT_S)
+    client.call(other, PIECE, WAIT_S)
     pool = client._pool
     plane, of_other = pool.bulk_plane(meant), pool.bulk_plane(other)
     assert plane is not None
@@ -175,7 +175,7 @@ def test_bulk_port_is_rediscovered_if_reused_by_another_node(
     pool.drop_idle(plane.at(meant))
     pool.drop_idle(of_other.at(other))
     pool.remember(meant, BulkPlane(of_other.port, plane.instance))
-    assert client.call(meant, PIECE, PATIENCE_S) == No("meant")
+    assert client.call(meant, PIECE, WAIT_S) == No("meant")
     assert pool.bulk_plane(meant) == plane
 
 
@@ -183,7 +183,7 @@ def test_bulk_port_is_rediscovered_after_timeout_on_stale_port(
     client: PyroTransport, node: Node, impostor: Callable[..., Address]
 ) -> None:
     meant = node("meant")
-    client.call(meant, PIECE, PATIENCE_S)
+    client.call(meant, PIECE, WAIT_S)
     pool = client._pool
     plane = pool.bulk_plane(meant)
     assert plane is not None
@@ -192,14 +192,14 @@ def test_bulk_port_is_rediscovered_after_timeout_on_stale_port(
     pool.remember(meant, BulkPlane(stranger.port, plane.instance))
     with pytest.raises(Unreachable):
         client.call(meant, PIECE, 0.1)
-    assert client.call(meant, PIECE, PATIENCE_S) == No("meant")
+    assert client.call(meant, PIECE, WAIT_S) == No("meant")
 
 
 def test_connections_are_pooled_and_reused(client: PyroTransport, node: Node) -> None:
     address = node("here")
     for _ in range(20):
-        client.call(address, PING, PATIENCE_S)
-        client.call(address, PIECE, PATIENCE_S)
+        client.call(address, PING, WAIT_S)
+        client.call(address, PIECE, WAIT_S)
     assert connection_threads(address) == 2
 
 
@@ -207,7 +207,7 @@ def test_number_of_idle_connections_is_bounded(node: Node, transport: Transports
     client = transport(idle_connections_max=2)
     addresses = [node("here") for _ in range(4)]
     for address in addresses:
-        client.call(address, PING, PATIENCE_S)
+        client.call(address, PING, WAIT_S)
     eventually(lambda: [*map(connection_threads, addresses)] == [0, 0, 1, 1])
 
 
@@ -226,19 +226,19 @@ def test_node_closes_surplus_idle_connections_early(
         caller.serve(lambda request: Done())
     addresses = [node("here") for _ in range(4)]
     for address in addresses:
-        caller.call(address, PING, PATIENCE_S)
+        caller.call(address, PING, WAIT_S)
     assert len(caller._pool._idle) == 4
     monkeypatch.setattr("map_reduce.dht.transport.connection_pool.SURPLUS_IDLE_S_MAX", 0.0)
-    caller.call(addresses[-1], PING, PATIENCE_S)
+    caller.call(addresses[-1], PING, WAIT_S)
     eventually(lambda: [*map(connection_threads, addresses)] == kept)
-    assert caller.call(addresses[0], PING, PATIENCE_S) == No("here")
+    assert caller.call(addresses[0], PING, WAIT_S) == No("here")
 
 
 def test_connection_is_closed_after_idle_timeout(node: Node, transport: Transports) -> None:
     client = transport(idle_s_max=0.0)
     address = node("here")
     for _ in range(3):
-        client.call(address, PING, PATIENCE_S)
+        client.call(address, PING, WAIT_S)
         eventually(lambda: connection_threads(address) == 0)
 
 
@@ -247,7 +247,7 @@ def test_client_reconnects_after_peer_closes_idle_connection(
 ) -> None:
     address = node("here", limits=ConnectionLimits(idle_s_max=0.05))
     for request in (PING, PIECE, PING, PIECE):
-        assert client.call(address, request, PATIENCE_S) == No("here")
+        assert client.call(address, request, WAIT_S) == No("here")
         eventually(lambda: connection_threads(address) == 0)
 
 
@@ -257,7 +257,7 @@ def test_connection_closed_by_peer_is_not_reused(
     server = transport()
     address = server.listen(ANYWHERE)
     server.serve(lambda request: Done())
-    client.call(address, PING, PATIENCE_S)
+    client.call(address, PING, WAIT_S)
     kept = client._pool.take(address)
     assert kept is not None
     client._pool.release(kept)
@@ -291,8 +291,8 @@ def test_call_is_retried_once_if_pooled_connection_drops(
         return Done()
 
     server.serve(handler)
-    assert client.call(address, PING, PATIENCE_S) == Done()
-    assert client.call(address, PING, PATIENCE_S) == Done()
+    assert client.call(address, PING, WAIT_S) == Done()
+    assert client.call(address, PING, WAIT_S) == Done()
     assert [seen.acquire(blocking=False) for _ in range(4)] == [True, True, True, False]
 
 
@@ -314,7 +314,7 @@ def test_call_is_not_retried_if_new_connection_drops(
 
     server.serve(handler)
     with pytest.raises(Unreachable, match="closed the connection"):
-        client.call(address, PING, PATIENCE_S)
+        client.call(address, PING, WAIT_S)
     assert seen == [PING]
 
 
@@ -460,8 +460,8 @@ def test_handler_error_log_names_sender(
     address = server.listen(ANYWHERE)
     server.serve(faulty)
     sender = Member(Address("127.0.0.1", 4711), 1)
-    client.call(address, Request("c", sender, Ping()), PATIENCE_S)
-    client.call(address, PING, PATIENCE_S)
+    client.call(address, Request("c", sender, Ping()), WAIT_S)
+    client.call(address, PING, WAIT_S)
     assert "answering a Ping from 127.0.0.1:4711 failed" in caplog.text
     assert "answering a Ping from a client failed" in caplog.text
 
@@ -473,19 +473,19 @@ def test_stuck_handler_does_not_block_close(
 
     def handler(request: Request) -> Message:
         inside.set()
-        release.wait(PATIENCE_S)
+        release.wait(WAIT_S)
         return Done()
 
     server = transport(limits=ConnectionLimits(close_s_max=0.05))
     address = server.listen(ANYWHERE)
     server.serve(handler)
     with ThreadPoolExecutor(1) as threads:
-        call = threads.submit(client.call, address, PING, PATIENCE_S)
-        assert inside.wait(PATIENCE_S)
+        call = threads.submit(client.call, address, PING, WAIT_S)
+        assert inside.wait(WAIT_S)
         server.close()
         assert not release.is_set()
         with pytest.raises(Unreachable):
-            call.result(PATIENCE_S)
+            call.result(WAIT_S)
     assert f"map-reduce {address} control connection from 127.0.0.1: did not stop" in caplog.text
     release.set()
 
@@ -507,8 +507,8 @@ def test_error_names_the_port_that_failed(
 
     monkeypatch.setattr(client._pool, "open", dial_through_firewall)
     with pytest.raises(NotListening) as raised:
-        client.call(address, PIECE, PATIENCE_S)
+        client.call(address, PIECE, WAIT_S)
     assert str(raised.value).startswith(f"{address}: bulk port {blocked[0]} (MR_BULK_PORT)")
     server.close()
     with pytest.raises(NotListening, match=f"{address}: no program listens"):
-        client.call(address, PIECE, PATIENCE_S)
+        client.call(address, PIECE, WAIT_S)

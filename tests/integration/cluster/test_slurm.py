@@ -159,7 +159,7 @@ def choose_addresses(commands: Path, hosts: int, patience_s: int = 20, **environ
     command(commands, "map-reduce", '[ "$2" != init ] || mkdir "$4"')
     job = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "here", "MR_SHARED_CACHE_FOLDER": ""}
     script = (ROOT / "map_reduce/cli/slurm.sh").read_text(encoding="utf-8")
-    (commands / "slurm.sh").write_text(script.replace("PATIENCE_S=20", f"PATIENCE_S={patience_s}"))
+    (commands / "slurm.sh").write_text(script.replace("WAIT_S=20", f"WAIT_S={patience_s}"))
     result = run(commands, "bash", commands / "slurm.sh", "true", **job, **environ)
     return re.findall(r" [\d.]+=([\d.]+)", result.stderr.partition("nodes: ")[2])
 

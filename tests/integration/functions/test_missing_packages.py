@@ -17,7 +17,7 @@ import openpyxl
 import pyarrow.parquet
 import pytest
 from lz4 import frame
-from store_servers import nothing_kept, web_server
+from store_servers import closing_store_connections, web_server
 
 from map_reduce import Excel, Files, Options, Parquet, ServerInterface, reducers
 from map_reduce.client.checks import package_check
@@ -119,12 +119,12 @@ def test_misleading_file_extension_does_not_require_package(server):
 
 
 def test_url_input_is_rejected_only_if_nodes_must_read_it(server, refused):
-    with nothing_kept(), web_server() as web:
+    with closing_store_connections(), web_server() as web:
         web.files["a.txt"] = b"a\n"
         data = Files(web.address("a.txt"))
         refused(lambda note: server.read(data).map(note).collect(), "install fsspec aiohttp")
         # Without range requests or a known size, the script downloads the file itself.
-        web.gives_ranges = web.tells_size = False
+        web.supports_ranges = web.reports_size = False
         assert server.read(data).collect() == ["a"]
 
 

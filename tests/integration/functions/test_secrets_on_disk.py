@@ -59,7 +59,7 @@ def asking(key: str) -> Callable[[str], tuple[str, int]]:
 
 
 def test_cache_stores_no_failed_calls_or_printed_lines(
-    server: ServerInterface, own_surroundings: Path
+    server: ServerInterface, isolated_environment: Path
 ) -> None:
     # This key is not in an environment variable, so it cannot be redacted.
     key = new_key()
@@ -69,11 +69,11 @@ def test_cache_stores_no_failed_calls_or_printed_lines(
         with warns_of_skipped("1 bad record"):
             assert job.result() == [("cat", 1), ("cow", 1)]
         assert job.report.cache == f"reused {reused} of 3 calls"
-    assert files_with(key, own_surroundings / "cache") == []
+    assert files_with(key, isolated_environment / "cache") == []
 
 
 def test_results_containing_secret_are_reused_without_storing_secret(
-    server: ServerInterface, key: str, own_surroundings: Path
+    server: ServerInterface, key: str, isolated_environment: Path
 ) -> None:
     links = server.read(TEXTS, options=SKIPPING).map(lambda text: f"{text}/{key}")
     pipeline = links.filter(lambda link: link[0] == "c" or int(link))
@@ -84,11 +84,11 @@ def test_results_containing_secret_are_reused_without_storing_secret(
                 assert job.result() == [f"cat/{key}", f"cow/{key}"]
             assert [bad.record for bad in job.bad_records()] == [f"dog/{key}"]
             assert job.report.cache.startswith("reused") == is_reused
-    assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
+    assert files_with(key, isolated_environment / "cache", isolated_environment / "state") == []
 
 
 def test_changing_a_secret_invalidates_cached_results_that_contain_it(
-    server: ServerInterface, monkeypatch: pytest.MonkeyPatch, own_surroundings: Path
+    server: ServerInterface, monkeypatch: pytest.MonkeyPatch, isolated_environment: Path
 ) -> None:
     texts = server.read(["cat"], options=Options(cache=Cache(version="1")))
     for key in (new_key(), new_key()):
@@ -97,11 +97,11 @@ def test_changing_a_secret_invalidates_cached_results_that_contain_it(
             job = texts.map(lambda text: os.environ[NAME], concurrency=2).start()
             assert job.result() == [key]
             assert job.report.cache.startswith(f"reused {reused} of 1")
-        assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
+        assert files_with(key, isolated_environment / "cache", isolated_environment / "state") == []
 
 
 def test_replay_restores_secret_from_environment(
-    server: ServerInterface, key: str, own_surroundings: Path, monkeypatch: pytest.MonkeyPatch
+    server: ServerInterface, key: str, isolated_environment: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ask = asking(key)
     job = server.startup([f"/{key}"], lambda _, path: ask("dog"), reducers.first)
@@ -110,7 +110,7 @@ def test_replay_restores_secret_from_environment(
     assert key in str(caught.value.original)
     # Reading the history flushes its buffered entries to disk.
     server.history()
-    assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
+    assert files_with(key, isolated_environment / "cache", isolated_environment / "state") == []
     (call,) = find_script_record(job.id).failed_calls
     assert key.encode() not in call.pickled
     with pytest.raises(ValueError, match=key):

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from loopback_only import loopback_only
 from pyarrow import parquet
-from store_servers import nothing_kept, s3_server
+from store_servers import closing_store_connections, s3_server
 
 from map_reduce import Csv, Parquet
 from map_reduce.client.inputs.describe import describe_input
@@ -80,7 +80,7 @@ def test_local_delta_file_with_deletion_vector_triggers_warning(server, tmp_path
 @pytest.mark.long
 def test_s3_delta_file_with_deletion_vector_triggers_warning(tmp_path):
     write_delta(tmp_path, {"add": {"path": FILE, "deletionVector": {"cardinality": 1}}})
-    with loopback_only(), nothing_kept(), s3_server() as s3:
+    with loopback_only(), closing_store_connections(), s3_server() as s3:
         s3.files.put(str(tmp_path), "books/sales", recursive=True)
         with pytest.warns(MapReduceWarning, match="'s3://books/sales' .* deleted rows"):
             describe_input(Parquet(f"s3://books/sales/{FILE}", storage_options=s3.options))

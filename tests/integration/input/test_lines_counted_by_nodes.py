@@ -9,7 +9,7 @@ import random
 from itertools import pairwise
 
 import pytest
-from store_servers import nothing_kept, web_server
+from store_servers import closing_store_connections, web_server
 
 from map_reduce import Csv, Files, JsonLines, ServerInterface, origin
 from map_reduce.client.checks.function_check import FunctionCheck
@@ -69,7 +69,11 @@ class TestCuts:
     def test_remote_file_is_counted_by_nodes(self, counted_here, monkeypatch):
         monkeypatch.setattr(text_splits, "SPLIT_BYTES_MAX", 400)
         text, expected = nasty_table(3)
-        with nothing_kept(), web_server() as web, ServerInterface(quiet=True) as server:
+        with (
+            closing_store_connections(),
+            web_server() as web,
+            ServerInterface(quiet=True) as server,
+        ):
             web.files["a.csv"] = text.encode()
             assert by_number(server, Csv(web.address("a.csv"))) == expected
         assert not counted_here

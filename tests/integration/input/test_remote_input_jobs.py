@@ -13,7 +13,15 @@ pytest.importorskip("moto", reason="of the extra test")
 import remote_functions
 from loopback_only import loopback_only
 from remote_functions import CountOdd, city, first, numbers
-from store_servers import KEY, SECRET, S3Server, WebServer, nothing_kept, s3_server, web_server
+from store_servers import (
+    KEY,
+    SECRET,
+    S3Server,
+    WebServer,
+    closing_store_connections,
+    s3_server,
+    web_server,
+)
 
 from map_reduce import Files, Options, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
@@ -29,7 +37,7 @@ WORDS = "".join(f"{'odd' if number % 2 else 'even'} {number}\n" for number in ra
 
 @pytest.fixture(scope="module", autouse=True)
 def guard() -> Iterator[None]:
-    with loopback_only(), nothing_kept():
+    with loopback_only(), closing_store_connections():
         yield
 
 
@@ -87,12 +95,12 @@ def test_workers_read_from_http_and_s3(
 def test_client_downloads_file_if_server_has_no_range_support(
     web: WebServer, here: ServerInterface
 ) -> None:
-    web.gives_ranges = False
+    web.supports_ranges = False
     try:
         job = here.startup(web.address("words.txt"), numbers, reducers.sum)
         assert job.result() == {True: 300_000}
     finally:
-        web.gives_ranges = True
+        web.supports_ranges = True
 
 
 def test_worker_error_reveals_no_credentials(

@@ -22,7 +22,7 @@ from pyiceberg.utils.concurrent import ExecutorFactory
 from map_reduce import Parquet
 from map_reduce.errors import InputError, MapReduceWarning
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_connection_stays")]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("allow_one_open_socket")]
 
 # deltalake never closes its runtimes' sockets. Open all but one of them before the leak check.
 deltalake.QueryBuilder().execute("select 1").read_all()

@@ -140,7 +140,7 @@ def test_stalled_ledger_write_does_not_fail_job():
     cluster = slow_ledger(3, A)
     while cluster.scheduler.ledger.maps_missing:
         run_all(cluster)
-    cluster.wait(200, signs=True)
+    cluster.wait(200, heartbeats=True)
     assert cluster.ending is None
     cluster.write()
     cluster.writes_at_once = True
@@ -186,7 +186,7 @@ def test_late_failure_of_old_attempt_at_committed_task_is_ignored():
     cluster.take_all()
     first = cluster.running()
     # Both nodes miss the takeover, and keep running the old master's attempts.
-    cluster.take_over(deaf=[A, B])
+    cluster.take_over(unresponsive=[A, B])
     cluster.take_all()
     while cluster.scheduler.ledger.maps_missing:
         run_all(cluster)
@@ -199,7 +199,7 @@ def test_late_failure_of_old_attempt_at_committed_task_is_ignored():
 def test_attempt_ids_differ_between_master_epochs():
     cluster = of_items(2, A, slots=1)
     cluster.take_all()
-    cluster.take_over(deaf=[A])
+    cluster.take_over(unresponsive=[A])
     ids = [start.attempt for start in cluster.all_starts]
     assert ids == [AttemptId("job", "map", 0, 0, 1), AttemptId("job", "map", 0, 0, 2)]
 
@@ -260,9 +260,9 @@ def test_new_master_keeps_reduce_partitioning_despite_more_slots():
 def test_duplicate_attempt_is_stopped_when_node_reports_late_after_takeover():
     cluster = of_items(2, A, B, slots=1)
     cluster.take_all()
-    cluster.take_over(deaf=[B])
+    cluster.take_over(unresponsive=[B])
     ((_, forgotten),) = [(at, id_) for at, id_ in cluster.running() if at == B]
-    cluster.feed(cluster.sign_of(B))
+    cluster.feed(cluster.heartbeat_of(B))
     assert [stop.attempt for stop in cluster.stops] == [forgotten]
     cluster.settle()
     cluster.check_result()

@@ -78,10 +78,10 @@ class AnyStory(RuleBasedStateMachine):
     def one(self, things, number):
         return list(things)[number % len(things)]
 
-    @rule(number=pick, deaf=st.booleans())
-    def the_master_dies(self, number, deaf):
+    @rule(number=pick, unresponsive=st.booleans())
+    def the_master_dies(self, number, unresponsive):
         nodes = self.cluster.nodes
-        self.cluster.take_over([self.one(nodes, number)] if deaf and nodes else [])
+        self.cluster.take_over([self.one(nodes, number)] if unresponsive and nodes else [])
 
     @rule(at_once=st.booleans())
     def the_ledger_gets_slow_or_quick(self, at_once):
@@ -175,7 +175,7 @@ class AnyStory(RuleBasedStateMachine):
     @precondition(lambda self: self.reducing())
     @rule(number=pick)
     def an_attempt_finds_keys_slow(self, number):
-        self.send(self.cluster.find_keys_slow(*self.one(self.reducing(), number)))
+        self.send(self.cluster.report_slow_keys(*self.one(self.reducing(), number)))
 
     @precondition(lambda self: self.cluster.running())
     @rule(number=pick, really=st.integers(0, 2))
@@ -245,16 +245,16 @@ class AnyStory(RuleBasedStateMachine):
 
     @rule()
     def the_membership_is_told(self):
-        self.cluster.know()
+        self.cluster.announce_nodes()
 
     @precondition(lambda self: self.cluster.nodes)
     @rule(number=pick)
     def a_heartbeat(self, number):
-        self.send(self.cluster.sign_of(self.one(self.cluster.nodes, number)))
+        self.send(self.cluster.heartbeat_of(self.one(self.cluster.nodes, number)))
 
-    @rule(seconds=st.floats(0, 6), signs=st.booleans())
-    def time_passes(self, seconds, signs):
-        self.cluster.tick(seconds, signs)
+    @rule(seconds=st.floats(0, 6), heartbeats=st.booleans())
+    def time_passes(self, seconds, heartbeats):
+        self.cluster.tick(seconds, heartbeats)
 
     @rule(really=st.integers(0, 30))
     def the_user_cancels(self, really):
@@ -265,7 +265,7 @@ class AnyStory(RuleBasedStateMachine):
         if not hasattr(self, "cluster"):
             return
         self.the_ledger_gets_slow_or_quick(True)
-        self.cluster.know()
+        self.cluster.announce_nodes()
         if self.cluster.ending is None:
             self.cluster.settle()
         event(f"ended {self.cluster.scheduler.phase.value}")

@@ -485,7 +485,7 @@ def test_finished_job_only_stops_leftover_attempts():
     cluster.feed(Cancel("enough"))
     assert cluster.feed(Cancel("enough")) == ()
     assert cluster.feed(Tick()) == ()
-    cluster.know()
+    cluster.announce_nodes()
     stop = Stop(start.node, start.attempt)
     assert cluster.feed(AttemptTaken(start.attempt, start.node)) == (stop,)
     running = (Running(start.attempt, 1, 1),)
@@ -662,7 +662,7 @@ def test_restarted_node_is_treated_as_new_node():
 def slow_keys_of(cluster):
     """Make the only running attempt report slow keys, and return its node and id."""
     [(at, attempt)] = cluster.running()
-    cluster.feed(cluster.find_keys_slow(at, attempt))
+    cluster.feed(cluster.report_slow_keys(at, attempt))
     return at, attempt
 
 
@@ -687,7 +687,7 @@ def with_slow_keys():
     cluster.join(B, slots=4)
     cluster.take_all()
     old = cluster.running()
-    cluster.feed(cluster.find_keys_slow(*old[0]))
+    cluster.feed(cluster.report_slow_keys(*old[0]))
     return cluster, old
 
 
@@ -711,7 +711,7 @@ def test_partly_finished_reduce_is_not_restarted_for_slow_keys():
     (_, ended), slow, *_ = cluster.running()
     cluster.end_one("reduce", ended.task)
     cluster.stops.clear()
-    cluster.feed(cluster.find_keys_slow(*slow))
+    cluster.feed(cluster.report_slow_keys(*slow))
     assert not cluster.stops
     cluster.settle()
     cluster.check_result()
@@ -762,7 +762,7 @@ def test_attempts_of_unresponsive_node_are_abandoned():
     cluster.take_all()
     for _ in range(int(SILENCE_S_MAX) + 2):
         cluster.now_s += 1
-        cluster.feed(cluster.sign_of(A))
+        cluster.feed(cluster.heartbeat_of(A))
         cluster.feed(Tick())
     assert [stop.node for stop in cluster.stops] == [B]
     assert len(starts_on(cluster, B)) == 1, "it gets no other task for a while"
@@ -780,13 +780,13 @@ def test_heartbeat_timeout_is_extended_for_slow_node():
         for _ in range(int(seconds)):
             cluster.now_s += 1
             for node in others:
-                cluster.feed(cluster.sign_of(node))
+                cluster.feed(cluster.heartbeat_of(node))
             cluster.feed(Tick())
         return len(cluster.stops) - before
 
     assert count_stops_while_silent(SILENCE_S_MAX + 2, [B]) == 1
-    cluster.feed(cluster.sign_of(A))
-    cluster.wait(SILENCE_S_MAX, signs=True)
+    cluster.feed(cluster.heartbeat_of(A))
+    cluster.wait(SILENCE_S_MAX, heartbeats=True)
     cluster.crash(B)
     assert count_stops_while_silent(2 * SILENCE_S_MAX) == 0
     assert count_stops_while_silent(2 * SILENCE_S_MAX) > 0
@@ -798,11 +798,11 @@ def test_previously_idle_node_is_not_timed_out_when_it_gets_a_task():
     cluster.take_all()
     for _ in range(int(3 * SILENCE_S_MAX)):
         cluster.now_s += 1
-        cluster.feed(cluster.sign_of(A))
+        cluster.feed(cluster.heartbeat_of(A))
         cluster.feed(Tick())
     cluster.crash(A)
     assert cluster.starts[0].node == B
-    cluster.tick(1.0, signs=False)
+    cluster.tick(1.0, heartbeats=False)
     assert not cluster.stops
 
 
@@ -810,7 +810,7 @@ def test_scheduler_pause_does_not_time_out_nodes():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
     cluster.take_all()
-    cluster.tick(1000.0, signs=False)
+    cluster.tick(1000.0, heartbeats=False)
     assert not cluster.stops
     assert cluster.ending is None
 
@@ -821,7 +821,7 @@ def test_attempt_missing_from_heartbeats_is_abandoned():
     cluster.take_all()
     forgotten = cluster.running()[0][1]
     del cluster.nodes[A].running[forgotten]
-    cluster.wait(50, signs=True)
+    cluster.wait(50, heartbeats=True)
     assert [stop.attempt for stop in cluster.stops] == [forgotten]
     cluster.settle()
     cluster.check_result()
@@ -911,7 +911,7 @@ def test_long_task_keeps_running_while_listed_in_heartbeats():
     cluster = of_items(1)
     cluster.join(A)
     cluster.take_all()
-    cluster.wait(500, signs=True)
+    cluster.wait(500, heartbeats=True)
     assert cluster.ending is None
     assert not cluster.stops
 
@@ -952,7 +952,7 @@ def test_losing_reader_after_input_is_read_does_not_fail_job():
     cluster.take_all()
     cluster.end_one("map", 0, MapOutput("x", (0,) * cluster.scheduler.ledger.partitions, Counts()))
     cluster.crash(B)
-    cluster.wait(NO_NODE_S_MAX * 2, signs=True)
+    cluster.wait(NO_NODE_S_MAX * 2, heartbeats=True)
     cluster.settle()
     assert cluster.ending.failure is None
 

@@ -45,7 +45,7 @@ def pass_time(cluster, seconds, bytes_in=None):
         for at, node in list(cluster.nodes.items()):
             running = [Running(id_, 0, (bytes_in or {}).get(id_, 0)) for id_ in node.running]
             cluster.feed(AttemptsRunning("job", at, tuple(running)))
-        cluster.tick(0.0, signs=False)
+        cluster.tick(0.0, heartbeats=False)
 
 
 def backups_of(cluster):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from guards import guard, guarded
-from simulated_ring import after, cut_off, masters_of, run_of
+from simulated_ring import advance, cut_off, masters_of, start_run
 
 from map_reduce.messages import (
     AttemptId,
@@ -158,17 +158,17 @@ def test_shared_state_is_accessed_with_lock_held(made: list[Any]) -> None:
 
 
 def test_shared_state_is_accessed_with_lock_held_during_failures(made: list[Any]) -> None:
-    run = run_of(60)
-    after(run, 1)
+    run = start_run(60)
+    advance(run, 1)
     cut_off(run)
-    after(run, 8)
+    advance(run, 8)
     [first] = [instance for instance in made[:2] if isinstance(instance, MasterRegistry)]
     assert first.lines()[0].waiting_for
     run.network.heal()
-    after(run, 2)
+    advance(run, 2)
     assert "has taken over" in first.watcher.lines()[0].note
-    failed = run_of(partitions=0)
-    after(failed, 2)
+    failed = start_run(partitions=0)
+    advance(failed, 2)
     [master] = masters_of(failed)
     assert master.masters.lines()[0].progress.phase == "failed"
 

@@ -127,7 +127,7 @@ def test_job_survives_loss_of_all_initial_record_members(ring):
     for number in range(6, 11):
         ring.add(number)
         ring.lose(ring.nodes[0])
-        ring.look(GONE_AFTER_S + 6 * TURN_S)
+        ring.run_repair(GONE_AFTER_S + 6 * TURN_S)
     assert not {node.own.me for node in ring.nodes} & set(birth.members)
     later, _ = master_of(ring, birth, spec, ring.nodes[0], seen_epoch=1)
     later.read_ledger(len(spec.splits), spec.partitions)
@@ -210,10 +210,10 @@ def test_shards_survive_if_master_resigns_and_original_members_leave():
         birth, spec = spec_of(ring)
         master_of(ring, birth, spec, ring.nodes[0])[0].resign()
         for _ in range(2):
-            ring.nodes[0].care.leave(60)
+            ring.nodes[0].repair.leave(60)
             ring.lose(ring.nodes[0])
             ring.accept()
-            ring.look(GONE_AFTER_S + 6 * TURN_S)
+            ring.run_repair(GONE_AFTER_S + 6 * TURN_S)
         last, _ = master_of(ring, birth, spec, ring.nodes[0], seen_epoch=1)
         assert last.read_ledger(len(spec.splits), spec.partitions).maps == ()
         last.write(of_shards(1, "finals/0"))

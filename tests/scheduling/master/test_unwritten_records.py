@@ -4,7 +4,7 @@ import threading
 
 import pytest
 from memory_ring import MemoryRing
-from simulated_ring import after, masters_of
+from simulated_ring import advance, masters_of
 from waiting import eventually
 
 from map_reduce.client.cluster.findings import diagnose_ring
@@ -24,10 +24,10 @@ def test_job_waiting_for_slots_still_writes_its_records():
     without_slots = JobPlan(1, True, 5, 0, 4, False, 0.0, 0.0, ())
     run = CheckedRun(without_slots, SyntheticWork())
     run.nodes[0].masters.submit(run.cluster.spec.job_id, run.specification)
-    after(run, 0.3)
+    advance(run, 0.3)
     (master,) = masters_of(run)
     assert master.masters.lines()[0].unwritten_on == run.cluster.birth.members
-    after(run, 2)
+    advance(run, 2)
     (line,) = master.masters.lines()
     assert (line.progress.phase, line.unwritten_on) == ("waiting", ())
 

@@ -70,13 +70,13 @@ def is_called_by_psutil() -> bool:
     return frame.f_globals.get("__package__") == "psutil"
 
 
-def look(event: str, arguments: tuple[object, ...]) -> None:
+def audit(event: str, arguments: tuple[object, ...]) -> None:
     if event in EVENTS and str(arguments[0]).startswith("/proc") and not is_called_by_psutil():
         raise FileNotFoundError(2, "No such file or directory", arguments[0])
 
 
 def stat_without_proc(path: Any, **options: Any) -> os.stat_result:
-    look("open", (path,))  # os.stat raises no audit event
+    audit("open", (path,))  # os.stat raises no audit event
     return stat(path, **options)
 
 
@@ -101,5 +101,5 @@ resource.setrlimit, resource.getrusage = setrlimit_without_memory, getrusage_in_
 sys.modules["_scproxy"] = proxies = types.ModuleType("_scproxy")  # urllib imports it on a Mac
 proxies._get_proxies = dict
 proxies._get_proxy_settings = lambda: {"exclude_simple": False}
-sys.addaudithook(look)
+sys.addaudithook(audit)
 sys.platform = "darwin"

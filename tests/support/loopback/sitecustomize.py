@@ -7,4 +7,4 @@ sys.path.append(str(Path(__file__).parents[1]))
 
 import loopback_only
 
-loopback_only.turn_on()
+loopback_only.enable_guard()

@@ -16,22 +16,22 @@ from map_reduce.dht.transport.pyro_server import ConnectionLimits, ConnectionSta
 from map_reduce.messages import Done, GetPiece, Message, Piece, Ping, Request
 from map_reduce.messages.identifiers import Address
 
-PATIENCE_S = 30.0
+WAIT_S = 30.0
 
 CONNECT, CONNECTOK, CONNECTFAIL, INVOKE, RESULT, PING = range(1, 7)
 EXCEPTION, COMPRESSED, ONEWAY, BATCH, META_ON_CONNECT, ITEMSTREAM, KEEPSERIALIZED = (
     1 << bit for bit in range(7)
 )
-OURS = 77
+SERIALIZER_ID = 77
 
 TOKEN = Token(bytes(range(32)))
 
 
-class Hand:
+class RawClient:
     """A client that exchanges raw bytes with a Pyro4 daemon."""
 
     def __init__(self, address: Address) -> None:
-        self.sock = socket.create_connection((address.host, address.port), PATIENCE_S)
+        self.sock = socket.create_connection((address.host, address.port), WAIT_S)
 
     @staticmethod
     def frame(
@@ -39,7 +39,7 @@ class Hand:
         body: bytes = b"",
         *,
         flags: int = 0,
-        serializer: int = OURS,
+        serializer: int = SERIALIZER_ID,
         sequence: int = 0,
         annotations: bytes = b"",
         size: int | None = None,
@@ -57,7 +57,7 @@ class Hand:
         with contextlib.suppress(OSError):
             self.sock.sendall(data)
 
-    def greet(self, plane: str = "control", secret: bytes = TOKEN.secret) -> bytes:
+    def handshake(self, plane: str = "control", secret: bytes = TOKEN.secret) -> bytes:
         """Perform the client's handshake with ``secret``, and return the daemon's last frame."""
         hello = f"map-reduce/10 {plane} {secrets.token_hex(16)}"
         self.send(self.frame(CONNECT, b"h" + hello.encode()))
@@ -65,7 +65,7 @@ class Hand:
         words = answer[25:].decode().split(" ")
         if len(words) != 3:
             return answer
-        proof = proof_by_hand(secret, "caller", hello, words[1], self.sock.getpeername())
+        proof = compute_proof(secret, "caller", hello, words[1], self.sock.getpeername())
         self.send(self.frame(CONNECT, b"h" + proof))
         return self.receive()
 
@@ -89,7 +89,7 @@ class Hand:
         self.sock.close()
 
 
-def proof_by_hand(
+def compute_proof(
     secret: bytes, speaker: str, hello: str, challenge: str, daemon: tuple[object, ...]
 ) -> bytes:
     """Compute the handshake's HMAC proof independently of the library's implementation."""
@@ -101,15 +101,15 @@ def prove_as_daemon(sock: socket.socket, secret: bytes = TOKEN.secret) -> None:
     """Perform the daemon's side of the handshake, except for the final confirmation."""
     hello = sock.recv(65536)[25:].decode()
     challenge = secrets.token_hex(16)
-    proof = proof_by_hand(secret, "daemon", hello, challenge, sock.getsockname())
-    sock.sendall(Hand.frame(CONNECTOK, f"hmap-reduce/10 {challenge} ".encode() + proof))
+    proof = compute_proof(secret, "daemon", hello, challenge, sock.getsockname())
+    sock.sendall(RawClient.frame(CONNECTOK, f"hmap-reduce/10 {challenge} ".encode() + proof))
     sock.recv(65536)
 
 
-def greet_well(sock: socket.socket) -> None:
+def accept_handshake_and_request(sock: socket.socket) -> None:
     """Complete the daemon's side of the handshake, then read and discard one request."""
     prove_as_daemon(sock)
-    sock.sendall(Hand.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token"))
+    sock.sendall(RawClient.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token"))
     sock.recv(65536)
 
 
@@ -117,10 +117,10 @@ PING_REQUEST = Request("", None, Ping())
 PIECE_REQUEST = Request("", None, GetPiece("a block", 0, 1))
 CALL = b"cmap_reduce\nrpc\n"
 # Number of handlers in the node under attack.
-FEW = 4
-GREETING_SENT = Hand.frame(CONNECT, b"hmap-reduce/10 control " + b"1" * 32)
+HANDLERS_MAX = 4
+HELLO_FRAME = RawClient.frame(CONNECT, b"hmap-reduce/10 control " + b"1" * 32)
 
-Hands = Callable[[Address], Hand]
+RawClients = Callable[[Address], RawClient]
 Impostor = Callable[[Callable[[socket.socket], None]], Address]
 Transports = Callable[..., PyroTransport]
 Until = Callable[[Callable[[], bool]], None]
@@ -134,16 +134,16 @@ class Node:
         # Tests clear this event to delay the node's responses.
         self.pause = self._may_answer = threading.Event()
         self.pause.set()
-        limits = ConnectionLimits(handshake_s_max=PATIENCE_S, frame_s_max=PATIENCE_S)
+        limits = ConnectionLimits(handshake_s_max=WAIT_S, frame_s_max=WAIT_S)
         self.transport = PyroTransport(
-            TOKEN, request_handlers_max=FEW, bulk_handlers_max=FEW, limits=limits
+            TOKEN, request_handlers_max=HANDLERS_MAX, bulk_handlers_max=HANDLERS_MAX, limits=limits
         )
         self.address = self.transport.listen(Address("127.0.0.1", 0))
         self.transport.serve(self._handle)
 
     def _handle(self, request: Request) -> Message:
         self.handled.append(request.body)
-        self._may_answer.wait(PATIENCE_S)
+        self._may_answer.wait(WAIT_S)
         return Piece(bytes(1 << 20), 1) if isinstance(request.body, GetPiece) else Done()
 
     def loops(self) -> int:
@@ -161,6 +161,6 @@ class Node:
     def assert_unharmed(self) -> None:
         """Assert that the node still serves a new client on both the control and bulk planes."""
         with contextlib.closing(PyroTransport(TOKEN)) as other:
-            assert other.call(self.address, PING_REQUEST, PATIENCE_S) == Done()
-            assert other.call(self.address, PIECE_REQUEST, PATIENCE_S) == Piece(bytes(1 << 20), 1)
+            assert other.call(self.address, PING_REQUEST, WAIT_S) == Done()
+            assert other.call(self.address, PIECE_REQUEST, WAIT_S) == Piece(bytes(1 << 20), 1)
         assert self.loops() == 2

@@ -1,6 +1,6 @@
 """A cached program whose function returns a different result on every call, for tests that kill it.
 
-    python drawn_answers.py KIND FOLDER
+    python random_results.py KIND FOLDER
 
 It prints each item with its result, and logs each call in FOLDER just before the call returns.
 """
