@@ -115,6 +115,38 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
 
 
 MOVED_MODULES = {
+    # Moved in 0.9.0.
+    "execution.batch_reader": "execution.inputs.batch_reader",
+    "execution.cache.reader": "execution.inputs.resuming_reader",
+    "execution.error_causes": "execution.diagnostics.error_causes",
+    "execution.error_text": "execution.diagnostics.error_text",
+    "execution.failed_calls": "execution.diagnostics.failed_calls",
+    "execution.functions": "execution.user_code.functions",
+    "execution.lifecycle": "execution.user_code.lifecycle",
+    "execution.loops.early_results": "execution.tracking.early_results",
+    "execution.map.counting": "execution.user_code.counting",
+    "execution.map.cursor": "execution.inputs.cursor",
+    "execution.map.map_errors": "execution.user_code.map_errors",
+    "execution.output_compression": "execution.outputs.output_compression",
+    "execution.pipeline.current_step": "execution.operations.current_step",
+    "execution.pipeline.fusion": "execution.operations.fusion",
+    "execution.pipeline.lazy_rows": "execution.operations.lazy_rows",
+    "execution.pipeline.returned_frames": "execution.operations.returned_frames",
+    "execution.progress": "execution.tracking.progress",
+    "execution.random_warnings": "execution.diagnostics.random_warnings",
+    "execution.reduce.csv_files": "execution.outputs.csv_files",
+    "execution.reduce.file_writers": "execution.outputs.file_writers",
+    "execution.reduce.formatting": "execution.outputs.formatting",
+    "execution.reduce.output_writer": "execution.outputs.result_writer",
+    "execution.reduce.partition_window": "execution.tracking.partition_window",
+    "execution.reduce.secondary_sort": "execution.user_code.secondary_sort",
+    "execution.script_imports": "execution.user_code.script_imports",
+    "execution.skipping.batch_search": "execution.calls.batch_search",
+    "execution.skipping.probe": "execution.map.probe",
+    "execution.skipping.record_steps": "execution.operations.record_steps",
+    "execution.task_view": "execution.user_code.task_view",
+    "execution.text_batches": "execution.inputs.text_batches",
+    "execution.work_stealing": "execution.tracking.work_stealing",
     # Moved in 0.8.0.
     "blocks": "dht.blocks",
     "blocks.building": "dht.blocks.assembly",
@@ -234,7 +266,7 @@ MOVED_MODULES = {
     "execution.bad_record_file": "execution.skipping.record_file",
     "execution.bad_records": "execution.skipping.policy",
     "execution.calls.answer_channel": "execution.calls.lookup_channel",
-    "execution.calls.batch_search": "execution.skipping.batch_search",
+    "execution.calls.batch_search": "execution.calls.batch_search",
     "execution.calls.earlier_calls": "execution.calls.previous_outcomes",
     "execution.calls.in_script": "execution.calls.inline",
     "execution.calls.other_forms": "execution.calls.alternate_keys",
@@ -243,25 +275,25 @@ MOVED_MODULES = {
     "execution.calls.stored_answers": "execution.calls.cached_results",
     "execution.calls.used_answers": "execution.calls.shared_results",
     "execution.doubts": "execution.skipping.unconfirmed_failures",
-    "execution.draws": "execution.random_warnings",
-    "execution.faults": "execution.error_causes",
+    "execution.draws": "execution.diagnostics.random_warnings",
+    "execution.faults": "execution.diagnostics.error_causes",
     "execution.loops.answers": "execution.loops.call_results",
     "execution.loops.lane": "execution.loops.call_stream",
-    "execution.map.explain": "execution.map.map_errors",
+    "execution.map.explain": "execution.user_code.map_errors",
     "execution.map.figure_groups": "execution.map.aggregate_groups",
     "execution.map.good_records": "execution.skipping.good_records",
     "execution.map.holding": "execution.skipping.buffer_limit",
-    "execution.map.probe": "execution.skipping.probe",
+    "execution.map.probe": "execution.map.probe",
     "execution.map.rereading": "execution.skipping.rereading",
     "execution.map.skipping": "execution.skipping.single_pass",
     "execution.map.unfinished": "execution.map.mutable_values",
     "execution.map.wrappers": "execution.skipping.map_wrappers",
     "execution.pipeline.batch_borders": "execution.pipeline.batch_boundaries",
     "execution.pipeline.item_checks": "execution.skipping.item_checks",
-    "execution.pipeline.step_marks": "execution.pipeline.current_step",
+    "execution.pipeline.step_marks": "execution.operations.current_step",
     "execution.pipeline.task_borders": "execution.pipeline.task_boundaries",
     "execution.pipeline.waiting_rows": "execution.pipeline.row_spool",
-    "execution.record_steps": "execution.skipping.record_steps",
+    "execution.record_steps": "execution.operations.record_steps",
     "execution.reduce.wrappers": "execution.skipping.reduce_wrappers",
     "fingerprints.declared": "fingerprints.declared_files",
     "fingerprints.passed_on": "fingerprints.legacy_items",
@@ -318,10 +350,11 @@ MOVED_MODULES = {
     # Moved in earlier releases.
     "execution.steps": "execution.step_failures",
     "pipeline.plan": "execution.pipeline.plan",
+    "pipeline.tasks.fusion": "execution.operations.fusion",
     **{
         f"pipeline.tasks.{name}": f"execution.pipeline.{name}"
         for name in (
-            *("files", "fusion", "job_stages", "joins", "keys", "outputs", "program"),
+            *("files", "job_stages", "joins", "keys", "outputs", "program"),
             *("sampling", "side_inputs", "sorting"),
         )
     },
@@ -330,6 +363,7 @@ MOVED_MODULES = {
 
 A package's entry also covers its modules, unless they have an entry of their own. If a module moves
 again, update its entry and add the new one above it, because cache keys use the last entry.
+So a module that has moved back has an entry that maps its name to itself.
 """
 
 _ORIGINAL_NAMES = {current: former for former, current in MOVED_MODULES.items()}

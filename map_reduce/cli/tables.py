@@ -172,7 +172,7 @@ def _start_table(
     """Return the header, and the function that joins the cells of a row."""
     if style.startswith("csv"):
         # This is imported lazily, because few runs print CSV.
-        from map_reduce.execution.reduce.csv_files import prepare_csv
+        from map_reduce.execution.outputs.csv_files import prepare_csv
 
         header, format_row = prepare_csv([*columns], style)
         return header[:-1], lambda texts: format_row(texts or [""])[:-1]

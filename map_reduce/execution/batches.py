@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.errors import InputError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.placed import without_place
 from map_reduce.messages.splits import (
     BlockItems,
@@ -56,6 +56,14 @@ KEY_UNIT = "key"
 
 These are stored :class:`MapArguments` that come from a mapping or from a job's results.
 """
+
+
+class TaskInput(NamedTuple):
+    """The arguments of a map or reduce call. For a map call, this includes the record's origin."""
+
+    key: Any
+    value: Any
+    origin: Origin | None = None
 
 
 class MapArguments(NamedTuple):

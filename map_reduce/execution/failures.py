@@ -36,8 +36,13 @@ from map_reduce.errors import (
     ReduceError,
     shortened,
 )
-from map_reduce.execution.error_causes import Fault, SetUpAborted, classify, is_inline_interruption
-from map_reduce.execution.error_text import (
+from map_reduce.execution.diagnostics.error_causes import (
+    Fault,
+    SetUpAborted,
+    classify,
+    is_inline_interruption,
+)
+from map_reduce.execution.diagnostics.error_text import (
     call_hint,
     exception_chain,
     explain_limit,
@@ -48,9 +53,13 @@ from map_reduce.execution.error_text import (
     format_group_members,
     sanitize_text,
 )
-from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
+from map_reduce.execution.diagnostics.failed_calls import (
+    CALL_BYTES_MAX,
+    SKIPPED_CALL_BYTES_MAX,
+    pickle_call,
+)
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS

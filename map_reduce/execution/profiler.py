@@ -37,12 +37,12 @@ def _get_package_paths(*names: str) -> tuple[str, ...]:
 
 _WORKER_FILES = _get_package_paths("execution/", "workers/", "readers/")
 _READER_FILES = _get_package_paths(
-    "readers/", "execution/batch_reader.py", "execution/text_batches.py"
+    "readers/", "execution/inputs/batch_reader.py", "execution/inputs/text_batches.py"
 )
 _WRITER_FILES = _get_package_paths(
     "writers/",
-    "execution/reduce/output_writer.py",
-    "execution/reduce/file_writers.py",
+    "execution/outputs/result_writer.py",
+    "execution/outputs/file_writers.py",
     "execution/pipeline/partitions.py",
     "execution/pipeline/staging.py",
 )

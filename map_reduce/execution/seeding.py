@@ -23,8 +23,8 @@ from typing import Any
 import msgspec
 
 from map_reduce.counters import origin
+from map_reduce.execution.diagnostics.random_warnings import RandomUseMonitor
 from map_reduce.execution.places import InputPlaces, digest_string, seed_path_of_key
-from map_reduce.execution.random_warnings import RandomUseMonitor
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
 from map_reduce.pickling.import_hooks import when_imported

@@ -7,60 +7,24 @@ the attempt runs like any other.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
 from map_reduce.errors import ProtocolError
-from map_reduce.execution.error_text import format_value
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.pipeline.staged_functions import StagedFunctions, StageTask
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.progress import (
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.tracking.progress import (
     BATCH_PHASE,
     ProgressTracker,
-    RecordSource,
     TraceRecord,
-    return_none,
 )
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
 from map_reduce.messages.work import CheckWork, MapWork, StartAttempt
 from map_reduce.util import hints
-
-if TYPE_CHECKING:
-    from map_reduce.execution.pipeline.step_meter import StepMeter
-
-
-class StageTask(NamedTuple):
-    """The information about a task that a pipeline needs in order to build the task's functions.
-
-    Attributes:
-        input: the number of the stage input that the task maps, or None for a reduce task.
-        is_keyed: whether the records have their own keys, like the items of a mapping.
-        outputs, samples: the files with the task's side inputs, by the stage that produced them.
-        locate: returns the location of the record that is being mapped.
-        trace_step: receives the step and the item of each call, if the attempt traces crashes.
-        signal_activity: restarts the timeout of the current record or key.
-        meter: measures the task's steps.
-        side_ends: the names of the blocks that describe the finished stages behind the side inputs.
-            The names change if these stages run again.
-        has_idle_slots: returns whether other slots could take over part of the task's work.
-    """
-
-    stage: int
-    input: int | None
-    is_keyed: bool
-    partitions: int
-    outputs: Mapping[int, Path]
-    samples: Mapping[int, Path]
-    locate: Callable[[], RecordSource]
-    trace_step: Callable[[StepLabel, Any], None] | None = None
-    signal_activity: Callable[[], None] = return_none
-    meter: StepMeter | None = None
-    side_ends: tuple[str, ...] = ()
-    has_idle_slots: Callable[[], bool] = lambda: False
 
 
 class StepTracer:
@@ -100,22 +64,6 @@ class StepTracer:
             if text not in (self._record, f"[{self._record}]"):
                 where += f", for the item {text}"
         self._note(self._phase, self._position, where, self._record)
-
-
-class StagedFunctions:
-    """The functions of all stages of a job."""
-
-    def create_meter(self, task: StageTask) -> StepMeter | None:
-        """Return a meter for an attempt's steps, or None if the job has no user-visible steps."""
-        return None
-
-    def for_task(self, task: StageTask) -> LoadedFunctions:
-        """Return the functions for ``task``. Raises UserCodeFailure or MapReduceError."""
-        raise NotImplementedError
-
-    def __call__(self, step: int, arguments: Any) -> Any:
-        """Call the user's function of a step, in order to replay a failed call."""
-        raise NotImplementedError
 
 
 def select_functions(

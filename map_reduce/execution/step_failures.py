@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, NamedTuple
 
-from map_reduce.execution.error_text import user_frames
+from map_reduce.execution.diagnostics.error_text import user_frames
 from map_reduce.util.column_names import find_name
 
 

@@ -103,7 +103,7 @@ class Failures(msgspec.Struct, frozen=True, array_like=True):
 class Suspect(msgspec.Struct, frozen=True, array_like=True):
     """The record (phase "map") or key (phase "reduce") at which an attempt failed.
 
-    Phase "item" identifies one item of a batch (``execution/skipping/batch_search.py``).
+    Phase "item" identifies one item of a batch (``execution/calls/batch_search.py``).
 
     Attributes:
         position: the line or item number, or the key's hash. It is the same in every attempt at the
@@ -143,7 +143,7 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
         lists_positions: whether to fill in ``Tally.left_out``.
         keeps_output: whether the attempt may return an output that is ``unconfirmed``.
         probe: if not empty, the attempt maps only the records with these numbers in the split, and
-            produces no output (``execution/skipping/probe.py``).
+            produces no output (``execution/map/probe.py``).
         broken_workers: the number of earlier attempts that failed in a broken worker. If there are
             any, records are processed one by one, to find the record that breaks workers.
     """

@@ -59,7 +59,7 @@ class Functions(msgspec.Struct, frozen=True, array_like=True):
     modules: bytes = b""
     """The compressed names of the installed modules that a worker imports before its first call.
 
-    This is only set for an embedded node (``execution/script_imports.py``).
+    This is only set for an embedded node (``execution/user_code/script_imports.py``).
     """
 
 
@@ -597,7 +597,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         lacked_memory: whether the worker was killed, and its node assumes that memory ran out.
         records_max: if many records together filled the worker's memory, the number that fit.
         is_worker_broken: whether another record's error can have caused the failure. ``suspect`` is
-            then that other record, if it is known (``execution/worker_health.py``).
+            then that other record, if it is known (``execution/diagnostics/worker_health.py``).
         disconnected: the numbers in their split of records that failed with connection errors.
         is_moved: whether the attempt failed only because a ``HoldVerdict`` moved those records.
         has_leaked: whether the worker was killed after its keys had retained significant memory.

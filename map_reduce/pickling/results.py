@@ -1,7 +1,7 @@
 """Reads the pickled results of reduce tasks.
 
 A task's output is a sequence of pickled ``([keys], [values])`` pairs, written by
-``execution/reduce/output_writer.py``. The C extension loads built-in data directly into a dict.
+``execution/outputs/result_writer.py``. The C extension loads built-in data directly into a dict.
 Everything else is loaded with pickle.
 """
 

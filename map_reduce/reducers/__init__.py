@@ -34,7 +34,7 @@ number of times, and **the result does not depend on how a job was split**:
 
 A combiner never fails because of its values. It passes bad values through unchanged, and the
 reducer raises the error for the key, however the job was split. ``count`` ignores the values, so
-they are replaced before grouping (``execution/functions.py``).
+they are replaced before grouping (``execution/user_code/functions.py``).
 
 The script builds these reducers, and workers call them. To read the source, start with
 ``ready_made.py``.

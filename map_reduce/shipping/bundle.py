@@ -704,7 +704,7 @@ class BundleBuilder:
         return DeferredCall(rebuild.note_lost_seed, (new,))
 
     def describe_generators(self) -> list[str]:
-        """Return the random generators that ``execution/random_warnings.py`` should monitor."""
+        """Return the random generators that ``random_warnings.py`` should monitor."""
         uses_random = "random" in self.named_modules or "random" in self._sources.others
         names = {"random"} if uses_random else set()
         # Many packages use NumPy's global generator internally.

@@ -17,8 +17,8 @@ from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput
 from map_reduce.counters import Origin
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import record_origin
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.readers.csv.typed_rows import CONVERTERS

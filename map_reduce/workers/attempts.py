@@ -9,9 +9,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.call_streams import LaneAnswers
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.local_files import LocalInput

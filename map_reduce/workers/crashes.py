@@ -14,8 +14,8 @@ from map_reduce.errors import (
     UserCodeError,
     WorkerDiedError,
 )
-from map_reduce.execution.error_causes import Fault, classify
-from map_reduce.execution.error_text import (
+from map_reduce.execution.diagnostics.error_causes import Fault, classify
+from map_reduce.execution.diagnostics.error_text import (
     explain_limit,
     format_attempt,
     format_error,
@@ -23,7 +23,7 @@ from map_reduce.execution.error_text import (
     sanitize_text,
 )
 from map_reduce.execution.failures import release_frames, to_failed_outcome
-from map_reduce.execution.progress import BATCH_PHASE
+from map_reduce.execution.tracking.progress import BATCH_PHASE
 from map_reduce.messages.splits import BlockItems, InlineItems, PartItems, is_keyed
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import (

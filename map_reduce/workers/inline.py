@@ -22,9 +22,9 @@ from msgspec.structs import replace
 
 from map_reduce.errors import FunctionError, Refused
 from map_reduce.execution import inline
-from map_reduce.execution.error_causes import is_interruption
-from map_reduce.execution.functions import assemble_functions
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.diagnostics.error_causes import is_interruption
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import assemble_functions
 from map_reduce.job import Cache
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import (

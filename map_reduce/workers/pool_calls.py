@@ -16,10 +16,10 @@ import pickle
 from collections.abc import Callable, Iterator
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution import script_imports
 from map_reduce.execution.failures import classify_library_error
-from map_reduce.execution.functions import load_functions
 from map_reduce.execution.loops.submitted_calls import CallOutcome, SerializedCall, with_node_name
+from map_reduce.execution.user_code import script_imports
+from map_reduce.execution.user_code.functions import load_functions
 from map_reduce.pickling import buffers
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.environment import Secrets, receive_secrets

@@ -8,8 +8,8 @@ import traceback
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from map_reduce.execution import script_imports
-from map_reduce.execution.error_text import explain_limit
+from map_reduce.execution.diagnostics.error_text import explain_limit
+from map_reduce.execution.user_code import script_imports
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import THREAD_VARIABLES
 from map_reduce.util.user_warnings import warn

@@ -26,8 +26,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.error_causes import SetUpAborted, classify, is_inline_interruption
-from map_reduce.execution.error_text import (
+from map_reduce.execution.diagnostics.error_causes import (
+    SetUpAborted,
+    classify,
+    is_inline_interruption,
+)
+from map_reduce.execution.diagnostics.error_text import (
     explain_limit,
     format_causes,
     format_error,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from execution_runs import patch_everywhere
 
-from map_reduce.execution import text_batches
+from map_reduce.execution.inputs import text_batches
 from map_reduce.execution.map import mapper
 from map_reduce.execution.map.collectors import general
 from map_reduce.readers.text import lines

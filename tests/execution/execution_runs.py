@@ -15,9 +15,9 @@ from typing import Any
 
 import map_reduce
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import SpillGauge
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import (
     AttemptId,
     Failed,
@@ -196,8 +196,8 @@ _CHILD = """
 import pickle, sys
 from pathlib import Path
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.functions import load_functions
-from map_reduce.execution.progress import ProgressTracker as Tracker
+from map_reduce.execution.user_code.functions import load_functions
+from map_reduce.execution.tracking.progress import ProgressTracker as Tracker
 pickled, order, local, output = pickle.load(sys.stdin.buffer)
 outcome, path = run_attempt(order, local, output, Tracker(), load_functions(pickled), "n:1")
 sys.stdout.buffer.write(pickle.dumps((outcome, path)))

@@ -5,8 +5,8 @@ import pickle
 import random
 from contextlib import closing, contextmanager
 
+from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.runs import decode_own_segment
-from map_reduce.execution.stages import StageTask
 from map_reduce.util.user_warnings import logged_warnings
 
 

@@ -10,7 +10,7 @@ from execution_runs import attempt, items_split, reduce_work
 
 from map_reduce import counter
 from map_reduce.counters import counting
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import MapOutput, MapWork, ReduceOutput, WholeWork
 
 

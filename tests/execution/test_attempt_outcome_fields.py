@@ -23,13 +23,14 @@ from worker_fakes import (
 from map_reduce import counter, maps, origin, reducers
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.attempt import GC_THRESHOLD, run_attempt
-from map_reduce.execution.error_causes import SetUpAborted
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.diagnostics.error_causes import SetUpAborted
+from map_reduce.execution.pipeline.staged_functions import StagedFunctions
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.shuffle.memory import MemoryGauge
-from map_reduce.execution.stages import StagedFunctions, select_functions
+from map_reduce.execution.stages import select_functions
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.execution.task_view import SPLITS_MAX, TaskView
+from map_reduce.execution.user_code.functions import LoadedFunctions
+from map_reduce.execution.user_code.task_view import SPLITS_MAX, TaskView
 from map_reduce.messages.cache import CachedSplit, CacheWork
 from map_reduce.messages.identifiers import UNCHECKED, digest_of
 from map_reduce.messages.local_files import LocalInput

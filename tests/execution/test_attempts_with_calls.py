@@ -31,9 +31,9 @@ from map_reduce.execution.calls import partial_outputs
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.invocation import CallTimeoutError
 from map_reduce.execution.calls.journal import read_journal
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.skipping import buffer_limit
-from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages import calls as call_messages
 from map_reduce.messages.calls import Allowance, CallLimits, CallWork
 from map_reduce.messages.local_files import LocalInput

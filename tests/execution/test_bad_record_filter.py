@@ -17,9 +17,9 @@ from test_record_batches import file_split
 
 from map_reduce import counter
 from map_reduce.counters import counting
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.skipping.reduce_wrappers import key_position
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,

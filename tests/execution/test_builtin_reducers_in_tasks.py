@@ -15,7 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce import reducers
-from map_reduce.execution.functions import (
+from map_reduce.execution.user_code.functions import (
     LoadedFunctions,
     load_functions,
     sums_values,

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.skipping import reduce_wrappers
 
 

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from map_reduce import counter, maps, origin, reducers
 from map_reduce.client.cache.combiners import CombinerSettings
 from map_reduce.client.cache.feeds import choose_ranges
-from map_reduce.execution import batch_reader
 from map_reduce.execution.cache import attempt as cached_attempt
 from map_reduce.execution.cache import outputs
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.inputs import batch_reader
 from map_reduce.execution.map import task as map_task
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import (
     CachedSplit,
     CacheEntry,

@@ -31,15 +31,15 @@ from map_reduce.execution.cache.output_file import (
     read_summary,
     restore_entry_secrets,
 )
-from map_reduce.execution.cache.reader import ResumingReader
 from map_reduce.execution.cache.state_guard import StateGuard
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.inputs.resuming_reader import ResumingReader
+from map_reduce.execution.inputs.text_batches import TextChunk
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.map.collectors import general
-from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.step_failures import BorderLabel, StepLabel
-from map_reduce.execution.text_batches import TextChunk
-from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.execution.tracking.work_stealing import RecordWindow
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.cache import (
     CachedRange,
     CachedSplit,

@@ -21,15 +21,15 @@ from worker_fakes import (
 
 from map_reduce import Retry, counter, origin
 from map_reduce.execution.calls import backoff, caller, dispatcher
+from map_reduce.execution.calls.batch_search import BadItemSearch, CulpritSearch
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker
 from map_reduce.execution.calls.journal import JournalWriter, read_journal
 from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsMovedError
-from map_reduce.execution.skipping.batch_search import BadItemSearch, CulpritSearch
-from map_reduce.execution.work_stealing import RecordWindow
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.calls import Allowance, HoldVerdict
 from map_reduce.messages.tally import BadRecord, Failures, Skipping, Suspect
 

@@ -14,7 +14,7 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.lookup_channel import LookupChannel, build_reply
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.previous_outcomes import CallOutcomeRestorer
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
 
 KEY = AnswerKey(b"digest", b"origin")

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import maps, reducers
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.messages import (

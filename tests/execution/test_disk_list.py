@@ -19,11 +19,11 @@ from execution_runs import folder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle import disk_list, value_file
 from map_reduce.execution.shuffle.disk_list import DiskListValues, DiskValues, DiskValuesBuilder
 from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.execution.shuffle.value_file import ValueFile
+from map_reduce.execution.user_code.secondary_sort import SortingReduce
 from map_reduce.util.ordering import in_order
 
 

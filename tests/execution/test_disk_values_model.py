@@ -14,8 +14,8 @@ from unittest.mock import Mock
 import pytest
 from shuffle_fakes import Unpicklable
 
-from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle import disk_list, value_file, values_in_use
+from map_reduce.execution.user_code.secondary_sort import SortingReduce
 from map_reduce.util.ordering import in_order
 
 

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_spilling import Tight
 
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.reduce import external_sort
 from map_reduce.execution.reduce.external_sort import SortedRuns, group_merged_blocks
 from map_reduce.execution.shuffle.disk_list import DiskListValues
 from map_reduce.execution.shuffle.memory import SpillGauge
 from map_reduce.execution.shuffle.segments import encode_segment
 from map_reduce.execution.shuffle.value_file import ValueFile
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import Failed, MapWork, Outcome, ReduceOutput
 
 

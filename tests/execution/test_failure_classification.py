@@ -29,8 +29,9 @@ from map_reduce.errors import (
     MapError,
     ReduceError,
 )
-from map_reduce.execution import error_text, inline
-from map_reduce.execution.error_causes import (
+from map_reduce.execution import inline
+from map_reduce.execution.diagnostics import error_text
+from map_reduce.execution.diagnostics.error_causes import (
     Fault,
     SetUpAborted,
     classify,
@@ -46,7 +47,8 @@ from map_reduce.execution.failures import (
     release_frames,
     to_failed_outcome,
 )
-from map_reduce.execution.pipeline import folding, fusion, pair_functions
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.pipeline import folding, pair_functions
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS, exceptions

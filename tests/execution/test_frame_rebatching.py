@@ -11,10 +11,11 @@ import pyarrow as pa
 import pytest
 
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.pipeline import files, frames, fusion, plan
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.returned_frames import as_frame_or_items, keep_in_arrow
+from map_reduce.execution.pipeline import files, frames, plan
 from map_reduce.execution.pipeline.partitioned_frames import pairs_by_partition
 from map_reduce.execution.pipeline.partitions import PartitionWriter, partition_encoder
-from map_reduce.execution.pipeline.returned_frames import as_frame_or_items, keep_in_arrow
 from map_reduce.execution.pipeline.row_spool import RowSpool
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.util.schema import Column, Schema

@@ -21,8 +21,8 @@ from worker_fakes import (
 
 from map_reduce import reducers
 from map_reduce.errors import FunctionError
-from map_reduce.execution import functions, script_imports
-from map_reduce.execution.functions import (
+from map_reduce.execution.user_code import functions, script_imports
+from map_reduce.execution.user_code.functions import (
     has_optional_combiner,
     load_functions,
     open_functions,

@@ -11,12 +11,13 @@ from shuffle_fakes import collected_warnings, probe_for
 from map_reduce.counters import origin
 from map_reduce.errors import MapError, UserCodeError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.pipeline import fusion, lazy_rows, plan
+from map_reduce.execution.operations import fusion, lazy_rows
+from map_reduce.execution.operations.current_step import find_running_label
+from map_reduce.execution.operations.record_steps import ItemSkipper
+from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.batch_boundaries import rebatch_by_content
-from map_reduce.execution.pipeline.current_step import find_running_label
 from map_reduce.execution.pipeline.empty_results import check_batch_results, returns_only_none
 from map_reduce.execution.pipeline.separate_items import isolate_item_failures
-from map_reduce.execution.skipping.record_steps import ItemSkipper
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 

@@ -21,12 +21,13 @@ from shuffle_fakes import (
 
 from map_reduce import reducers
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.pipeline import fusion, later_steps, outputs, packing, plan
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.record_steps import StepCount
+from map_reduce.execution.outputs import result_writer
+from map_reduce.execution.outputs.result_writer import ResultWriter
+from map_reduce.execution.pipeline import later_steps, outputs, packing, plan
 from map_reduce.execution.pipeline.later_steps import Deferred
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.reduce import output_writer
-from map_reduce.execution.reduce.output_writer import ResultWriter
-from map_reduce.execution.skipping.record_steps import StepCount
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.reducers.ready_made import MultiValueResult
@@ -42,7 +43,7 @@ def path(tmp_path):
 def test_output_moves_to_a_file_above_the_inline_limit(path, monkeypatch):
     chunks = [(1, "a")], [(2, "b")]
     data = write_pairs(ResultWriter(path), *chunks).inline
-    monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", len(data))
+    monkeypatch.setattr(result_writer, "INLINE_BYTES_MAX", len(data))
     assert write_pairs(ResultWriter(path), *chunks).ref is None
     digest = new_digest()
     digest.update(data * 2)
@@ -62,7 +63,7 @@ def test_output_moves_to_a_file_above_the_inline_limit(path, monkeypatch):
 
 
 def test_parts_are_limited_and_stay_in_order(path, monkeypatch):
-    monkeypatch.setattr(output_writer, "PART_RECORDS_MAX", 2)
+    monkeypatch.setattr(result_writer, "PART_RECORDS_MAX", 2)
     writer = ResultWriter(path)
     for keys, records in [("a", 0), ("b", 2), ("cde", 5), ("f", 5)]:
         writer.keys += keys

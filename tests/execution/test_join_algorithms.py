@@ -9,7 +9,8 @@ from execution_runs import patch_everywhere
 from shuffle_fakes import collected_warnings, grouped, store_pairs, write_values
 
 from map_reduce.errors import BadKeyError
-from map_reduce.execution.pipeline import fusion, joins, plan, side_columns
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.pipeline import joins, plan, side_columns
 from map_reduce.execution.pipeline.join_tasks import BroadcastJoin, ShuffledJoin
 from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.execution.pipeline.packing import pack_items

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from execution_runs import attempt, items_split, reduce_work, results_of
 
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.shuffle.key_errors import find_key_method
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import (
     Failed,
     MapOutput,

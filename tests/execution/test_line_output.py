@@ -8,8 +8,8 @@ from execution_runs import attempt, folder, items_split, patch_everywhere
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.reduce import output_writer
+from map_reduce.execution.outputs import result_writer
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages import Failed, WholeWork
 
 TEXTS = st.one_of(
@@ -99,7 +99,7 @@ def test_line_break_in_result_raises_error_naming_the_key():
 
 def test_large_line_output_is_written_completely_in_chunks(monkeypatch):
     monkeypatch.setattr("map_reduce.execution.shuffle.serialization.PIECE_BYTES", 64)
-    monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", 100)
+    monkeypatch.setattr(result_writer, "INLINE_BYTES_MAX", 100)
     records, data, form = saved(lambda key, values: [f"{key:03}"] * (key % 3), range(200))
     assert data == b"".join(b"%03d\n" % key * (key % 3) for key in range(200))
     assert (records, form) == (200, "lines")

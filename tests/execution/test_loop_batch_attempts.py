@@ -21,8 +21,8 @@ from worker_fakes import (
     map_only,
 )
 
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.loops import batch, submitted_calls
-from map_reduce.execution.loops.early_results import EarlyResults
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.submitted_calls import (
     count_call_bytes,
@@ -34,8 +34,8 @@ from map_reduce.execution.loops.submitted_calls import (
 )
 from map_reduce.execution.map import mapper
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.execution.work_stealing import STUCK_S
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.early_results import EarlyResults
+from map_reduce.execution.tracking.work_stealing import STUCK_S
 from map_reduce.messages import AttemptId, MapWork, Skipping
 from map_reduce.pickling import PROCESS
 from map_reduce.util.running_task import running

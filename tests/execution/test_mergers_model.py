@@ -8,10 +8,10 @@ from execution_runs import patch_everywhere
 from shuffle_fakes import FakeGauge, flat_lists, grouped, random_pairs, segment_pairs, unzip
 
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.reduce import external_sort, overflow, totals
 from map_reduce.execution.reduce.batches import MergeContext
 from map_reduce.execution.reduce.mergers import merge
-from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, hash_keys
 from map_reduce.execution.shuffle.pairs import Pairs

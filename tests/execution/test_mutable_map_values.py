@@ -7,8 +7,8 @@ from execution_runs import attempt, items_split, patch_everywhere, reduce_work, 
 from test_spilling import Tight
 
 from map_reduce import reducers
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.shuffle.values_in_use import find_indices_containing, objects_in_use
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import Failed, MapWork
 
 SESSIONS = 3000

@@ -6,10 +6,10 @@ import zlib
 import pytest
 
 from map_reduce.errors import BlockCorruptError
-from map_reduce.execution.output_compression import compress_output
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.outputs.output_compression import compress_output
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
 from map_reduce.execution.shuffle.sources import ShuffleReader
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages import (
     BlockRef,
     Counts,

@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from map_reduce import reducers
 from map_reduce.calls import CallPolicy
+from map_reduce.execution.operations.current_step import ROWS_READ, with_step_label
+from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline import plan, step_meter
-from map_reduce.execution.pipeline.current_step import ROWS_READ, with_step_label
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.task_boundaries import shows_borders
-from map_reduce.execution.skipping.record_steps import StepCount
 from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput

@@ -8,13 +8,13 @@ import pytest
 
 from map_reduce.execution.calls import reorder_buffer
 from map_reduce.execution.map import mapper
+from map_reduce.execution.outputs import file_writers
 from map_reduce.execution.profiler import (
     Activity,
     TimeSampler,
     find_activity,
     running_user_frames,
 )
-from map_reduce.execution.reduce import file_writers
 from map_reduce.execution.shuffle import partitions
 
 OURS = mapper.__file__

@@ -22,9 +22,9 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import describe_record
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import (
     BlockItems,
     BlockRef,

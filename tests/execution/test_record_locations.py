@@ -10,16 +10,16 @@ from msgspec.structs import replace
 from worker_fakes import assert_fields, write_split
 
 from map_reduce.errors import InputError, InputUnreadableError, MapError, MapReduceWarning
-from map_reduce.execution import text_batches
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import MapArguments, UnreadableInput, describe_record
-from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.map_errors import map_failure
+from map_reduce.execution.inputs import text_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.inputs.cursor import SplitCursor
+from map_reduce.execution.inputs.text_batches import read_text_chunks
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.step_failures import StepFailure, StepLabel
-from map_reduce.execution.text_batches import read_text_chunks
-from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.work_stealing import RecordWindow
+from map_reduce.execution.user_code.map_errors import map_failure
 from map_reduce.messages.splits import (
     BlockRef,
     BlockText,

@@ -8,10 +8,10 @@ from execution_runs import items_split
 from worker_fakes import START_S, Clock, assert_fields
 
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.progress import BatchProgress, ProgressTracker
-from map_reduce.execution.reduce.partition_window import SPLIT_REDUCE_S_MIN
-from map_reduce.execution.work_stealing import (
+from map_reduce.execution.inputs.cursor import SplitCursor
+from map_reduce.execution.tracking.partition_window import SPLIT_REDUCE_S_MIN
+from map_reduce.execution.tracking.progress import BatchProgress, ProgressTracker
+from map_reduce.execution.tracking.work_stealing import (
     FIRST_CHECK_S,
     RATE_KNOWN_S,
     REST_S_MIN,

@@ -11,9 +11,7 @@ from shuffle_fakes import FakeGauge, collected_warnings, flat_lists, read_pairs
 from map_reduce import reducers
 from map_reduce.counters import PerTask, PlainSum, TaskFunction
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.reduce import partition_window
-from map_reduce.execution.reduce.formatting import (
+from map_reduce.execution.outputs.formatting import (
     FormattingReduce,
     create_result_writer,
     get_text_format,
@@ -23,6 +21,8 @@ from map_reduce.execution.shuffle.runs import decode_own_segment
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
 from map_reduce.execution.skipping.policy import CheckLevel
 from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.tracking import partition_window
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import Rest
 from map_reduce.util.key_type_warnings import GroupKeys
 

@@ -14,15 +14,15 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import ReduceError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.reduce import output_writer
-from map_reduce.execution.reduce.output_writer import (
+from map_reduce.execution.outputs import result_writer
+from map_reduce.execution.outputs.result_writer import (
     INLINE_BYTES_MAX,
     PART_RECORDS_MAX,
     ResultWriter,
 )
 from map_reduce.execution.shuffle import segments
 from map_reduce.execution.shuffle.serialization import PIECE_BYTES, estimate_fitting_count
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import WholeWork
 from map_reduce.messages.identifiers import UNCHECKED, digest_of
 from map_reduce.messages.local_files import LocalInput
@@ -43,8 +43,8 @@ def parts_in(data: bytes) -> list[tuple[list, list]]:
     st.integers(0, 300),
 )
 def test_all_results_are_written_in_order_for_any_batching(monkeypatch_module, batches, most, room):
-    monkeypatch_module.setattr(output_writer, "PART_RECORDS_MAX", most)
-    monkeypatch_module.setattr(output_writer, "INLINE_BYTES_MAX", room)
+    monkeypatch_module.setattr(result_writer, "PART_RECORDS_MAX", most)
+    monkeypatch_module.setattr(result_writer, "INLINE_BYTES_MAX", room)
     with folder() as here:
         writer = ResultWriter(here / "out")
         for batch in batches:
@@ -86,7 +86,7 @@ def test_output_part_size_is_limited_in_bytes():
 
 
 def test_unpicklable_result_in_later_part_is_reported_with_its_key(monkeypatch_module):
-    monkeypatch_module.setattr(output_writer, "PART_RECORDS_MAX", 3)
+    monkeypatch_module.setattr(result_writer, "PART_RECORDS_MAX", 3)
     with folder() as here:
         writer = ResultWriter(here / "out")
         writer.keys += range(10)

@@ -22,12 +22,12 @@ from execution_runs import (
 from test_record_batches import file_split
 
 from map_reduce.execution.attempt import GC_THRESHOLD
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle import serialization
 from map_reduce.execution.shuffle.segments import HEADER
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.skipping.reduce_wrappers import key_position
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import Failed, MapOutput, MapWork, ReduceOutput, WholeWork
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.pickling import dumps

@@ -11,7 +11,6 @@ from worker_fakes import Clock, as_list, catch, fail
 from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.execution import profiler
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import sort_sample
 from map_reduce.execution.profiler import (
     Activity,
@@ -20,6 +19,7 @@ from map_reduce.execution.profiler import (
     find_activity,
     running_user_frames,
 )
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.util.environment import PACKAGE_FOLDER
 
 

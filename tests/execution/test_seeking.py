@@ -12,7 +12,7 @@ import pytest
 from map_reduce import Csv
 from map_reduce.client.inputs.cell_rules import describe_cells
 from map_reduce.client.inputs.stable.contents import get_format_key_fields
-from map_reduce.execution.batch_reader import _PICKLE_OFFSETS, read_batches
+from map_reduce.execution.inputs.batch_reader import _PICKLE_OFFSETS, read_batches
 from map_reduce.messages.splits import BlockText, PartItems, Rows, TextFormat
 from map_reduce.readers import split_reader
 from map_reduce.readers.csv.typed_rows import CONVERTERS

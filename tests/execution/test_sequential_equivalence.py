@@ -18,7 +18,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.counters import counter
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import ReduceOutput, WholeWork
 from map_reduce.messages.identifiers import digest_of
 

@@ -25,9 +25,15 @@ from map_reduce.errors import (
     MapError,
 )
 from map_reduce.execution import inline
-from map_reduce.execution.batches import UnreadableInput
-from map_reduce.execution.error_causes import Fault
+from map_reduce.execution.batches import TaskInput, UnreadableInput
+from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.operations.record_steps import (
+    ItemSkipper,
+    StepCount,
+    estimate_sibling_items,
+)
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.skipping import (
     buffer_limit,
@@ -37,12 +43,7 @@ from map_reduce.execution.skipping import (
 )
 from map_reduce.execution.skipping.item_checks import can_encode, produces_plain_aggregates
 from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
-from map_reduce.execution.skipping.record_file import BadRecordFile, TaskInput
-from map_reduce.execution.skipping.record_steps import (
-    ItemSkipper,
-    StepCount,
-    estimate_sibling_items,
-)
+from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.skipping.reduce_wrappers import (
     SKIPPED,
     FlatteningReduce,
@@ -53,7 +54,6 @@ from map_reduce.execution.skipping.reduce_wrappers import (
 )
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX, UnconfirmedFailureTracker
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
-from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.tally import BadRecord, Skipping, Suspect, Tally
 from map_reduce.messages.work import AttemptId
 from map_reduce.pickling.skipped_records import SkippedRecord

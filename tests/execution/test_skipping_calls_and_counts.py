@@ -18,19 +18,19 @@ from worker_fakes import (
 )
 
 from map_reduce import counter, origin, reducers
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map.counting import CountingMap
-from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST
-from map_reduce.execution.skipping import buffer_limit, single_pass
-from map_reduce.execution.skipping.record_steps import (
+from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.operations.fusion import ITEMS_AT_FIRST
+from map_reduce.execution.operations.record_steps import (
     Batcher,
     DivisibleMap,
     ItemSkipper,
     MapSections,
     StepCount,
 )
+from map_reduce.execution.skipping import buffer_limit, single_pass
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.cache import CachedSplit, CacheWork
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.messages.tally import BadRecord, Skipping, Suspect

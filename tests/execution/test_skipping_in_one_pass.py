@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from map_reduce import counter, origin
 from map_reduce.counters import counting
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.pipeline import fusion
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.record_steps import DivisibleMap, MapSections
 from map_reduce.execution.skipping import buffer_limit
-from map_reduce.execution.skipping.record_steps import DivisibleMap, MapSections
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
 from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import Failed, Skipping, WholeWork
 from map_reduce.pickling import PROCESS
 

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from map_reduce import Job, reducers
 from map_reduce.errors import ConfigError
-from map_reduce.execution.functions import sums_values
 from map_reduce.execution.map import sort_sample
 from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.serialization import dump_lists, load
+from map_reduce.execution.user_code.functions import sums_values
 from map_reduce.messages import Failed, MapWork, Sampled, SampleWork, WholeWork
 from map_reduce.util.ordering import in_order
 

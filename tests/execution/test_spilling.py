@@ -17,7 +17,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_sequential_equivalence import check, inputs, jobs, last, sequential
 
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import mapper
 from map_reduce.execution.reduce import external_sort
 from map_reduce.execution.shuffle import partitions as partitioned
@@ -32,6 +31,7 @@ from map_reduce.execution.shuffle.memory import (
 from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.skipping.reduce_wrappers import key_position
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
 from map_reduce.system.machine import is_machine_low_on_memory
 from map_reduce.util.native import table_memory_bytes

@@ -29,7 +29,7 @@ from map_reduce.calls import CallPolicy
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.map.map_errors import RejectedPair
+from map_reduce.execution.outputs import result_writer
 from map_reduce.execution.pipeline import (
     early_save,
     equal_items,
@@ -47,8 +47,8 @@ from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, Pipe
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.reduce import output_writer
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
+from map_reduce.execution.user_code.map_errors import RejectedPair
 from map_reduce.messages.identifiers import UNCHECKED
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockRef
@@ -660,7 +660,7 @@ def test_sorting_job_weighs_sampled_keys_unless_it_combines(path):
 
 
 def test_each_writer_computes_a_digest_only_on_request_and_closes_its_file(path, monkeypatch):
-    monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", 0)
+    monkeypatch.setattr(result_writer, "INLINE_BYTES_MAX", 0)
     kinds = [
         STORE,
         PAIRS,

@@ -16,12 +16,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.counters import PlainSum
-from map_reduce.execution.functions import LoadedFunctions, sums_values
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.reduce.reducer import ReducePhase
 from map_reduce.execution.shuffle.runs import decode_own_segment
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums, read_header
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions, sums_values
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally
 from map_reduce.shipping.functions import recognise_sum
 

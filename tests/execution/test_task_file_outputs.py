@@ -19,10 +19,10 @@ from shuffle_fakes import collected_warnings, stage_task, write_pairs, write_val
 
 from map_reduce.errors import OutputError
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.outputs import csv_files
+from map_reduce.execution.outputs.file_writers import open_file_writer
+from map_reduce.execution.outputs.result_writer import TextWriter
 from map_reduce.execution.pipeline import partitions, plan, staging
-from map_reduce.execution.reduce import csv_files
-from map_reduce.execution.reduce.file_writers import open_file_writer
-from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.stages import StageInput

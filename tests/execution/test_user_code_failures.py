@@ -22,8 +22,12 @@ from execution_runs import (
 from test_record_batches import file_split
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.error_text import RECORD_CHARACTERS_MAX, format_error, format_value
-from map_reduce.execution.functions import LoadedFunctions, load_functions
+from map_reduce.execution.diagnostics.error_text import (
+    RECORD_CHARACTERS_MAX,
+    format_error,
+    format_value,
+)
+from map_reduce.execution.user_code.functions import LoadedFunctions, load_functions
 from map_reduce.messages import Checked, CheckWork, Failed, MapWork, TextFormat, WholeWork
 from map_reduce.pickling import dumps
 

@@ -20,12 +20,12 @@ from test_spilling import Tight
 from waiting import WAIT_S, take_time
 
 from map_reduce import counter, reducers
-from map_reduce.execution import work_stealing
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import mapper
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.work_stealing import REST_S_MIN, RecordWindow, RemainingRecords
+from map_reduce.execution.tracking import work_stealing
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.work_stealing import REST_S_MIN, RecordWindow, RemainingRecords
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import MapOutput, MapWork, ReduceOutput, Rest, Skipping, Split, WholeWork
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.readers import split_reader

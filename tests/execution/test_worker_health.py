@@ -5,7 +5,7 @@ from http.client import RemoteDisconnected
 
 import pytest
 
-from map_reduce.execution.worker_health import WorkerHealth, can_break_worker
+from map_reduce.execution.diagnostics.worker_health import WorkerHealth, can_break_worker
 from map_reduce.pickling import PROCESS
 
 CUDA = "CUDA error: an illegal memory access was encountered"

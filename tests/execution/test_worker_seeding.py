@@ -14,7 +14,8 @@ import pytest
 from worker_fakes import fresh_process  # noqa: F401
 
 from map_reduce.counters import Origin, providing_origins
-from map_reduce.execution import inline, random_warnings, seeding
+from map_reduce.execution import inline, seeding
+from map_reduce.execution.diagnostics import random_warnings
 from map_reduce.execution.places import InputPlaces, seed_path_of_key
 from map_reduce.execution.seeding import Seeder
 from map_reduce.pickling import PROCESS, generators

@@ -17,10 +17,10 @@ from map_reduce.execution.calls.inline import temporary_event_loop
 from map_reduce.execution.calls.journal import read_journal
 from map_reduce.execution.calls.lookup_channel import build_reply
 from map_reduce.execution.calls.outcomes import RecordCall
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.diagnostics.worker_health import HEALTH, WorkerHealth
 from map_reduce.execution.pipeline.outputs import ItemWriter
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.worker_health import HEALTH, WorkerHealth
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.call_cache import StoredAnswer
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import FileText, TextFormat

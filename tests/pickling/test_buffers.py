@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.functions import load_functions
+from map_reduce.execution.user_code.functions import load_functions
 from map_reduce.job import Job
 from map_reduce.pickling import arrival, buffers
 from map_reduce.shipping import functions

@@ -34,7 +34,7 @@ from map_reduce.errors import (
     InputTypeError,
     InputUnreadableError,
 )
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Csv, JsonArray
 from map_reduce.job import Job, Options
 from map_reduce.messages import (

@@ -11,7 +11,7 @@ import pytest
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText, Split
 from map_reduce.readers import line_counts, split_reader

@@ -23,8 +23,8 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput, describe_record
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
 from map_reduce.readers.storage.compressed_files import detect_compression

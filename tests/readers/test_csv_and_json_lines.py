@@ -19,8 +19,8 @@ from reader_helpers import records, shrink
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput, describe_record
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.csv import rows as csv_rows

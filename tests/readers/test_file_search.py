@@ -26,7 +26,7 @@ from map_reduce.client.inputs.discovery.search import FileSearch
 from map_reduce.client.inputs.files.text_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines, Parquet, WholeFiles
 from map_reduce.readers.storage.store import RemoteStore
 

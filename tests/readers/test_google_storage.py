@@ -20,7 +20,7 @@ from map_reduce.client.results import store_manifest
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.readers.storage import connections, range_reader, uploads
 

@@ -36,8 +36,8 @@ from map_reduce.errors import (
     InputUnreadableError,
     OutputError,
 )
+from map_reduce.execution.outputs.result_writer import TextWriter
 from map_reduce.execution.pipeline.staging import UPLOAD_BYTES_MIN, StagingWriter
-from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.files import Csv
 from map_reduce.messages import Split, Storage
 from map_reduce.readers.storage import connections, range_reader, timeouts, uploads

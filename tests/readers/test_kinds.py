@@ -13,8 +13,8 @@ import map_reduce
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import INPUT_FORMATS, Files, TableOfAnyKind
 from map_reduce.readers.text.lines import Undecodable
 

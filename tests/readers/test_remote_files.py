@@ -40,7 +40,7 @@ from map_reduce.errors import (
     InputMissingError,
     InputUnreadableError,
 )
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
 from map_reduce.readers import split_reader

@@ -17,7 +17,7 @@ from map_reduce import Parquet
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.readers.storage import connections, timeouts
 from map_reduce.readers.tables import files, rows
 from map_reduce.util.user_warnings import warn

@@ -20,7 +20,7 @@ from map_reduce import Parquet, ServerInterface
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.errors import InputChangedError
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.messages.splits import FileText, TextFormat
 from map_reduce.readers.storage.range_reader import RemoteFile
 from map_reduce.readers.storage.shared_ranges import SharedRanges

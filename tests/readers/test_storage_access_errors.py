@@ -14,7 +14,7 @@ from map_reduce import Files, Options, ServerInterface
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import CredentialsError, MapReduceWarning
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 
 pytestmark = pytest.mark.long
 

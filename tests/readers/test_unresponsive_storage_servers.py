@@ -20,7 +20,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputUnreadableError, OutputError
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.messages import FileText, TextFormat
 from map_reduce.readers.storage import connections, remote, timeouts
 

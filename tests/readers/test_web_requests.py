@@ -17,7 +17,7 @@ from store_servers import SECRET, WebServer, closing_store_connections, web_serv
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import InputChangedError, InputUnreadableError
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.readers.storage import range_reader, store, timeouts
 from map_reduce.readers.storage.remote import read_remote_file

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.user_code.functions import LoadedFunctions, assemble_functions
 from map_reduce.pickling.job_functions import JobFunctions
 
 

@@ -11,7 +11,7 @@ from urllib.error import HTTPError, URLError
 
 import pytest
 
-from map_reduce.execution.error_causes import Fault, classify
+from map_reduce.execution.diagnostics.error_causes import Fault, classify
 
 
 def fail(error):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.execution import script_imports
+from map_reduce.execution.user_code import script_imports
 from map_reduce.pickling import PROCESS
 from map_reduce.shipping.installed_imports import list_modules_for_workers
 

@@ -10,8 +10,8 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.reduce import file_writers, output_writer
-from map_reduce.execution.reduce.formatting import FormattingReduce, create_result_writer
+from map_reduce.execution.outputs import file_writers, result_writer
+from map_reduce.execution.outputs.formatting import FormattingReduce, create_result_writer
 
 
 def written(folder: Path, *parts: dict[Any, Any]) -> Any:
@@ -36,7 +36,7 @@ def written(folder: Path, *parts: dict[Any, Any]) -> Any:
 def test_parts_with_different_columns_are_merged_into_one_schema(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline_bytes_max: int
 ) -> None:
-    monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", inline_bytes_max)
+    monkeypatch.setattr(result_writer, "INLINE_BYTES_MAX", inline_bytes_max)
     monkeypatch.setattr(file_writers, "INLINE_BYTES_MAX", inline_bytes_max)
     table = written(tmp_path, {"a": 1, "b": None}, {"c": 2.5}, {"d": {"x": "y"}})
     assert table.to_pydict() == {

@@ -33,7 +33,7 @@ from map_reduce.client.inputs.sampling.key_ranges import sample_frame_rows
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import ConfigError, InputError, OutputError
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Parquet
 from map_reduce.readers.tables import rows as tables
 from map_reduce.readers.text.lines import Undecodable
@@ -350,8 +350,8 @@ import sys
 from map_reduce.client.inputs.describe import describe_input as read_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits as file_plan
 from map_reduce.files import Parquet
-from map_reduce.execution.batch_reader import read_batches
-from map_reduce.execution.batch_reader import read_batches as batches_of
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches as batches_of
 
 class NoPandas:
     def find_spec(self, name, *rest):

@@ -15,7 +15,7 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce.errors import OutputError
-from map_reduce.execution.reduce.file_writers import open_file_writer
+from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.writers import arrow_table, items, short_parts
 from map_reduce.writers.cell_checks import is_known_to_fit_arrow
 from map_reduce.writers.columns import PIPELINE

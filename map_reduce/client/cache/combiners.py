@@ -5,8 +5,12 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from map_reduce import reducers
-from map_reduce.execution.functions import assemble_functions, has_optional_combiner, sums_values
-from map_reduce.execution.map.counting import CountingMap
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.execution.user_code.functions import (
+    assemble_functions,
+    has_optional_combiner,
+    sums_values,
+)
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.job import Cache
 from map_reduce.messages.entry_names import SUMMED

@@ -46,6 +46,7 @@ _CALLERS = (
     "map_reduce.cli",
     "map_reduce.client.history",
     "map_reduce.execution.loops",
+    "map_reduce.execution.operations",
     "map_reduce.execution.pipeline",
     "map_reduce.util",
     "asyncio",

@@ -17,7 +17,7 @@ from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
-from map_reduce.execution.error_text import has_operand_parameter_names
+from map_reduce.execution.diagnostics.error_text import has_operand_parameter_names
 from map_reduce.execution.pipeline import folding, plan
 from map_reduce.util import bytecode
 from map_reduce.util.user_warnings import warn

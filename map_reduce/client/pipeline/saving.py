@@ -25,9 +25,9 @@ from map_reduce.client.results.staged_files import (
     remove_staging,
 )
 from map_reduce.errors import ClusterError, JobLostError, NoNodeError, Unreachable
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_custom_header
-from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages import OutputPart, PartSpan, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.readers.storage.local import is_address

@@ -45,7 +45,7 @@ class Reason(NamedTuple):
 def find_job_reason(job: Job, progress: Progress) -> Reason | None:
     """Return why a ``startup`` job's map tasks are not divided, or None if they are."""
     # Imported lazily, to keep startup fast.
-    from map_reduce.execution.functions import reducers_depend_on_boundaries
+    from map_reduce.execution.user_code.functions import reducers_depend_on_boundaries
 
     if progress.map_tasks_total == 1 and not (job.sort or job.options.cache):
         return Reason(

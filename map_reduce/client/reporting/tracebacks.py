@@ -44,7 +44,7 @@ def wants_full_tracebacks() -> bool:
 def remove_library_frames(error: BaseException) -> None:
     """Remove all but the user's frames from the tracebacks of an exception and its causes."""
     # Imported lazily, because it is only needed after an error.
-    from map_reduce.execution.error_text import exception_chain, user_frames
+    from map_reduce.execution.diagnostics.error_text import exception_chain, user_frames
 
     if wants_full_tracebacks():
         return

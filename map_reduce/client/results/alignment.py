@@ -13,9 +13,9 @@ from pathlib import Path
 
 from map_reduce.client.results.staged_files import Outlines
 from map_reduce.errors import OutputError
+from map_reduce.execution.outputs.csv_files import read_csv_header, rewrite_csv, unpack
+from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
 from map_reduce.execution.pipeline.staging import to_custom_header
-from map_reduce.execution.reduce.csv_files import read_csv_header, rewrite_csv, unpack
-from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
 from map_reduce.messages import OutputPart
 from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.columns import (

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.errors import OutputError, shortened
-from map_reduce.execution.reduce.csv_files import (
+from map_reduce.execution.outputs.csv_files import (
     read_csv_header,
     read_raw_row,
     rewrite_csv,

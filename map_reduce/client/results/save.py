@@ -22,8 +22,8 @@ from map_reduce.client.results.folder import replace_with_copy
 from map_reduce.client.results.publishing import Destination
 from map_reduce.errors import OutputError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.reduce.file_writers import CsvWriter, open_file_writer
-from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.outputs.file_writers import CsvWriter, open_file_writer
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps

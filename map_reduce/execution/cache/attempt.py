@@ -38,11 +38,11 @@ from map_reduce.execution.cache.outputs import (
     PartialOutputWriter,
     SegmentJoiner,
 )
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map.counting import CountingMap
-from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.skipping.record_file import BadRecordFile
-from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.execution.tracking.progress import ProgressTracker, return_none
+from map_reduce.execution.tracking.work_stealing import RecordWindow
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.cache import CachedRange, CachedSplit
 from map_reduce.messages.entry_names import SUMMED, OutputName
 from map_reduce.messages.local_files import LocalEntry, LocalInput

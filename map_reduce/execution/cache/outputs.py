@@ -10,10 +10,10 @@ from typing import Any, NamedTuple, Protocol
 
 from map_reduce.errors import BadPairError
 from map_reduce.execution.cache.output_file import read_pairs, read_segments
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.output_writer import MapOutputWriter
-from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import are_plain, assign_partitions, hash_keys
 from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums

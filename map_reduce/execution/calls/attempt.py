@@ -26,9 +26,9 @@ from map_reduce.errors import (
     TaskTimeoutError,
     UserCodeError,
 )
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import ALL_RECORDS, Batch, record_origin
 from map_reduce.execution.calls.batch_calls import BatchCall
+from map_reduce.execution.calls.batch_search import BadItemSearch, CulpritSearch
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem, ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
@@ -44,14 +44,14 @@ from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.shared_results import UsedResultIds
-from map_reduce.execution.error_causes import is_inline_interruption
-from map_reduce.execution.error_text import format_error, sanitize_text
+from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
+from map_reduce.execution.diagnostics.error_text import format_error, sanitize_text
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsMovedError, UserCodeFailure
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.operations.record_steps import SEPARATION_HINT
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.skipping.batch_search import BadItemSearch, CulpritSearch
-from map_reduce.execution.skipping.record_steps import SEPARATION_HINT
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput

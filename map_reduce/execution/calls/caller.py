@@ -27,9 +27,9 @@ from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
-from map_reduce.execution.error_causes import is_connection_error
-from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.diagnostics.error_causes import is_connection_error
+from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import INITIAL_ERRORS_MAX, Allowance, CallStatus
 from map_reduce.messages.tally import Failures
 from map_reduce.util.job_local import is_in_script

@@ -1,7 +1,8 @@
 """Schedules the calls of one map attempt on the event loop (see also ``caller.py``).
 
 If the attempt is preempted, no more records are admitted ahead of the map loop. Once the loop has
-caught up, the remaining records are released as in any attempt (``execution/work_stealing.py``).
+caught up, the remaining records are released as in any attempt
+(``execution/tracking/work_stealing.py``).
 """
 
 from __future__ import annotations
@@ -14,6 +15,11 @@ from typing import NamedTuple
 
 from map_reduce.errors import JobCancelledError
 from map_reduce.execution.calls.batch_calls import BatchCall
+from map_reduce.execution.calls.batch_search import (
+    BadItemSearch,
+    CulpritSearch,
+    check_failed_batch,
+)
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker
@@ -23,14 +29,9 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsMovedError
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.skipping.batch_search import (
-    BadItemSearch,
-    CulpritSearch,
-    check_failed_batch,
-)
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.tally import Failures
 

@@ -24,7 +24,7 @@ class DryRunPlaceholder(NamedTuple):
 
 
 class FailedItem(NamedTuple):
-    """Placeholder for a failed item among a batch's results (see ``skipping/batch_search.py``)."""
+    """Placeholder for a failed item among a batch's results (see ``calls/batch_search.py``)."""
 
     error: BaseException
 

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.execution.calls.invocation import ResultOrError
-from map_reduce.execution.error_causes import is_inline_interruption
+from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.system import signals
 from map_reduce.system.clocks import unpatched_monotonic

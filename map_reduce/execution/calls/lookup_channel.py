@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens, msgpack_decoder
 from map_reduce.messages.call_cache import AnswerKey, FindCallResults, StoredAnswer
 

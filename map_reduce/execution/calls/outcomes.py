@@ -13,14 +13,14 @@ from map_reduce.counters import Origin
 from map_reduce.errors import CounterError, FunctionError, shown
 from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.execution.calls.printing import Printed
-from map_reduce.execution.error_causes import Fault, classify, is_inline_interruption
-from map_reduce.execution.error_text import (
+from map_reduce.execution.diagnostics.error_causes import Fault, classify, is_inline_interruption
+from map_reduce.execution.diagnostics.error_text import (
     RECORD_CHARACTERS_MAX,
     exception_chain,
     format_error,
     sanitize_text,
 )
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord
 from map_reduce.pickling import dumps

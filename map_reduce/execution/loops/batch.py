@@ -14,12 +14,12 @@ from typing import Any
 
 from map_reduce import reducers
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.loops.early_results import EarlyResults
 from map_reduce.execution.loops.function import LoopFunction, seed_path_of_item
 from map_reduce.execution.pipeline.outputs import ItemWriter
-from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.tracking.early_results import EarlyResults
+from map_reduce.execution.tracking.progress import ProgressTracker, TraceRecord
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import MapWork, StartAttempt
 from map_reduce.util.size_meter import SizeMeter
 

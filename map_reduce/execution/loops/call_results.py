@@ -8,18 +8,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.errors import BadPairError, MapReduceError, TaskTimeoutError
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.calls.invocation import CallTimeoutError
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.failures import UserCodeFailure, to_failed_outcome
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.outputs.result_writer import INLINE_BYTES_MAX
 from map_reduce.execution.pipeline.outputs import ItemWriter
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.reduce.output_writer import INLINE_BYTES_MAX
 from map_reduce.execution.step_failures import StepFailure
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.call_streams import ItemOutcome, LaneItem
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.identifiers import UNCHECKED

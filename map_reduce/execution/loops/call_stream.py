@@ -37,14 +37,14 @@ from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.printing import divert_streams
 from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
-from map_reduce.execution.error_text import format_error, format_value
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.diagnostics.error_text import format_error, format_value
 from map_reduce.execution.loops.call_results import ReceivedItem, ResponseBuilder
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
 from map_reduce.execution.loops.outbox import CallStreamOutbox
-from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.task_view import TaskView
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions
+from map_reduce.execution.user_code.task_view import TaskView
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.call_streams import FeedLane, LaneAnswers
 from map_reduce.messages.calls import CallStatus

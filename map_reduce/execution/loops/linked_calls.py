@@ -20,8 +20,8 @@ from map_reduce.execution.calls.lookup_channel import LookupChannel
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.loops.call_results import ReceivedItem
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.serialization import dumps
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_cache import AnswerKey, is_script_digest
 from map_reduce.messages.call_streams import FeedLane

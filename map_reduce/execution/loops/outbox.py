@@ -16,7 +16,7 @@ from pathlib import Path
 from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.printing import write_printed
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswers
 from map_reduce.messages.tally import Tally

@@ -20,15 +20,15 @@ from typing import Any
 
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError, shown
-from map_reduce.execution.error_causes import is_inline_interruption
-from map_reduce.execution.error_text import (
+from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
+from map_reduce.execution.diagnostics.error_text import (
     RECORD_CHARACTERS_MAX,
     explain_limit,
     format_error,
     sanitize_text,
     user_frames,
 )
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.call_results import CallResultPickler
 from map_reduce.pickling.exceptions import pickle_exception

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from itertools import repeat
 from typing import Any
 
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.map.collectors.contract import Collector
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.readers.columns.cells import AggregateFields
 from map_reduce.reducers.columns import condense_aggregates
 from map_reduce.reducers.figures import FiguresReducer

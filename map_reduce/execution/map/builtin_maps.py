@@ -22,18 +22,18 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from map_reduce import maps
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.collectors.contract import RestartNeeded
 from map_reduce.execution.map.collectors.sums import SumTableCollector
-from map_reduce.execution.map.counting import CountingMap
-from map_reduce.execution.progress import BatchProgress, ProgressTracker
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.shuffle.tables import SumTable
+from map_reduce.execution.tracking.progress import BatchProgress, ProgressTracker
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import HEAVY_S
 from map_reduce.util.native import compiled, lines_of
 
 if TYPE_CHECKING:
-    from map_reduce.execution.text_batches import TextChunk
+    from map_reduce.execution.inputs.text_batches import TextChunk
 
 FIRST_CHECK_LINES, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
 """Initial and maximum number of lines between two memory checks."""

@@ -16,10 +16,10 @@ from collections.abc import Iterator
 from itertools import chain, repeat
 from typing import Any
 
-from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.collectors.contract import Collector
 from map_reduce.execution.map.collectors.sums import SumDictCollector, SumTableCollector
-from map_reduce.execution.map.counting import CountingMap
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.maps import Fields
 from map_reduce.readers.columns.cells import AggregateFields, ScannedRows, decode_cell
 from map_reduce.reducers import Reducer

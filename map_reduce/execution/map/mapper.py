@@ -8,7 +8,7 @@ At its core is the loop that a programmer would write by hand::
 ``add`` is the collector's C function (``collectors/``), and takes a list of plain pairs. At the
 first result of another kind, such as a generator, the rest of the batch becomes a single *stream*
 of pairs. A stream is added in chunks, so memory is checked even while one record emits a million
-pairs. The steps of a pipeline turn every batch into such a stream (``pipeline/fusion.py``).
+pairs. The steps of a pipeline turn every batch into such a stream (``operations/fusion.py``).
 
 Everything else happens between batches or chunks: checking memory, spilling, combining, and
 switching collectors. Batch and chunk sizes adapt to memory growth (:class:`BatchSizer`). Skipping
@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 from map_reduce.counters import TaskFunction
 from map_reduce.errors import BadPairError
 from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
+from map_reduce.execution.inputs.cursor import BatchEndedEarly, SplitCursor
 from map_reduce.execution.map.collectors.contract import (
     Collector,
     CollectorContext,
@@ -36,11 +37,10 @@ from map_reduce.execution.map.collectors.contract import (
     RestartNeeded,
 )
 from map_reduce.execution.map.collectors.general import EARLY_PAIRS_MIN, GroupCollector
-from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
-from map_reduce.execution.map.map_errors import NO_PAIR, PAIR_TYPES, map_failure
-from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.step_failures import StepFailure
+from map_reduce.execution.tracking.progress import ProgressTracker, return_none
+from map_reduce.execution.user_code.map_errors import NO_PAIR, PAIR_TYPES, map_failure
 from map_reduce.readers.columns.cells import ScannedRows
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.errors import BadPairError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import canonical_form

@@ -31,12 +31,12 @@ from typing import Any
 
 from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.error_text import format_value
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.lifecycle import start_task
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import UnsortableKeys, compare_with_itself
 from map_reduce.execution.shuffle.serialization import dump_lists
+from map_reduce.execution.user_code.functions import LoadedFunctions
+from map_reduce.execution.user_code.lifecycle import start_task
 from map_reduce.messages.work import BOUNDS_BYTES_MAX, Sampled
 from map_reduce.system import signals
 from map_reduce.util.ordering import IncomparableError, in_order

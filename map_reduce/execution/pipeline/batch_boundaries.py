@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from map_reduce.execution.pipeline import fusion
-from map_reduce.execution.pipeline.fusion import ItemChain
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.fusion import ItemChain
 from map_reduce.execution.pipeline.plan import keep_batch
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.fingerprint import fingerprint_items

@@ -13,7 +13,8 @@ from inspect import getattr_static
 from types import FunctionType, MethodType
 from typing import Any
 
-from map_reduce.execution.pipeline import fusion, plan
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.pipeline import plan
 from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 

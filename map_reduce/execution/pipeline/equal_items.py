@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.execution.calls.function import FailedItem
-from map_reduce.execution.pipeline import fusion, placed_items, plan
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed, without_place
-from map_reduce.execution.progress import RecordSource
+from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.pickling import dumps
 

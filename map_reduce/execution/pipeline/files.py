@@ -1,4 +1,4 @@
-"""Encodes a task's items for the writers in ``execution/reduce/file_writers.py``."""
+"""Encodes a task's items for the writers in ``execution/outputs/file_writers.py``."""
 
 from __future__ import annotations
 

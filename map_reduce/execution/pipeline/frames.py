@@ -19,11 +19,11 @@ from typing import Any
 import pyarrow as pa
 
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.pipeline import fusion
-from map_reduce.execution.pipeline.current_step import ROWS_READ
-from map_reduce.execution.pipeline.fusion import ItemChain, ItemFunction
-from map_reduce.execution.pipeline.returned_frames import as_frame_or_items
-from map_reduce.execution.skipping.record_steps import StepCount
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.current_step import ROWS_READ
+from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
+from map_reduce.execution.operations.record_steps import StepCount
+from map_reduce.execution.operations.returned_frames import as_frame_or_items
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.readers.tables.arrow_values import simplify
 from map_reduce.util.schema import UNKNOWN, Schema

@@ -23,17 +23,17 @@ from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.batches import KEY_UNIT, MapArguments
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
-from map_reduce.execution.map.map_errors import RejectedPair
 from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.pipeline.outputs import PairWriter, SamplingWriter
 from map_reduce.execution.pipeline.side_inputs import read_sample
+from map_reduce.execution.pipeline.staged_functions import StagedFunctions, StageTask
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
 from map_reduce.execution.skipping.map_wrappers import check_pair
-from map_reduce.execution.stages import StagedFunctions, StageTask
+from map_reduce.execution.user_code.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.user_code.map_errors import RejectedPair
 from map_reduce.pickling.job_functions import JobFunctions
 
 if TYPE_CHECKING:

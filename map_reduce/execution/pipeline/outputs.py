@@ -15,8 +15,9 @@ from typing import Any, BinaryIO
 from msgspec.structs import replace
 
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.pipeline.fragments import load_fragments
 from map_reduce.execution.pipeline.packing import (
     PackedItems,
@@ -25,7 +26,6 @@ from map_reduce.execution.pipeline.packing import (
     unpack_items,
 )
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.serialization import (
     dump_lists,
     dumps,

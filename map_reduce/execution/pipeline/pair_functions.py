@@ -13,9 +13,9 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any
 
-from map_reduce.execution.map.map_errors import PAIR_TYPES, explain_bad_pair
 from map_reduce.execution.pipeline.plan import PlanFunction
 from map_reduce.execution.shuffle.serialization import SCALARS, dumps
+from map_reduce.execution.user_code.map_errors import PAIR_TYPES, explain_bad_pair
 from map_reduce.pickling import markers
 from map_reduce.util.native import compiled
 

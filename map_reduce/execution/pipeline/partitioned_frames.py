@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from map_reduce.execution.pipeline.fusion import ItemChain, ItemPairs
+from map_reduce.execution.operations.fusion import ItemChain, ItemPairs
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.writers.arrow_rows import ArrowRows
 

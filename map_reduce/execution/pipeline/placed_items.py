@@ -11,14 +11,15 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from map_reduce.counters import counter, counting
-from map_reduce.execution.pipeline import fusion, plan
-from map_reduce.execution.pipeline.fusion import ItemFunction
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.fusion import ItemFunction
+from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.joins import join_key_function
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.places import digest_string, seed_path_of_key
-from map_reduce.execution.progress import RecordSource
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder
+from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.util.harmless import is_flat
 
 RESULTS_PER_SEED = 1 << 12

@@ -7,7 +7,7 @@ selected columns. The calls are therefore identical to those of a ``map`` over t
 from __future__ import annotations
 
 from map_reduce.execution.calls.function import FailedItem
-from map_reduce.execution.pipeline.fusion import ItemFunction
+from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.pipeline.plan import CallItems, ResultRule
 

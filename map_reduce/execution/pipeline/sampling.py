@@ -13,7 +13,7 @@ from typing import Any
 from map_reduce.execution.pipeline.plan import SampleItems
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.places import digest_string
-from map_reduce.execution.progress import RecordSource
+from map_reduce.execution.tracking.progress import RecordSource
 
 _DIGEST_BYTES = 8
 

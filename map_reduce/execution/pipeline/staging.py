@@ -28,11 +28,11 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.pipeline import partitions, plan
 from map_reduce.execution.pipeline.program import PipelineProgram
-from map_reduce.execution.reduce.output_writer import ResultWriter
-from map_reduce.execution.stages import StageTask
+from map_reduce.execution.pipeline.staged_functions import StageTask
+from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.storage.local import is_address
@@ -214,7 +214,7 @@ def _apply_header(
     if header is None or look_up_format(part.form).kind != "csv":
         return part, None
     # Imported lazily, to avoid importing csv for other formats.
-    from map_reduce.execution.reduce import csv_files
+    from map_reduce.execution.outputs import csv_files
     from map_reduce.writers.csv_results import FileColumns
 
     columns = part.columns or columns_from_names(csv_files.read_csv_header(path, part.packing))
@@ -234,7 +234,7 @@ def _make_file_excerpt(path: Path, part: OutputPart) -> bytes:
     The excerpt is a Parquet file's footer, a CSV file's first row, or any other file's first byte.
     """
     # Imported lazily, because it imports csv.
-    from map_reduce.execution.reduce import csv_files
+    from map_reduce.execution.outputs import csv_files
 
     kind = look_up_format(part.form).kind
     with open(path, "rb") as file:

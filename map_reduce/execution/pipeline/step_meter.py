@@ -7,9 +7,9 @@ another part of the same step::
     read ─▶ filter ─▶ keys ─▶ stored ─▶ ties ─▶ shuffle ─▶ map
             step 1    └──────────── step 2 ───────────┘    step 3
 
-The operations count their own results (``fusion.py``). Time is sampled (``profiler.py``). Each
-sample is attributed to the innermost operation on the stack, or else to the stage's input or
-output.
+The operations count their own results (``operations/fusion.py``). Time is sampled
+(``profiler.py``). Each sample is attributed to the innermost operation on the stack, or else to the
+stage's input or output.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from types import FrameType
 from msgspec.structs import replace
 
 from map_reduce.errors import shortened
+from map_reduce.execution.operations.current_step import ROWS_READ, find_running_label
+from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.current_step import ROWS_READ, find_running_label
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.execution.skipping.record_steps import StepCount
 from map_reduce.messages.tally import StepFigures
 from map_reduce.messages.work import Counts
 from map_reduce.util.redaction import redact_links

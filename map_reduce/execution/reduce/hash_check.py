@@ -6,7 +6,7 @@ Otherwise, equal keys could end up in different partitions, and would not be red
 from __future__ import annotations
 
 from map_reduce.errors import BadKeyError, ConfigError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.keys import PLAIN, fingerprint_keys, is_plain_fingerprint
 from map_reduce.execution.shuffle.segments import FINGERPRINT_MODULUS, Segment, SegmentHeader

@@ -36,7 +36,7 @@ from itertools import accumulate, chain, islice, repeat
 from types import FrameType
 from typing import Any, NoReturn, SupportsIndex
 
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.shuffle.serialization import estimate_fitting_count
 from map_reduce.execution.shuffle.value_file import ValueChunk, ValueFile, ValuesVersion
 

@@ -12,7 +12,7 @@ import functools
 from typing import Any, NamedTuple
 
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.error_text import format_value, user_frames
+from map_reduce.execution.diagnostics.error_text import format_value, user_frames
 from map_reduce.execution.failures import UserCodeFailure
 
 _METHODS = frozenset(("__eq__", "__ne__", "__hash__", "__lt__", "__le__", "__gt__", "__ge__"))

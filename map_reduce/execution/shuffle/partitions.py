@@ -13,7 +13,7 @@ from itertools import accumulate, chain, pairwise
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, hash_keys
 from map_reduce.execution.shuffle.pairs import Pairs, count_sorted_keys

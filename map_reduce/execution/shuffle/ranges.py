@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any, Protocol
 
 from map_reduce.errors import BadKeyError
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.step_failures import StepLabel

@@ -1,6 +1,6 @@
 """Runs the per-record steps of a map function, and skips the records that fail.
 
-These steps are called the *head* of the function (see ``record_steps.py``).
+These steps are called the *head* of the function (see ``operations/record_steps.py``).
 
 A record's items are buffered until the record has finished. If a step raises, the items are
 discarded, the record's counter increments are rolled back, and a new stream resumes at the next
@@ -21,26 +21,26 @@ from traceback import clear_frames
 from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import UnreadableInput
-from map_reduce.execution.error_causes import Fault
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.error_text import format_value
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
-from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.map_errors import map_failure
-from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
-from map_reduce.execution.pipeline.lazy_rows import keep_lazy
-from map_reduce.execution.progress import ProgressTracker, TraceRecord
-from map_reduce.execution.shuffle.values_in_use import has_mutable_values
-from map_reduce.execution.skipping.buffer_limit import BufferLimit
-from map_reduce.execution.skipping.map_wrappers import trace_head
-from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
-from map_reduce.execution.skipping.record_steps import (
+from map_reduce.execution.inputs.cursor import SplitCursor
+from map_reduce.execution.operations.fusion import ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.operations.lazy_rows import keep_lazy
+from map_reduce.execution.operations.record_steps import (
     ItemSkipper,
     MapSections,
     estimate_sibling_items,
 )
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values
+from map_reduce.execution.skipping.buffer_limit import BufferLimit
+from map_reduce.execution.skipping.map_wrappers import trace_head
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.progress import ProgressTracker, TraceRecord
+from map_reduce.execution.user_code.map_errors import map_failure
 from map_reduce.messages.tally import BadRecord
 from map_reduce.readers.text.lines import Undecodable
 from map_reduce.util.native import kinds_of

@@ -7,17 +7,17 @@ from itertools import chain, islice
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.error_text import format_value
-from map_reduce.execution.lifecycle import start_task
-from map_reduce.execution.map.counting import CountingMap, replace_values_with_one
-from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.map_errors import NO_PAIR, PAIR_TYPES, RejectedPair, map_failure
-from map_reduce.execution.progress import TraceRecord
+from map_reduce.execution.diagnostics.error_text import format_value
+from map_reduce.execution.inputs.cursor import SplitCursor
+from map_reduce.execution.operations.record_steps import DivisibleMap, MapSections
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.ranges import compare_with_itself
 from map_reduce.execution.shuffle.serialization import SCALARS, explain_unpicklable, pickling_error
-from map_reduce.execution.skipping.record_steps import DivisibleMap, MapSections
+from map_reduce.execution.tracking.progress import TraceRecord
+from map_reduce.execution.user_code.counting import CountingMap, replace_values_with_one
+from map_reduce.execution.user_code.lifecycle import start_task
+from map_reduce.execution.user_code.map_errors import NO_PAIR, PAIR_TYPES, RejectedPair, map_failure
 
 CHECK_CHUNK_SIZE = 1 << 8
 

@@ -15,9 +15,10 @@ The following are skipped:
 - a record or key that took down the process of an earlier attempt (``Skipping.known``). It is not
   processed again.
 
-A problem with the node, such as a missing package, skips nothing (``execution/error_causes.py``).
-Errors that the record or the node can have caused need confirmation (``unconfirmed_failures.py``).
-A failure in a broken worker skips nothing either (``execution/worker_health.py``).
+A problem with the node, such as a missing package, skips nothing
+(``execution/diagnostics/error_causes.py``). Errors that the record or the node can have caused need
+confirmation (``unconfirmed_failures.py``). A failure in a broken worker skips nothing either
+(``execution/diagnostics/worker_health.py``).
 
 After a join or a ``rebalance()``, a single item can fail independently of its record
 (``execution/pipeline/separate_items.py``). Each such item is reported, but their record or key
@@ -38,13 +39,13 @@ from enum import IntEnum
 from msgspec.structs import replace
 
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError, shortened
-from map_reduce.execution.batches import UnreadableInput
-from map_reduce.execution.error_causes import Fault
+from map_reduce.execution.batches import TaskInput, UnreadableInput
+from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.worker_health import HEALTH, can_break_worker
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
-from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason, TaskInput
-from map_reduce.execution.skipping.record_steps import ItemSkipper
+from map_reduce.execution.operations.record_steps import ItemSkipper
+from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason
 from map_reduce.execution.skipping.unconfirmed_failures import UnconfirmedFailureTracker
-from map_reduce.execution.worker_health import HEALTH, can_break_worker
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,

@@ -9,12 +9,11 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO
 
-from map_reduce.counters import Origin
 from map_reduce.errors import InputEncodingError, InputUnreadableError
-from map_reduce.execution.batches import UnreadableInput
-from map_reduce.execution.error_text import format_error, sanitize_text
+from map_reduce.execution.batches import TaskInput, UnreadableInput
+from map_reduce.execution.diagnostics.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalEntry
 from map_reduce.messages.tally import BadRecord, Suspect
@@ -22,14 +21,6 @@ from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
     from map_reduce.pickling import skipped_records
-
-
-class TaskInput(NamedTuple):
-    """The arguments of a map or reduce call. For a map call, this includes the record's origin."""
-
-    key: Any
-    value: Any
-    origin: Origin | None = None
 
 
 SkipReason = UserCodeFailure | Suspect | None

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any
 
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.splits import Split
 
 
@@ -32,7 +32,7 @@ class Rereader:
         sizer: BatchSizer,
     ) -> None:
         # Imported lazily, because it loads the file readers.
-        from map_reduce.execution.cache.reader import ResumingReader
+        from map_reduce.execution.inputs.resuming_reader import ResumingReader
 
         self._split = split
         self._tracker = tracker

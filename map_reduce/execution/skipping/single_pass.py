@@ -23,11 +23,11 @@ from traceback import clear_frames
 from typing import Any
 
 from map_reduce.counters import TaskFunction
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
-from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.map_errors import map_failure
-from map_reduce.execution.pipeline.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
-from map_reduce.execution.progress import BATCH_PHASE
+from map_reduce.execution.inputs.cursor import SplitCursor
+from map_reduce.execution.operations.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.good_records import (
     GoodRecords,
@@ -36,10 +36,10 @@ from map_reduce.execution.skipping.good_records import (
     SkipReport,
 )
 from map_reduce.execution.skipping.policy import CheckLevel
-from map_reduce.execution.skipping.record_steps import MapSections
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.progress import BATCH_PHASE
+from map_reduce.execution.user_code.map_errors import map_failure
 
 WAITING_REPORTS_MAX = 100
 """Maximum number of bad-record reports to defer until their group ends, to preserve order."""

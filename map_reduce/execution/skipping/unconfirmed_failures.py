@@ -4,7 +4,7 @@ Some errors, such as an OSError, can be caused by the record, the process or the
 no other node, a second try of the record confirms the failure, provided that the process still
 works afterwards. Otherwise the attempt continues without the record, so that one pass finds all
 such records, and then reports their identifiers. They are reported along with the output if probes
-can confirm them (``probe.py``), and otherwise as a failure of the attempt.
+can confirm them (``map/probe.py``), and otherwise as a failure of the attempt.
 
 The master decides which of them can be skipped (``scheduling/jobs/bad_record_evidence.py``).
 """
@@ -12,7 +12,7 @@ The master decides which of them can be skipped (``scheduling/jobs/bad_record_ev
 from __future__ import annotations
 
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.error_causes import Fault, is_connection_error
+from map_reduce.execution.diagnostics.error_causes import Fault, is_connection_error
 from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest, Unconfirmed

@@ -11,7 +11,7 @@ slow attempt *releases* the records that it has not started::
     reassigned       |0|1|2|3|4 5 6 7 8 9 10 11|    the rest is split as workers become free
 
 - The worker decides **whether** to release records, since it can measure its own speed
-  (``execution/work_stealing.py``).
+  (``execution/tracking/work_stealing.py``).
 - This module, in the job's master, decides **how many** records each later task gets: enough to
   justify a task's overhead, but only a small fraction of the remaining records per slot. Tasks
   therefore shrink towards the end, and all workers finish at about the same time (Polychronopoulos

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from map_reduce.dht.records.record import Birth
 from map_reduce.errors import ClusterError
 from map_reduce.execution.attempt import run_attempt
-from map_reduce.execution.batch_reader import read_batches
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.map.sort_sample import sample_bounds
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import SpillGauge
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.functions import LoadedFunctions, assemble_functions
 from map_reduce.messages import (
     AttemptId,
     BlockRef,

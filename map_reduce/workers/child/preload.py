@@ -55,6 +55,7 @@ def import_optional_modules() -> None:
 
     All workers forked afterwards share these modules. Earlier workers import them on demand.
     """
+    import map_reduce.execution.inputs.text_batches
     import map_reduce.execution.loops.batch
     import map_reduce.execution.map.collectors.part
     import map_reduce.execution.map.column_groups
@@ -63,7 +64,6 @@ def import_optional_modules() -> None:
     import map_reduce.execution.skipping.map_wrappers
     import map_reduce.execution.skipping.rereading
     import map_reduce.execution.skipping.single_pass
-    import map_reduce.execution.text_batches
     import map_reduce.pickling.log_settings
     import map_reduce.pickling.option_values
     import map_reduce.pickling.pickler

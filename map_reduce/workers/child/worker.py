@@ -36,8 +36,8 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from map_reduce.errors import ProtocolError
-from map_reduce.execution.error_text import sanitize_text
-from map_reduce.execution.functions import LoadedFunctions, open_functions, start_job
+from map_reduce.execution.diagnostics.error_text import sanitize_text
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.profiler import (
     PROFILE_INTERVAL_S,
     SAMPLE_INTERVAL_S,
@@ -45,10 +45,10 @@ from map_reduce.execution.profiler import (
     Profile,
     TimeSampler,
 )
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe, spill_threshold
-from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
+from map_reduce.execution.user_code.functions import LoadedFunctions, open_functions, start_job
 from map_reduce.messages.call_streams import LaneAnswers
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.tally import Skipping

@@ -13,7 +13,7 @@ from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.items import chunking
 from map_reduce.client.inputs.items.chunking import item_chunks
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
 from map_reduce.readers import line_counts

@@ -16,7 +16,7 @@ from map_reduce.client.inputs.inference.table_warnings import (
     warn_of_non_data_rows,
 )
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines
 
 ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"

@@ -7,7 +7,8 @@ from operator import itemgetter
 import pytest
 
 from map_reduce.counters import Origin, origin, providing_origins
-from map_reduce.execution.pipeline import fusion, placed_items, plan
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 

@@ -18,8 +18,8 @@ from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.pipeline.saving import save_parts
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import OutputError
-from map_reduce.execution.batch_reader import read_batches
-from map_reduce.execution.reduce.file_writers import open_file_writer
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.files import Csv, Files, JsonLines, Parquet
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import new_digest

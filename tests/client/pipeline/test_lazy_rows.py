@@ -9,7 +9,7 @@ import pytest
 from map_reduce import Parquet
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.util.native import compiled
 
 pa = pytest.importorskip("pyarrow")

@@ -4,8 +4,9 @@ from operator import itemgetter
 
 import pytest
 
-from map_reduce.execution.pipeline import fusion, joins, plan
-from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
+from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
+from map_reduce.execution.pipeline import joins, plan
 from map_reduce.execution.pipeline.side_inputs import JoinTable
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.util.native import compiled

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from map_reduce import Options, counter, reducers
-from map_reduce.execution.map import cursor
+from map_reduce.execution.inputs import cursor
 
 
 def spin(_):

@@ -168,7 +168,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
 
     def sharing(name, function):
         def call(*arguments):
-            from map_reduce.execution import work_stealing
+            from map_reduce.execution.tracking import work_stealing
 
             if os.getpid() != script:
                 work_stealing.should_release = lambda *_: False

@@ -17,7 +17,7 @@ from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.small_files import SMALL_FILE_BYTES, TaskFile, choose_joins
 from map_reduce.errors import MapReduceWarning
-from map_reduce.execution.reduce.file_writers import open_file_writer
+from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.messages import PartSpan
 from map_reduce.writers.columns import PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits

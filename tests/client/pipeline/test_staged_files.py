@@ -12,8 +12,8 @@ from map_reduce.cli.entry_point import main
 from map_reduce.client.pipeline import saving
 from map_reduce.client.results import staged_files
 from map_reduce.errors import ConfigError, MapError
+from map_reduce.execution.outputs.result_writer import TextWriter
 from map_reduce.execution.pipeline import staging
-from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages import Storage
 
 pytestmark = pytest.mark.workers

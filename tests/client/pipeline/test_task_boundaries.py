@@ -11,7 +11,7 @@ from map_reduce.execution.batches import Batch
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.pipeline.task_boundaries import shows_borders
-from map_reduce.execution.work_stealing import RecordWindow, RemainingRecords
+from map_reduce.execution.tracking.work_stealing import RecordWindow, RemainingRecords
 
 
 @pytest.mark.parametrize(

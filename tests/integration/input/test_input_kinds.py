@@ -25,7 +25,7 @@ from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.sampling.key_ranges import sample_file_lines
 from map_reduce.errors import ConfigError
-from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.messages import BlockRef, BlockText, Split
 
 ROOT = Path(__file__).parents[3]

@@ -14,7 +14,7 @@ from map_reduce import ServerInterface, reducers
 from map_reduce.cli import main
 from map_reduce.client.results.alignment import align_parts
 from map_reduce.errors import ConfigError, OutputError
-from map_reduce.execution.reduce.file_writers import open_file_writer
+from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.writers.arrow_table import build_table
 from map_reduce.writers.columns import JOB
 from map_reduce.writers.formats import result_encoder

@@ -8,7 +8,7 @@ import time
 import pytest
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
-from map_reduce.execution.reduce.partition_window import PartitionWindow
+from map_reduce.execution.tracking.partition_window import PartitionWindow
 from map_reduce.messages import PartItems
 from map_reduce.scheduling.jobs.split_coalescing import join_kept_parts
 from map_reduce.scheduling.jobs.tasks import StageTasks

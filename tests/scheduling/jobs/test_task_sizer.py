@@ -13,7 +13,11 @@ from dataclasses import dataclass
 import pytest
 from scheduling_fakes import job, member, scheduler_of
 
-from map_reduce.execution.work_stealing import FIRST_CHECK_S, is_worth_sharing, should_release
+from map_reduce.execution.tracking.work_stealing import (
+    FIRST_CHECK_S,
+    is_worth_sharing,
+    should_release,
+)
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,

@@ -13,7 +13,7 @@ from map_reduce.execution.map.collectors.contract import (
     reject_iterator,
     reject_list,
 )
-from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.util.native import compiled
 
 

@@ -16,9 +16,9 @@ from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
-from map_reduce.execution.error_text import exception_chain
+from map_reduce.execution.diagnostics.error_text import exception_chain
+from map_reduce.execution.diagnostics.worker_health import HEALTH, can_break_worker
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
-from map_reduce.execution.worker_health import HEALTH, can_break_worker
 from map_reduce.messages.tally import Skipping
 
 BATCH_PROBES_MAX = 4

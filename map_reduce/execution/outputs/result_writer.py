@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 from msgspec.structs import replace
 
 from map_reduce.errors import ReduceError, with_article
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.serialization import (
     PIECE_BYTES,

@@ -19,19 +19,24 @@ from map_reduce.execution.batches import (
     KEY_UNIT,
     Batch,
     MapArguments,
+    TaskInput,
     describe_record,
     is_numbered,
     record_key,
     record_origin,
 )
-from map_reduce.execution.error_text import format_value
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordSource, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
-from map_reduce.execution.skipping.record_file import TaskInput
 from map_reduce.execution.step_failures import StepFailure, StepLabel
-from map_reduce.execution.work_stealing import RemainingRecords
+from map_reduce.execution.tracking.progress import (
+    BatchProgress,
+    ProgressTracker,
+    RecordSource,
+    TraceRecord,
+)
+from map_reduce.execution.tracking.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split, is_keyed
 from map_reduce.readers.columns.cells import ScannedRows
 

@@ -12,20 +12,20 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
-from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput
-from map_reduce.execution.error_causes import Fault
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.map_errors import map_failure
+from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.map.mapper import BATCH_RECORDS_MAX
-from map_reduce.execution.progress import ProgressTracker, return_none
+from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.skipping.good_records import identify_record
 from map_reduce.execution.skipping.map_wrappers import start_steps
-from map_reduce.execution.skipping.record_steps import MapSections
-from map_reduce.execution.work_stealing import RecordWindow
-from map_reduce.execution.worker_health import HEALTH
+from map_reduce.execution.tracking.progress import ProgressTracker, return_none
+from map_reduce.execution.tracking.work_stealing import RecordWindow
+from map_reduce.execution.user_code.functions import LoadedFunctions
+from map_reduce.execution.user_code.map_errors import map_failure
 from map_reduce.messages.splits import Split
 from map_reduce.messages.work import Probed
 from map_reduce.readers.text.lines import Undecodable

@@ -6,9 +6,9 @@ import re
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError, MapError
-from map_reduce.execution.error_text import format_value, user_frames
+from map_reduce.execution.diagnostics.error_text import format_value, user_frames
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.shuffle.key_errors import find_key_method
 from map_reduce.execution.step_failures import StepFailure
 

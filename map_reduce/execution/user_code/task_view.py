@@ -7,7 +7,7 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages import names
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split, SplitGroup
@@ -61,7 +61,7 @@ class TaskView(RunningTask):
 
         Another task maps those lines.
         """
-        from map_reduce.execution.text_batches import read_text_chunks
+        from map_reduce.execution.inputs.text_batches import read_text_chunks
 
         skipped = 0
         lines = line - part.first_line

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 
-from map_reduce.execution.error_text import exception_chain
+from map_reduce.execution.diagnostics.error_text import exception_chain
 from map_reduce.pickling import PROCESS
 
 _UNUSABLE = (

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.text_batches import TextChunk
-from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.execution.inputs.text_batches import TextChunk
+from map_reduce.execution.tracking.work_stealing import RecordWindow
 
 
 class ResumingReader:

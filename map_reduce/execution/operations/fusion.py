@@ -22,14 +22,14 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
-from map_reduce.execution.pipeline.current_step import with_step_label
-from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
+from map_reduce.execution.operations.current_step import with_step_label
+from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
+from map_reduce.execution.operations.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
     has_mutable_values,
     objects_in_use,
 )
-from map_reduce.execution.skipping.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 
 ITEMS_AT_FIRST = 1 << 4
@@ -342,7 +342,7 @@ def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
     try:
         if not _is_frame(results):
             return None
-        from map_reduce.execution.pipeline.returned_frames import keep_in_arrow
+        from map_reduce.execution.operations.returned_frames import keep_in_arrow
 
         return keep_in_arrow(results)
     except BaseException as error:

@@ -70,7 +70,7 @@ def read_batches(
     """
     if isinstance(split, FileTexts | FileText | BlockText):
         # Imported lazily, because it loads the file readers.
-        from map_reduce.execution.text_batches import read_text_batches
+        from map_reduce.execution.inputs.text_batches import read_text_batches
 
         return read_text_batches(split, block, keep_bad, is_bad, wanted, needed)
     if isinstance(split, UnreadFiles):
@@ -104,7 +104,7 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 def _read_result_parts(
     split: PartItems, block: Path | None, needed: range, forwards: bool
 ) -> Iterator[Batch]:
-    """Read a job's results: pickles of ([keys], [values]), see ``reduce/output_writer.py``."""
+    """Read a job's results: pickles of ([keys], [values]), see ``outputs/result_writer.py``."""
     from map_reduce.execution.pipeline.fragments import load_stored, read_fragments
 
     is_inline = split.ref is None and not split.pieces

@@ -13,8 +13,8 @@ from typing import BinaryIO
 
 from msgspec.structs import replace
 
-from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.segments import HEADER, compress_segment, read_header
+from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import MapOutput, OutputPart, OutputT, ReduceOutput

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.writers.formats import look_up_format, result_encoder, split_format
 
@@ -42,7 +42,7 @@ def create_result_writer(reduce: Any, path: Path, *, digests: bool = True) -> Re
     if not isinstance(reduce, FormattingReduce):
         return ResultWriter(path, digests=digests)
     # Imported lazily, because few jobs save their results to files.
-    from map_reduce.execution.reduce.file_writers import open_file_writer
+    from map_reduce.execution.outputs.file_writers import open_file_writer
     from map_reduce.writers.columns import JOB
 
     return open_file_writer(reduce.format, JOB, path, digests=digests)

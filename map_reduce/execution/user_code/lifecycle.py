@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
-from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map.counting import CountingMap, replace_values_with_one
-from map_reduce.execution.reduce.formatting import FormattingReduce
-from map_reduce.execution.reduce.secondary_sort import SortingReduce
+from map_reduce.execution.outputs.formatting import FormattingReduce
+from map_reduce.execution.user_code.counting import CountingMap, replace_values_with_one
+from map_reduce.execution.user_code.functions import LoadedFunctions
+from map_reduce.execution.user_code.secondary_sort import SortingReduce
 from map_reduce.maps import Fields
 
 

@@ -33,8 +33,8 @@ FRAMES_MAX = 12
 _MESSAGE_CHARACTERS_MAX = 4000
 _CAUSES_MAX = 3
 _GROUP_MEMBERS_MAX = 5
-_EXECUTION_FOLDER = os.path.join(os.path.dirname(__file__), "")
-_FUSION_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "fusion.py")
+_EXECUTION_FOLDER = os.path.join(PACKAGE_FOLDER, "execution", "")
+_FUSION_FILE = os.path.join(_EXECUTION_FOLDER, "operations", "fusion.py")
 _FOLDING_FILES = {
     os.path.join(_EXECUTION_FOLDER, "pipeline", name)
     for name in ("folding.py", "pair_functions.py")

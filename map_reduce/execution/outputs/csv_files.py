@@ -14,7 +14,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from map_reduce.execution.reduce.output_writer import TextWriter
+from map_reduce.execution.outputs.result_writer import TextWriter
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, unlimited_field_size
 from map_reduce.readers.csv.separator import SEPARATORS

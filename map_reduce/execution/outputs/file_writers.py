@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from map_reduce.errors import MapReduceError, ReduceError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.reduce.output_writer import (
+from map_reduce.execution.outputs.result_writer import (
     INLINE_BYTES_MAX,
     PART_COLUMNS_MAX,
     ResultWriter,
@@ -103,7 +103,7 @@ class CsvWriter(TextWriter):
         self, layouts: Iterable[tuple[ResultColumn, ...]]
     ) -> Callable[[Sequence[Any]], str]:
         # Imported lazily, because it imports csv.
-        from map_reduce.execution.reduce.csv_files import prepare_csv
+        from map_reduce.execution.outputs.csv_files import prepare_csv
 
         layouts = dict.fromkeys(layouts)
         warn_if_spellings_differ(layouts)
@@ -134,7 +134,7 @@ class CsvWriter(TextWriter):
 
     def _rewrite(self, part: OutputPart, names: dict[ResultColumn, str]) -> OutputPart:
         # Imported lazily, because it imports csv.
-        from map_reduce.execution.reduce.csv_files import rewrite_csv
+        from map_reduce.execution.outputs.csv_files import rewrite_csv
 
         path = self._path
         digests = self._digest is not None

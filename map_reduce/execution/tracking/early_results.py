@@ -9,7 +9,7 @@ from __future__ import annotations
 import pickle
 from typing import Any
 
-from map_reduce.execution.work_stealing import STUCK_S
+from map_reduce.execution.tracking.work_stealing import STUCK_S
 from map_reduce.messages.work import AttemptId, BatchProgressed, OutputPart
 from map_reduce.pickling import PROCESS
 
@@ -19,7 +19,7 @@ class EarlyResults:
 
     Attributes:
         results: the main thread appends each result, without gaps. The results are already
-            serialized (``submitted_calls.py``), so the watcher thread runs no user code.
+            serialized (``loops/submitted_calls.py``), so the watcher thread runs no user code.
     """
 
     def __init__(self, attempt: AttemptId) -> None:

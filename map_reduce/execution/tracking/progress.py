@@ -16,16 +16,16 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import Origin, OriginSource
-from map_reduce.execution.reduce.partition_window import SPLIT_REDUCE_S_MIN, PartitionWindow
-from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
+from map_reduce.execution.tracking.partition_window import SPLIT_REDUCE_S_MIN, PartitionWindow
+from map_reduce.execution.tracking.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.tally import BadRecord, Failures
 from map_reduce.messages.work import Rest
 from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
-    from map_reduce.execution.loops.early_results import EarlyResults
     from map_reduce.execution.pipeline.step_meter import StepMeter
+    from map_reduce.execution.tracking.early_results import EarlyResults
 
 SPLIT_GAIN_MIN = 2
 """A reduce task is split only if its remaining time is this many times its elapsed time."""

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from map_reduce import reducers
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
-from map_reduce.execution import script_imports
-from map_reduce.execution.error_text import get_memory_hint
+from map_reduce.execution.diagnostics.error_text import get_memory_hint
 from map_reduce.execution.failures import release_frames
-from map_reduce.execution.map.counting import CountingMap
-from map_reduce.execution.reduce.formatting import FormattingReduce, unwrap_reduce
-from map_reduce.execution.reduce.output_writer import ResultWriter
-from map_reduce.execution.reduce.secondary_sort import SortingReduce
+from map_reduce.execution.outputs.formatting import FormattingReduce, unwrap_reduce
+from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.step_failures import BorderLabel, StepLabel
+from map_reduce.execution.user_code import script_imports
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.execution.user_code.secondary_sort import SortingReduce
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
 from map_reduce.pickling.cloudpickle_internals import find_module_level_classes
@@ -33,7 +33,7 @@ from map_reduce.util.environment import known_secrets, receive_secrets
 if TYPE_CHECKING:
     from map_reduce.execution.batches import Batch
     from map_reduce.execution.calls.function import ManagedFunction
-    from map_reduce.execution.skipping.record_steps import ItemSkipper
+    from map_reduce.execution.operations.record_steps import ItemSkipper
     from map_reduce.readers.columns.cells import AggregateFields
     from map_reduce.util.key_type_warnings import GroupKeys
 
@@ -159,7 +159,7 @@ def load_functions(
     if PROCESS.is_worker:
         PROCESS.script_classes |= find_module_level_classes().intersection(PROCESS.filled)
     if PROCESS.generator_flags:
-        from map_reduce.execution import random_warnings
+        from map_reduce.execution.diagnostics import random_warnings
 
         random_warnings.watch_unseeded_job(loaded, PROCESS.generator_flags)
     return assemble_functions(JobFunctions(*loaded))
