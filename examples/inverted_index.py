@@ -4,29 +4,27 @@ python examples/inverted_index.py
 python examples/inverted_index.py --file book.txt --word whale --word sea
 """
 
-from __future__ import annotations
-
 import argparse
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce import ServerInterface
+from map_reduce import Files, Pipeline, ServerInterface, origin
 from map_reduce.errors import MapReduceError
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
 
 
-def map(line_number: int, line: str) -> Iterator[tuple[str, int]]:
-    for word in set(WORD.findall(line.lower())):
-        # Line numbers start at 0, but readers expect them to start at 1.
-        yield word, line_number + 1
+def build_index(lines: Pipeline[str]) -> dict[str, list[int]]:
+    # A key's values keep their input order, so each file's line numbers are already sorted.
+    index = lines.flat_map(locate_words).reduce_by_key(lambda word, numbers: list(numbers))
+    return dict(index.collect())
 
 
-def reduce(word: str, lines: list[int]) -> list[int]:
-    # Values are passed in input order, so the line numbers are already sorted.
-    return lines
+def locate_words(line: str) -> list[tuple[str, int]]:
+    # origin() counts lines from 0, but readers expect them to start at 1.
+    line_number = origin().number + 1
+    return [(word, line_number) for word in set(WORD.findall(line.lower()))]
 
 
 def main() -> None:
@@ -36,14 +34,11 @@ def main() -> None:
     parser.add_argument("--letters", type=int, default=8, help="else print words this long or more")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
-    file, *other_files = set(options.file or [SAMPLE])
-    if other_files:
-        parser.error("--file takes one value, but got several")
+    files = Files(*sorted(set(options.file or [SAMPLE])))
 
     try:
         with ServerInterface(options.address) as server:
-            server.startup(file, map, reduce)
-            index = server.await_results()
+            index = build_index(server.read(files))
     except MapReduceError as error:
         raise SystemExit(f"inverted_index: {error}") from None
 

@@ -3,17 +3,15 @@
 python examples/k_means.py
 python examples/k_means.py --file points.txt --clusters 5
 
-Each line of the file is a point, with one integer per dimension. The points are stored once as a
-dataset, which every iteration reads.
+Each line of the file is a point, with one integer per dimension. The parsed points are persisted,
+so only the first iteration reads the file.
 """
 
-from __future__ import annotations
-
 import argparse
-from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
-from map_reduce import ServerInterface
+from map_reduce import Files, Pipeline, ServerInterface, origin, reducers
 from map_reduce.errors import MapReduceError
 
 SAMPLE = Path(__file__).with_name("sample.points")
@@ -23,24 +21,47 @@ Point = tuple[int, ...]
 Sums = tuple[int, Point]
 
 
+def k_means(
+    lines: Pipeline[str], clusters: int, rounds_max: int
+) -> tuple[list[Point], dict[int, Sums], int]:
+    """Return the centres, the sums of each non-empty cluster, and the number of rounds."""
+    lines = lines.filter(str.strip)
+    centres = distinct_points(lines)[:clusters]
+    points = lines.map(parse).persist()
+    sums: dict[int, Sums] = {}
+    previous = None
+    rounds = 0
+    while centres != previous and rounds < rounds_max:
+        assigned = points.map(partial(assign_to_nearest, centres))
+        sums = dict(assigned.reduce_by_key(add_up, combine=add_up).collect())
+        previous = centres
+        centres = [mean(sums[n]) if n in sums else centre for n, centre in enumerate(previous)]
+        rounds += 1
+    points.release()
+    return centres, sums, rounds
+
+
 def parse(line: str) -> Point:
     return tuple(int(number) for number in line.split())
 
 
-def nearest_to(centres: list[Point]) -> Callable[[int, str], Iterator[tuple[int, Sums]]]:
-    """Return a map function that assigns each point to its nearest centre."""
-
-    def distance(point: Point, centre: Point) -> int:
-        return sum((a - b) ** 2 for a, b in zip(point, centre, strict=True))
-
-    def map(line_number: int, line: str) -> Iterator[tuple[int, Sums]]:
-        if point := parse(line):
-            yield min(range(len(centres)), key=lambda n: distance(point, centres[n])), (1, point)
-
-    return map
+def distinct_points(lines: Pipeline[str]) -> list[Point]:
+    """Return the distinct points, ordered by the line on which each first occurs."""
+    numbered = lines.map(lambda line: (parse(line), origin().number))
+    first_lines = dict(numbered.reduce_by_key(reducers.min).collect())
+    return sorted(first_lines, key=lambda point: first_lines[point])
 
 
-def add_up(centre: int, parts: list[Sums]) -> Sums:
+def assign_to_nearest(centres: list[Point], point: Point) -> tuple[int, Sums]:
+    distances = [squared_distance(point, centre) for centre in centres]
+    return distances.index(min(distances)), (1, point)
+
+
+def squared_distance(point: Point, centre: Point) -> int:
+    return sum((a - b) ** 2 for a, b in zip(point, centre, strict=True))
+
+
+def add_up(cluster: int, parts: list[Sums]) -> Sums:
     points = (point for _, point in parts)
     return sum(count for count, _ in parts), tuple(map(sum, zip(*points, strict=True)))
 
@@ -50,11 +71,6 @@ def mean(sums: Sums) -> Point:
     return tuple(round(number / count) for number in point)
 
 
-def first_of(line_number: int, line: str) -> Iterator[tuple[Point, int]]:
-    if point := parse(line):
-        yield point, line_number
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description="Find the centres of clusters of points.")
     parser.add_argument("--file", action="append", help="lines of whole numbers")
@@ -62,26 +78,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=50, help="how many at most (default 50)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
-    file, *other_files = set(options.file or [SAMPLE])
-    if other_files:
-        parser.error("--file takes one value, but got several")
+    files = Files(*sorted(set(options.file or [SAMPLE])))
 
     try:
-        with (
-            ServerInterface(options.address) as server,
-            server.dataset(file) as points,
-        ):
-            places = server.startup(points, first_of, lambda _, lines: min(lines)).result()
-            centres = sorted(places, key=lambda point: places[point])[: options.clusters]
-            sums: dict[int, Sums] = {}
-            rounds = 0
-            while rounds < options.rounds:
-                rounds += 1
-                sums = server.startup(points, nearest_to(centres), add_up, add_up).result()
-                moved = [mean(sums[n]) if n in sums else c for n, c in enumerate(centres)]
-                if moved == centres:
-                    break
-                centres = moved
+        with ServerInterface(options.address) as server:
+            centres, sums, rounds = k_means(server.read(files), options.clusters, options.rounds)
     except MapReduceError as error:
         raise SystemExit(f"k_means: {error}") from None
 

@@ -4,14 +4,12 @@ python examples/log_summary.py
 python examples/log_summary.py --file "/var/log/apache2/access.log*"
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce import ServerInterface
+from map_reduce import Files, Pipeline, ServerInterface, reducers
 from map_reduce.errors import MapReduceError
 
 SAMPLE = Path(__file__).with_name("sample.log")
@@ -24,21 +22,22 @@ Key = tuple[str, str]
 Sums = tuple[int, int]  # requests, bytes
 
 
-def map(line_number: int, line: str) -> Iterator[tuple[Key, Sums]]:
-    found = LINE.match(line)
-    if found is None:
-        yield ("unreadable", ""), (1, 0)
+def summarise(lines: Pipeline[str]) -> dict[Key, Sums]:
+    aggregates = {"requests": reducers.count, "bytes": reducers.sum}
+    totals = lines.flat_map(sizes_by_key).reduce_by_key(aggregates)
+    return {key: (total["requests"], total["bytes"]) for key, total in totals.collect()}
+
+
+def sizes_by_key(line: str) -> Iterator[tuple[Key, int]]:
+    """Yield a request's size once for each table, so that one pass computes all tables."""
+    request = LINE.match(line)
+    if request is None:
+        yield ("unreadable", ""), 0
         return
-    size = 0 if found["size"] == "-" else int(found["size"])
-    yield ("all", ""), (1, size)
-    yield ("status", found["status"]), (1, size)
-    yield ("hour", found["hour"]), (1, size)
-    yield ("path", found["path"]), (1, size)
-    yield ("client", found["client"]), (1, size)
-
-
-def reduce(key: Key, parts: list[Sums]) -> Sums:
-    return sum(requests for requests, _ in parts), sum(size for _, size in parts)
+    size = 0 if request["size"] == "-" else int(request["size"])
+    yield ("all", ""), size
+    for kind in ("status", "hour", "path", "client"):
+        yield (kind, request[kind]), size
 
 
 def print_table(title: str, kind: str, sums: dict[Key, Sums], top: int) -> None:
@@ -56,14 +55,11 @@ def main() -> None:
     parser.add_argument("--top", type=int, default=5, help="paths and clients shown (default 5)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
-    file, *other_files = set(options.file or [SAMPLE])
-    if other_files:
-        parser.error("--file takes one value, but got several")
+    files = Files(*sorted(set(options.file or [SAMPLE])))
 
     try:
         with ServerInterface(options.address) as server:
-            server.startup(file, map, reduce, combine=reduce)
-            sums = server.await_results()
+            sums = summarise(server.read(files))
     except MapReduceError as error:
         raise SystemExit(f"log_summary: {error}") from None
 

@@ -8,13 +8,11 @@ previous job's output directly from the cluster, and only the final result is fe
 integers, so that they do not depend on the order in which contributions are added.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce import ServerInterface
+from map_reduce import Files, Pipeline, ServerInterface
 from map_reduce.errors import MapReduceError
 
 SAMPLE = Path(__file__).with_name("sample.links")
@@ -24,30 +22,44 @@ Links = tuple[str, ...]
 State = tuple[int, Links]  # rank, links
 
 
-def read(line_number: int, line: str) -> Iterator[tuple[str, Links]]:
-    page, *links = line.split() or [""]
-    if page:
+def pagerank(lines: Pipeline[str], steps: int) -> dict[str, int]:
+    pages = lines.flat_map(parse_links).reduce_by_key(initial_state).persist()
+    for _ in range(steps):
+        previous = pages
+        pages = previous.flat_map(distribute_rank).reduce_by_key(next_state).persist()
+        # persist() is lazy, so run this iteration before releasing its input.
+        pages.count()
+        previous.release()
+    ranks = {page: rank for page, (rank, _) in pages.collect()}
+    pages.release()
+    return ranks
+
+
+def parse_links(line: str) -> Iterator[tuple[str, Links]]:
+    if names := line.split():
+        page, *links = names
         yield page, tuple(links)
         for link in links:
             # Emit the linked page too, because it might not have a line of its own.
             yield link, ()
 
 
-def begin(page: str, found: list[Links]) -> State:
-    return ONE, max(found, key=len)
+def initial_state(page: str, link_lists: list[Links]) -> State:
+    return ONE, max(link_lists, key=len)
 
 
-def share_out(page: str, state: State) -> Iterator[tuple[str, int | Links]]:
-    rank, links = state
+def distribute_rank(pair: tuple[str, State]) -> Iterator[tuple[str, int | Links]]:
+    """Divide a page's rank among its links, and pass the links on to the next iteration."""
+    page, (rank, links) = pair
     yield page, links
     for link in links:
         yield link, rank // len(links)
 
 
-def gather(page: str, found: list[int | Links]) -> State:
-    shares = sum(share for share in found if isinstance(share, int))
-    (links,) = (links for links in found if isinstance(links, tuple))
-    return (15 * ONE + 85 * shares) // 100, links
+def next_state(page: str, values: list[int | Links]) -> State:
+    received = sum(value for value in values if isinstance(value, int))
+    (links,) = (value for value in values if isinstance(value, tuple))
+    return (15 * ONE + 85 * received) // 100, links
 
 
 def main() -> None:
@@ -57,18 +69,11 @@ def main() -> None:
     parser.add_argument("--top", type=int, default=5, help="how many pages to print (default 5)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
-    file, *other_files = set(options.file or [SAMPLE])
-    if other_files:
-        parser.error("--file takes one value, but got several")
+    files = Files(*sorted(set(options.file or [SAMPLE])))
 
     try:
         with ServerInterface(options.address) as server:
-            pages = server.startup(file, read, begin)
-            for _ in range(options.steps):
-                before, pages = pages, server.startup(pages, share_out, gather)
-                # The release takes effect once the job that reads this result has finished.
-                before.release()
-            ranks = {page: rank for page, (rank, _) in pages.result().items()}
+            ranks = pagerank(server.read(files), options.steps)
     except MapReduceError as error:
         raise SystemExit(f"pagerank: {error}") from None
 

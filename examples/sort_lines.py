@@ -4,24 +4,22 @@ python examples/sort_lines.py
 python examples/sort_lines.py --file "logs/*.gz" --ignore-case
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 
-from map_reduce import ServerInterface, reducers
+from map_reduce import Files, Pipeline, ServerInterface
 from map_reduce.errors import MapReduceError
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 
 
-def by_line(line_number: int, line: str) -> list[tuple[tuple[str, str], None]]:
-    return [(("", line), None)] if line else []
-
-
-def by_folded_line(line_number: int, line: str) -> list[tuple[tuple[str, str], None]]:
-    # Results are sorted by key, and tuples compare by their first element first.
-    return [((line.casefold(), line), None)] if line else []
+def sort_lines(lines: Pipeline[str], *, ignore_case: bool) -> list[tuple[str, int]]:
+    """Return each distinct non-empty line with its count, in sorted order."""
+    counts = lines.filter(lambda line: line != "").count_by()
+    if ignore_case:
+        # The original line breaks ties, so "Apple" always precedes "apple".
+        return counts.sort(lambda pair: (pair[0].casefold(), pair[0])).collect()
+    return counts.sort().collect()
 
 
 def main() -> None:
@@ -30,19 +28,15 @@ def main() -> None:
     parser.add_argument("--ignore-case", action="store_true", help="a and A are one letter")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
-    file, *other_files = set(options.file or [SAMPLE])
-    if other_files:
-        parser.error("--file takes one value, but got several")
-    chosen = by_folded_line if options.ignore_case else by_line
+    files = Files(*sorted(set(options.file or [SAMPLE])))
 
     try:
         with ServerInterface(options.address) as server:
-            job = server.startup(file, chosen, reducers.count, sort=True)
-            counts = job.result()
+            counts = sort_lines(server.read(files), ignore_case=options.ignore_case)
     except MapReduceError as error:
         raise SystemExit(f"sort_lines: {error}") from None
 
-    for (_, line), count in counts.items():
+    for line, count in counts:
         print(f"{count:>4}  {line}")
 
 

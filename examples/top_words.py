@@ -4,27 +4,27 @@ python examples/top_words.py
 python examples/top_words.py --file book.txt --top 5
 """
 
-from __future__ import annotations
-
 import argparse
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce import ServerInterface, reducers
+from map_reduce import Files, Pipeline, ServerInterface, reducers
 from map_reduce.errors import MapReduceError
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
 
 
-def words(line_number: int, line: str) -> Iterator[tuple[str, int]]:
-    for word in WORD.findall(line.lower()):
-        yield word, 1
+def top_words(lines: Pipeline[str], top: int) -> dict[str, list[tuple[int, str]]]:
+    counts = lines.flat_map(lambda line: WORD.findall(line.lower())).count_by()
+    return dict(counts.map(by_letter).reduce_by_key(reducers.bottom(top)).collect())
 
 
-def by_letter(word: str, count: int) -> Iterator[tuple[str, tuple[int, str]]]:
-    yield word[0], (-count, word)
+def by_letter(pair: tuple[str, int]) -> tuple[str, tuple[int, str]]:
+    word, count = pair
+    # Counts are negated, so the smallest values are the most frequent words, with ties in
+    # alphabetical order.
+    return word[0], (-count, word)
 
 
 def main() -> None:
@@ -33,17 +33,11 @@ def main() -> None:
     parser.add_argument("--top", type=int, default=3, help="words for each letter (default 3)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
-    file, *other_files = set(options.file or [SAMPLE])
-    if other_files:
-        parser.error("--file takes one value, but got several")
+    files = Files(*sorted(set(options.file or [SAMPLE])))
 
     try:
         with ServerInterface(options.address) as server:
-            # Built-in reducers automatically act as combiners during the map phase.
-            counts = server.startup(file, words, reducers.sum).result()
-            # Counts are negated, so the smallest pairs are the most frequent words, with ties in
-            # alphabetical order.
-            best = server.startup(counts, by_letter, reducers.bottom(options.top)).result()
+            best = top_words(server.read(files), options.top)
     except MapReduceError as error:
         raise SystemExit(f"top_words: {error}") from None
 

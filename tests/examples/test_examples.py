@@ -28,6 +28,7 @@ PIPELINES = (
 """The examples that take no arguments, and run from the repository root."""
 
 WITH_FILE_FLAG = sorted({*NAMES} - {*PIPELINES, "count_primes", "simulate_queue"})
+SAMPLES = {"k_means": "sample.points", "log_summary": "sample.log", "pagerank": "sample.links"}
 
 
 def run(name, *arguments, cwd):
@@ -57,6 +58,11 @@ def clone(tmp_path):
 def test_every_example_has_expected_output_file():
     assert NAMES
     assert sorted(path.stem for path in (EXAMPLES / "expected").glob("*.txt")) == NAMES
+
+
+def test_readme_links_to_every_example():
+    readme = (EXAMPLES / "README.md").read_text()
+    assert [path.name for path in EXAMPLES.glob("*.py") if f"({path.name})" not in readme] == []
 
 
 def expected_of(name):
@@ -115,10 +121,11 @@ def test_store_once_action_remains_available_for_old_examples(capsys):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", WITH_FILE_FLAG)
-def test_example_rejects_a_second_file(name, tmp_path):
-    done = run(name, "--file", "a.txt", "--file", "b.txt", cwd=tmp_path)
-    assert done.returncode == 2
-    assert "--file takes one value" in done.stderr
+def test_example_reads_each_given_file_once(name, tmp_path):
+    (tmp_path / "empty.txt").touch()
+    sample = EXAMPLES / SAMPLES.get(name, "sample.txt")
+    arguments = ("--file", "empty.txt", "--file", sample, "--file", sample, "--file", "empty.txt")
+    assert output(name, *arguments, cwd=tmp_path) == expected_of(name)
 
 
 @pytest.mark.long
