@@ -6,14 +6,13 @@ import contextlib
 import os
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
 from changing_engines import dask_cluster
 from engines_here import need
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce import ServerInterface
 from map_reduce.engines import EngineCall, Slice, connect, host, pool, size
@@ -79,8 +78,7 @@ def test_dask_processes_without_the_package_survive(start_dask, tmp_path, caplog
 
     def count_after_move(group):
         started.touch()
-        while not moved.exists():
-            time.sleep(0.01)
+        eventually(moved.exists, 3 * WAIT_S)
         return len(group[1])
 
     def add_worker(has_package):
@@ -115,7 +113,7 @@ def test_adaptive_dask_cluster_grows_from_zero_and_shrinks_again():
     with dask_cluster(n_workers=0, processes=False, protocol="tcp") as cluster:
         cluster.adapt(minimum=0, maximum=4)
         with ServerInterface(cluster.scheduler_address, quiet=True) as server:
-            job = server.read([0.3] * 3000).map(time.sleep).start()
+            job = server.read([0.3] * 3000).map(take_time).start()
             eventually(lambda: len(cluster.scheduler.workers) == 4, WAIT_S)
             job.cancel()
             eventually(lambda: not cluster.scheduler.workers, WAIT_S)
