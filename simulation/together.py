@@ -35,7 +35,7 @@ from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,
     Done,
-    GetPiece,
+    GetChunk,
     Message,
     OutputPart,
     ReleaseJob,
@@ -43,7 +43,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
-from map_reduce.messages.records import GetReplica, Replica, ReplicaIs
+from map_reduce.messages.records import GetReplica, Replica, ReplicaInfo
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState, decode_parts
 from map_reduce.server.handlers import record_handlers
@@ -159,7 +159,7 @@ class WholeNode(BlockProcess):
     def handle(
         self, message: Message, sender: Member | None
     ) -> Message | VirtualProcess[Any] | None:
-        if isinstance(message, GetPiece) and self.jobs.has_output(message.name):
+        if isinstance(message, GetChunk) and self.jobs.has_output(message.name):
             return self.jobs.handle(message)
         if (reply := super().handle(message, sender) or self.jobs.handle(message)) is not None:
             return reply
@@ -168,7 +168,7 @@ class WholeNode(BlockProcess):
 
     def _handle_record_request(self, message: Message) -> Message | VirtualProcess[Message] | None:
         if isinstance(message, GetReplica):
-            return ReplicaIs(self.replica)
+            return ReplicaInfo(self.replica)
         effects = self._acceptor.handle(message)
         return None if effects is None else self._persist_and_reply(effects)
 

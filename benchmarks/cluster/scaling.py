@@ -34,10 +34,10 @@ from map_reduce.messages import (
     JobSpec,
     MapOutput,
     MapWork,
-    OrderAttempts,
+    OrderBatch,
     OutputPart,
     ReduceOutput,
-    ReportAttempts,
+    ReportBatch,
     Request,
     Running,
     StartAttempt,
@@ -190,7 +190,7 @@ class Measured:
             TaskRules(timeout_s=60.0),
             start.careful,
         )
-        size = len(wire.encode_request(Request("cluster", ME, OrderAttempts((order,)))))
+        size = len(wire.encode_request(Request("cluster", ME, OrderBatch((order,)))))
         self.message_bytes_max = max(self.message_bytes_max, size)
         effects = list(self.scheduler.handle(AttemptTaken(start.attempt, start.node), 0.0))
         if isinstance(start.work, MapWork):
@@ -200,10 +200,10 @@ class Measured:
             )
         else:
             task_output = ReduceOutput(OutputPart(1, b"", None), Counts(10, 100))
-        reports = ReportAttempts((AttemptEnded(start.attempt, 1, start.node, task_output),))
+        reports = ReportBatch((AttemptEnded(start.attempt, 1, start.node, task_output),))
         data = wire.encode_request(Request("cluster", start.node, reports))
         body = wire.decode_request(data).body
-        assert isinstance(body, ReportAttempts)
+        assert isinstance(body, ReportBatch)
         return effects + list(self.scheduler.handle(body.reports[0], 0.0))
 
     def _sign_s(self) -> float:

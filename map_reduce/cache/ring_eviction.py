@@ -28,7 +28,7 @@ def list_ring_eviction_units(
     with_answers = set()
     for group in (*groups, *elsewhere):
         used_at_s[group.id] = max(used_at_s[group.id], group.used_at_s)
-        if group.answer_files:
+        if group.result_files:
             with_answers.add(group.id)
     key_used_at_s: defaultdict[str, float] = defaultdict(float)
     for ref, entry in entries:

@@ -29,7 +29,7 @@ DISK_BLOCK_BYTES = 4096
 class _Group:
     blocks: int = 0
     entries: int = 0
-    answer_files: int = 0
+    result_files: int = 0
     size_bytes: int = 0
     used_at_s: float = 0.0
     label: str = ""
@@ -82,7 +82,7 @@ class CacheIndex:
                     group.entries,
                     group.size_bytes,
                     group.used_at_s,
-                    group.answer_files,
+                    group.result_files,
                 )
                 for id, group in self._groups.items()
             ]
@@ -128,7 +128,7 @@ class CacheIndex:
         if entry := names.parse_cache_entry(ref.name):
             self._keys.setdefault(entry.key, {})[ref.name] = entry
             group.entries += 1
-            group.answer_files += holds_call_results(entry.name)
+            group.result_files += holds_call_results(entry.name)
             group.used_at_s = max(group.used_at_s, entry.stored_at_us / 1e6)
         else:
             group.label = self._read_label(ref.name)
@@ -140,7 +140,7 @@ class CacheIndex:
         self._count(group, ref, -1)
         if entry := names.parse_cache_entry(ref.name):
             group.entries -= 1
-            group.answer_files -= holds_call_results(entry.name)
+            group.result_files -= holds_call_results(entry.name)
             del self._keys[entry.key][ref.name]
             if not self._keys[entry.key]:
                 del self._keys[entry.key]

@@ -76,10 +76,10 @@ class CacheRequests:
             DeleteCacheGroups(tuple(ids[start : start + CACHE_GROUPS_MAX])) for start in starts
         )
 
-    def delete_entries(self, blocks: Sequence[str], answer_evictions: int = 0) -> None:
+    def delete_entries(self, blocks: Sequence[str], result_evictions: int = 0) -> None:
         """Delete the blocks of individual entries on all members that respond."""
         self._broadcast(
-            DeleteCached(tuple(blocks[start : start + CACHE_KEYS_MAX]), answer_evictions)
+            DeleteCached(tuple(blocks[start : start + CACHE_KEYS_MAX]), result_evictions)
             for start in range(0, len(blocks), CACHE_KEYS_MAX)
         )
 

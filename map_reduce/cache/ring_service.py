@@ -32,8 +32,8 @@ from map_reduce.messages import (
     GetCacheState,
     ListCacheGroups,
     Message,
-    No,
     ReadCached,
+    Rejected,
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
@@ -78,7 +78,7 @@ class CacheService:
         self._index = CacheIndex(store, self._load_access_times())
         self._saved_uses = 0
         # This is the highest eviction count that this node has seen.
-        self._answer_evictions = 0
+        self._result_evictions = 0
         self.changed = self._index.changed
 
     def handlers(self) -> dict[type[Message], Callable[[Any], Message]]:
@@ -111,7 +111,7 @@ class CacheService:
             failure = last.reason
             age_s = time.monotonic() - last.at_s
         is_disk_short = bool(self._shortage())
-        return CacheState(self._limit_mb, self._answer_evictions, is_disk_short, failure, age_s)
+        return CacheState(self._limit_mb, self._result_evictions, is_disk_short, failure, age_s)
 
     def _find_journals(self, message: FindJournals) -> CachedBlocks:
         rest = list_blocks(self._store, message.prefix)[message.skip :]
@@ -123,22 +123,22 @@ class CacheService:
 
     def _delete_groups(self, message: DeleteCacheGroups) -> Message:
         if not all(map(names.is_cache_group, message.ids)):
-            return No("not all of these are groups of the cache")
+            return Rejected("not all of these are groups of the cache")
         for id in message.ids:
             self._delete(EndedJob(id, blocks=True))
         return Done()
 
     def _delete_entries(self, message: DeleteCached) -> Message:
         if not all(map(names.parse_cache_entry, message.names)):
-            return No("not all of these are entries of the cache")
-        self._answer_evictions = max(self._answer_evictions, message.answer_evictions)
+            return Rejected("not all of these are entries of the cache")
+        self._result_evictions = max(self._result_evictions, message.result_evictions)
         for name in message.names:
             self._store.discard(name)
         return Done()
 
     def _read_ranges(self, message: ReadCached) -> Message:
         if not all(map(names.is_cache_block, message.names)):
-            return No("not all of these are blocks of the cache")
+            return Rejected("not all of these are blocks of the cache")
         parts: list[bytes | None] = []
         for name_index, offset, length_bytes in message.rows:
             try:
@@ -152,8 +152,8 @@ class CacheService:
         """Evict entries from all nodes, in the order that ``eviction_order.py`` defines."""
         replies = self._requests.groups().values()
         elsewhere = [group for pages in replies for page in pages for group in page.rows]
-        counts = [state.answer_evictions for state in self._requests.states().values()]
-        next_count = max([self._answer_evictions, *counts]) + 1
+        counts = [state.result_evictions for state in self._requests.states().values()]
+        next_count = max([self._result_evictions, *counts]) + 1
         now_s = time.time()
         units = list_ring_eviction_units(
             self._index.groups(), self._index.entries(), elsewhere, now_s
@@ -168,10 +168,10 @@ class CacheService:
                 groups.append(name)
             else:
                 if kind == "answers":
-                    self._answer_evictions = max(self._answer_evictions, next_count)
+                    self._result_evictions = max(self._result_evictions, next_count)
                 self._store.discard(name)
                 blocks.append(name)
-        self._requests.delete_entries(blocks, self._answer_evictions)
+        self._requests.delete_entries(blocks, self._result_evictions)
         self._requests.delete(groups)
         log.info("evicted %d groups and %d single entries from the cache", len(groups), len(blocks))
 

@@ -91,7 +91,7 @@ class RingStore:
         self._lock = threading.Lock()
         self._groups: dict[tuple[str, EntryKind], _OpenGroup] = {}  # (job id, kind) -> group
         self._limit_bytes: int | None = None
-        self._answer_evictions = 0
+        self._result_evictions = 0
         self._paused_until_s = -math.inf
         self._disks_checked_at_s = -math.inf
         self._warned_job_id = ""
@@ -189,9 +189,9 @@ class RingStore:
         return self._group_bytes_max if self._limit_bytes is None else self._limit_bytes
 
     def count_result_evictions(self) -> int:
-        counts = [state.answer_evictions for state in self._request_states().values()]
-        self._answer_evictions = max(counts, default=self._answer_evictions)
-        return self._answer_evictions
+        counts = [state.result_evictions for state in self._request_states().values()]
+        self._result_evictions = max(counts, default=self._result_evictions)
+        return self._result_evictions
 
     def list_full_disks(self) -> list[str]:
         states = self._request_states().items()

@@ -438,7 +438,7 @@ def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 
 def check_files(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Return whether this worker sees the same files as the client, as an encoded ``FilesSeen``."""
+    """Return whether this worker sees the client's files, as an encoded ``FileVisibility``."""
     # Imported lazily because it is rarely needed.
     from map_reduce.server import shared_files
 

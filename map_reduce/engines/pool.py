@@ -51,8 +51,8 @@ from map_reduce.messages import (
     AttemptId,
     Failed,
     Failure,
-    FilesSeen,
     FileStamp,
+    FileVisibility,
     MapOutput,
     MapWork,
     Outcome,
@@ -219,7 +219,7 @@ class EnginePool:
         if self._thread.is_alive():
             raise RuntimeError("the engine does not answer")
 
-    def sees(self, files: Sequence[FileStamp]) -> FilesSeen:
+    def sees(self, files: Sequence[FileStamp]) -> FileVisibility:
         """Return whether the engine's workers see the same files as this process.
 
         Submits one check per slot, up to a limit. The files count as unseen if a check fails.
@@ -227,13 +227,13 @@ class EnginePool:
         call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
             checks = self._engine.submit([call] * min(max(1, self.size.slots), 16))
-            decode = msgpack_decoder(FilesSeen).decode
+            decode = msgpack_decoder(FileVisibility).decode
             replies = [decode(await_reply(check)) for check in checks]
             # The worker that sees the least decides.
             return min(replies, key=msgspec.structs.astuple)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
-            return FilesSeen(False)
+            return FileVisibility(False)
 
     def _run(self) -> None:
         pause_s = getattr(self._engine, "batch_pause_s", BATCH_PAUSE_S)

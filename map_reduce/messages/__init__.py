@@ -2,13 +2,14 @@
 
 Every process uses this package. Start with ``base.py``, then read ``jobs.py`` and ``work.py``.
 
-Each message is a frozen msgspec struct. On the wire, its class name is the tag, and its fields form
-an array in declaration order. The transport encodes and strictly validates messages
-(``dht/transport/wire.py``), and never uses pickle. The user's functions, data and exceptions are
-opaque ``bytes`` that a node never unpickles.
+Each message is a frozen msgspec struct. On the wire, its class name is the tag, unless the class
+has been renamed and keeps its former name with ``tag=``. Its fields form an array in declaration
+order. The transport encodes and strictly validates messages (``dht/transport/wire.py``), and never
+uses pickle. The user's functions, data and exceptions are opaque ``bytes`` that a node never
+unpickles.
 
 Each request's docstring names its possible responses. Any request can also get :class:`Busy`,
-:class:`No` or, from a node of another cluster, :class:`WrongCluster`.
+:class:`Rejected` or, from a node of another cluster, :class:`WrongCluster`.
 
 Workers import only ``work.py`` and its dependencies. The other modules are therefore imported
 lazily, when a name is first looked up in the package itself.

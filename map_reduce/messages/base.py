@@ -82,7 +82,7 @@ class Busy(Response, frozen=True):
     """Response: the node is alive but cannot handle the request yet. The sender should retry."""
 
 
-class No(Response, frozen=True):
+class Rejected(Response, frozen=True, tag="No"):
     """Response: the request was understood but rejected. ``reason`` is human-readable."""
 
     reason: str

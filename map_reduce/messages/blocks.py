@@ -24,23 +24,23 @@ RANGES_MAX = 1024
 """Maximum number of ranges per request, because each range may need an open file."""
 
 
-class PutPiece(ClientRequest, frozen=True):
-    """Store one chunk of a block. Response: PieceStored.
+class PutChunk(ClientRequest, frozen=True, tag="PutPiece"):
+    """Store one chunk of a block. Response: ChunkStored.
 
     The block exists once all its bytes have been received and match its digest.
 
     Attributes:
-        begins: whether the block is a job's specification, and the receiver should start the job as
-            it would after SubmitJob.
+        starts_job: whether the block is a job's specification, and the receiver should start the
+            job as it would after SubmitJob.
     """
 
     ref: BlockRef
     offset: Count
     data: bytes
-    begins: bool = False
+    starts_job: bool = False
 
 
-class PieceStored(Response, frozen=True):
+class ChunkStored(Response, frozen=True, tag="PieceStored"):
     complete: bool
 
 
@@ -71,7 +71,7 @@ class StillBuilding(Response, frozen=True):
     progress: int  # keeps increasing unless the node is stuck
 
 
-class AttendParts(ClientRequest, frozen=True):
+class KeepPartsAlive(ClientRequest, frozen=True, tag="AttendParts"):
     """Keep-alive request that prevents a node from deleting a script's uploaded parts.
 
     The node holds the request for up to ``hold_s`` seconds.
@@ -84,15 +84,15 @@ class AttendParts(ClientRequest, frozen=True):
     hold_s: Seconds = 0.0
 
 
-class GetPiece(ClientRequest, frozen=True):
-    """Read a byte range of a block or a map output. Response: Piece or NoBlock."""
+class GetChunk(ClientRequest, frozen=True, tag="GetPiece"):
+    """Read a byte range of a block or a map output. Response: BlockChunk or NoBlock."""
 
     name: str
     offset: Count
     length_bytes: Annotated[int, msgspec.Meta(ge=0, le=REQUEST_DATA_BYTES_MAX)]
 
 
-class Piece(Response, frozen=True):
+class BlockChunk(Response, frozen=True, tag="Piece"):
     data: bytes
     size_bytes: int  # size of the whole block
 
@@ -125,14 +125,14 @@ class Ranges(Response, frozen=True):
 class GetFiles(NodeRequest, frozen=True):
     """Ask a node on the same machine for the files that hold map outputs.
 
-    ``names`` are relative to ``prefix``. Response: FilePlaces.
+    ``names`` are relative to ``prefix``. Response: FileLocations.
     """
 
     prefix: str
     names: Annotated[tuple[str, ...], msgspec.Meta(max_length=RANGES_MAX)]
 
 
-class FilePlace(msgspec.Struct, frozen=True, array_like=True):
+class FileLocation(msgspec.Struct, frozen=True, array_like=True):
     """The location of a map output's file. ``path`` is "" if the output has no file."""
 
     path: str
@@ -141,14 +141,14 @@ class FilePlace(msgspec.Struct, frozen=True, array_like=True):
     size_bytes: int
 
 
-class FilePlaces(Response, frozen=True):
-    files: tuple[FilePlace, ...]  # in the order of the request
+class FileLocations(Response, frozen=True, tag="FilePlaces"):
+    files: tuple[FileLocation, ...]  # in the order of the request
 
 
 class CompareArc(ClientRequest, frozen=True):
     """Compare the receiver's blocks in the arc (after, upto] with the digest of the sender's.
 
-    See ``dht/blocks/``. Response: ArcEqual, ArcBlocks or ArcParts.
+    See ``dht/blocks/``. Response: ArcEqual, ArcBlocks or SubarcDigests.
     """
 
     after: Bytes20
@@ -166,7 +166,7 @@ class ArcBlocks(Response, frozen=True):
     refs: tuple[BlockRef, ...]
 
 
-class ArcParts(Response, frozen=True):
+class SubarcDigests(Response, frozen=True, tag="ArcParts"):
     """Response: the digests differ, and the arc has too many blocks to list.
 
     ``digests`` has one digest for each of the equally sized sub-arcs.
@@ -175,7 +175,7 @@ class ArcParts(Response, frozen=True):
     digests: tuple[bytes, ...]
 
 
-class ArcEnds(msgspec.Struct, frozen=True, array_like=True):
+class ArcBounds(msgspec.Struct, frozen=True, array_like=True):
     after: Bytes20
     upto: Bytes20
 
@@ -183,7 +183,7 @@ class ArcEnds(msgspec.Struct, frozen=True, array_like=True):
 class GetArcs(ClientRequest, frozen=True):
     """Request a summary of a node's blocks in each of these arcs. Response: ArcSummaries."""
 
-    arcs: tuple[ArcEnds, ...]
+    arcs: tuple[ArcBounds, ...]
 
 
 class ArcSummary(msgspec.Struct, frozen=True, array_like=True):
@@ -205,7 +205,7 @@ class ArcSummaries(Response, frozen=True):
     arcs: tuple[ArcSummary, ...]  # in the order of the request
 
 
-class WhichMissing(NodeRequest, frozen=True):
+class FindMissingBlocks(NodeRequest, frozen=True, tag="WhichMissing"):
     """Ask which of these blocks a node has no complete copy of. Response: MissingBlocks.
 
     If ``is_offer`` is false, the sender only wants to know whether the blocks' jobs were deleted.
@@ -226,7 +226,7 @@ class EndedJob(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MissingBlocks(Response, frozen=True):
-    """Response to :class:`WhichMissing`. Blocks are given by their 0-based index in the request.
+    """Response to :class:`FindMissingBlocks`. Blocks are 0-based indexes into the request.
 
     Attributes:
         missing: the blocks that the node does not have.

@@ -53,7 +53,7 @@ class CacheGroup(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         label: the group's label, or "" if it is stored on other nodes.
         used_at_s: the Unix time of the last use.
-        answer_files: the number of entries that contain call results.
+        result_files: the number of entries that contain call results.
     """
 
     id: str
@@ -61,7 +61,7 @@ class CacheGroup(msgspec.Struct, frozen=True, array_like=True):
     entries: Count
     size_bytes: Count
     used_at_s: float
-    answer_files: Count = 0
+    result_files: Count = 0
 
 
 class CacheGroups(Response, frozen=True):
@@ -80,11 +80,11 @@ class DeleteCached(ClientRequest, frozen=True):
     """Delete individual cache entries. Response: Done.
 
     Nodes do not remember these deletions, so a node that missed one can bring the entries back. If
-    call results are being evicted, ``answer_evictions`` is the new number of such evictions.
+    call results are being evicted, ``result_evictions`` is the new number of such evictions.
     """
 
     names: Annotated[tuple[str, ...], msgspec.Meta(max_length=CACHE_KEYS_MAX)]
-    answer_evictions: Count = 0
+    result_evictions: Count = 0
 
 
 class ReadCached(ClientRequest, frozen=True):
@@ -132,7 +132,7 @@ class CacheState(Response, frozen=True):
     """
 
     limit_mb: Count
-    answer_evictions: Count
+    result_evictions: Count
     is_disk_short: bool = False
     failure: str = ""
     failure_age_s: float = 0.0

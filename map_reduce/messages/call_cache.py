@@ -21,7 +21,7 @@ def is_script_digest(digest: bytes) -> bool:
     return len(digest) > DIGEST_BYTES and digest.startswith(SCRIPT_PREFIX)
 
 
-class AnswerKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CallResultKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A lookup key that selects one of the cached call results for an item.
 
     Equal items can have different results, so results from the same origin are preferred. If there
@@ -41,7 +41,7 @@ class AnswerKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rejected: tuple[int, ...] = ()
 
 
-class StoredAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cached result of a successful call.
 
     Attributes:
@@ -57,7 +57,7 @@ class StoredAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tokens: ObjectTokens
 
 
-FindCallResults = Callable[[Sequence[AnswerKey]], list[StoredAnswer | None]]
+FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]
 """Callback that returns the cached call result for each key, or None where there is none.
 
 To limit its memory use, it can return results for only the first keys, but for at least one.

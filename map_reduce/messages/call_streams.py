@@ -1,8 +1,8 @@
 """Messages to and from a *call stream*: an attempt that makes a loop's calls within call limits.
 
 A call stream occupies its worker for as long as the script sends items, and returns each item's
-outcome separately. The wire names use the older words "lane" for a call stream, and "answer" for a
-call result.
+outcome separately. Tags and stored names use the older words "lane" for a call stream, and "answer"
+for a call result.
 """
 
 import msgspec
@@ -13,7 +13,7 @@ from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, MapOutput
 
 
-class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CallStreamItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An input item for a call stream, encoded as a single-item split.
 
     Attributes:
@@ -21,18 +21,19 @@ class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
         digest: the digest under which the result is cached, if the loop uses the cache. If it is a
             script digest (``call_cache.py``), the call stream computes its own digest, and stores a
             link under this one.
-        rescued: the row of a :class:`RescuedAnswer`, which is used instead of making the call.
+        recovered: the row of a :class:`RecoveredCallResult`, which is used instead of making the
+            call.
         is_moved: whether the item comes from a node on which its calls could not connect.
     """
 
     split: InlineItems | BlockItems
     failures: Count = 0
     digest: bytes = b""
-    rescued: bytes = b""
+    recovered: bytes = b""
     is_moved: bool = False
 
 
-class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class FeedCallStream(msgspec.Struct, frozen=True, tag="FeedLane", array_like=True):
     """Order for a call stream: call the function for these items.
 
     Attributes:
@@ -43,8 +44,8 @@ class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
             it.
     """
 
-    lane: AttemptId
-    items: tuple[LaneItem, ...]
+    attempt: AttemptId
+    items: tuple[CallStreamItem, ...]
     recalls: bool = False
     tokens: ObjectTokens | None = None
     ends: bool = False
@@ -59,7 +60,7 @@ skipped item, or a ``Failed``.
 """
 
 
-class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ItemResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The outcome of the item with this number.
 
     ``stored_id`` is the id of the cached result that was used instead of a call, if any.
@@ -70,35 +71,35 @@ class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stored_id: int | None = None
 
 
-class RescuedAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RecoveredCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An encoded call result that was recovered from the journal of a dead worker."""
 
     number: Count
     row: bytes
 
 
-class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class CallStreamResults(msgspec.Struct, frozen=True, tag="LaneAnswers", array_like=True):
     """A call stream's progress since its previous message. The first message signals its start.
 
     Attributes:
-        answers: the outcomes of the items that have completed.
-        given_back: the numbers of the items that it returns without calling the function.
+        results: the outcomes of the items that have completed.
+        returned: the numbers of the items that it returns without calling the function.
         tally: the counters and warnings of these outcomes.
         is_closing: whether it accepts no more items.
         counts: the time since its previous message, and the total number of its calls. They are
             sent here because a loop can finish before its call streams do.
-        rescued: the results that the node recovered after the worker died. The call stream's
+        recovered: the results that the node recovered after the worker died. The call stream's
             outcome follows this message.
         store_s: the time that the node has recently needed to store results in the cache.
         called_s: the time spent inside the function since the previous message, or None if unknown.
     """
 
-    lane: AttemptId
-    answers: tuple[ItemAnswer, ...] = ()
-    given_back: tuple[Count, ...] = ()
+    attempt: AttemptId
+    results: tuple[ItemResult, ...] = ()
+    returned: tuple[Count, ...] = ()
     tally: Tally = Tally()
     is_closing: bool = False
     counts: Counts = Counts()
-    rescued: tuple[RescuedAnswer, ...] = ()
+    recovered: tuple[RecoveredCallResult, ...] = ()
     store_s: float = 0.0
     called_s: float | None = None

@@ -36,7 +36,7 @@ class PastJobStart(msgspec.Struct, frozen=True, array_like=True):
     skipped: int
 
 
-class PastJobLine(PastJobStart, frozen=True, array_like=True):
+class PastJobSummary(PastJobStart, frozen=True, array_like=True):
     """The summary of a :class:`PastJob` that job listings show."""
 
     owner: str = ""
@@ -60,21 +60,21 @@ class PastJob(PastJobStart, frozen=True, array_like=True):
 
 
 class ListPastJobs(ClientRequest, frozen=True):
-    """List finished jobs, newest first. Response: PastJobLines.
+    """List finished jobs, newest first. Response: PastJobSummaries.
 
     Attributes:
         before_s, before_id: the pagination cursor. The list continues after the job with this
             finish time and id.
-        beginning: only list jobs whose ids start with this prefix.
+        id_prefix: only list jobs whose ids start with this prefix.
     """
 
     before_s: float
     before_id: str = ""
-    beginning: str = ""
+    id_prefix: str = ""
 
 
-class PastJobLines(Response, frozen=True):
-    lines: tuple[PastJobLine, ...]
+class PastJobSummaries(Response, frozen=True, tag="PastJobLines"):
+    lines: tuple[PastJobSummary, ...]
     more: bool
     known: int = 0  # total number of finished jobs that the node knows
 
@@ -91,22 +91,22 @@ class PastJobs(Response, frozen=True):
     lines: tuple[bytes, ...]
 
 
-class NewPastJobs(NodeRequest, frozen=True):
+class GetNewPastJobIds(NodeRequest, frozen=True, tag="NewPastJobs"):
     """Request the ids of the jobs added to a node's history after the first ``upto``.
 
     Response: PastJobIds.
     """
 
-    life: Count
+    incarnation: Count
     upto: Count
 
 
 class PastJobIds(Response, frozen=True):
     """The ids of the jobs added to a node's history, with the cursor for the next request.
 
-    ``life`` changes whenever the node restarts, and the numbering then starts over.
+    ``incarnation`` changes whenever the node restarts, and the numbering then starts over.
     """
 
-    life: int
+    incarnation: int
     upto: int
     job_ids: tuple[str, ...]

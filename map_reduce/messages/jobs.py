@@ -176,7 +176,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SubmitJob(ClientRequest, frozen=True):
-    """Ask a node to become a job's master, unless the job has one. Response: Done or No.
+    """Ask a node to become a job's master, unless the job has one. Response: Done or Rejected.
 
     The specification ``spec`` is already in the ring, and its watchers would start the job anyway,
     so this request only saves time. It is idempotent.
@@ -252,7 +252,7 @@ class NoJob(Response, frozen=True):
     job_id: str
 
 
-class JobOver(Response, frozen=True):
+class JobFinished(Response, frozen=True, tag="JobOver"):
     """Response: the job has finished, according to its record."""
 
     job_id: str
@@ -400,11 +400,11 @@ class TaskOutput(Response, frozen=True):
 
     Attributes:
         upto: the line number for the next request.
-        cut: the number of lines before ``lines`` that are no longer stored.
+        dropped: the number of lines before ``lines`` that are no longer stored.
         more: whether more lines are already available.
     """
 
     lines: tuple[WrittenLine, ...]
     upto: int = 0
-    cut: int = 0
+    dropped: int = 0
     more: bool = False

@@ -10,10 +10,10 @@ from typing import Annotated
 import msgspec
 
 from map_reduce.messages.base import ClientRequest, Count, Response, Seconds
-from map_reduce.messages.call_streams import FeedLane, LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults, FeedCallStream
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.history import PastJob
-from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.orders import SetCallQuota, StopAttempt
 from map_reduce.messages.timeline import JobTasks
 from map_reduce.messages.work import (
     AttemptId,
@@ -59,14 +59,21 @@ class EndLoop(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 LoopOrder = (
-    StartAttempt | StopAttempt | AllowCalls | FeedLane | PutData | DropData | ShowLoop | EndLoop
+    StartAttempt
+    | StopAttempt
+    | SetCallQuota
+    | FeedCallStream
+    | PutData
+    | DropData
+    | ShowLoop
+    | EndLoop
 )
 
 
-class OrderLoop(ClientRequest, frozen=True):
+class SendLoopOrders(ClientRequest, frozen=True, tag="OrderLoop"):
     """Send a loop's orders to a node. ``number`` is the message's 0-based index in the link.
 
-    Response: LoopCapacity, LoopOver, or NoJob if the node does not have the earlier messages.
+    Response: LoopCapacity, LoopFinished, or NoJob if the node does not have the earlier messages.
     """
 
     job_id: str
@@ -75,11 +82,11 @@ class OrderLoop(ClientRequest, frozen=True):
     orders: tuple[LoopOrder, ...]
 
 
-class TakeLoopData(ClientRequest, frozen=True):
+class UseCachedLoopData(ClientRequest, frozen=True, tag="TakeLoopData"):
     """Use a cached upload as the named data, instead of sending it with :class:`PutData`.
 
     ``kept`` is the upload's name (``dht/blocks/upload_cache.py``), and ``ordered`` is as in
-    :class:`GetLoopEvents`. Response: Done, No, LoopOver or NoJob.
+    :class:`GetLoopEvents`. Response: Done, Rejected, LoopFinished or NoJob.
     """
 
     job_id: str
@@ -96,7 +103,7 @@ class LoopCapacity(Response, frozen=True):
     gpus: Count = 0
 
 
-class LoopOver(Response, frozen=True):
+class LoopFinished(Response, frozen=True, tag="LoopOver"):
     """Response: the loop has ended for the given reason."""
 
     reason: str
@@ -125,10 +132,10 @@ class BatchWithdrawn(msgspec.Struct, frozen=True, tag=True, array_like=True):
     attempt: AttemptId
 
 
-class LaneStatus(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class CallStreamStatus(msgspec.Struct, frozen=True, tag="LaneStatus", array_like=True):
     """Event: the state of a call stream's calls, including the quota that it obeys."""
 
-    lane: AttemptId
+    attempt: AttemptId
     status: CallStatus
 
 
@@ -142,7 +149,7 @@ class LinesPrinted(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 BatchEvent = BatchEnded | BatchShortened | BatchProgressed | BatchWithdrawn
-LoopEvent = BatchEvent | LaneAnswers | LaneStatus | LinesPrinted
+LoopEvent = BatchEvent | CallStreamResults | CallStreamStatus | LinesPrinted
 
 
 class LinkCleared(Response, frozen=True):
@@ -159,7 +166,7 @@ class LinkCleared(Response, frozen=True):
     calls_started: tuple[tuple[AttemptId, Count | None], ...] | None = None
 
 
-class AttendLoop(ClientRequest, frozen=True):
+class KeepLoopAlive(ClientRequest, frozen=True, tag="AttendLoop"):
     """A loop's keep-alive request.
 
     The node holds the request until the link closes, but for at most ``hold_s`` seconds. The open
@@ -173,7 +180,7 @@ class AttendLoop(ClientRequest, frozen=True):
 
 
 def keep_alive_name(job_id: str, link: int) -> str:
-    """Return the name under which a node holds a link's :class:`AttendLoop` request."""
+    """Return the name under which a node holds a link's :class:`KeepLoopAlive` request."""
     return f"{job_id}/{link}"
 
 
@@ -181,7 +188,8 @@ class GetLoopEvents(ClientRequest, frozen=True):
     """Request a loop's events after the first ``received``, waiting up to ``hold_s`` for any.
 
     The node discards the received events and their data. ``ordered`` is the number of order
-    messages that the node has acknowledged. Response: LoopEvents, LinkCleared, LoopOver or NoJob.
+    messages that the node has acknowledged. Response: LoopEvents, LinkCleared, LoopFinished or
+    NoJob.
     """
 
     job_id: str
@@ -203,7 +211,7 @@ class LoopEvents(Response, frozen=True):
 
 
 class GetLoopData(ClientRequest, frozen=True):
-    """Read a byte range of large results. Response: LoopData, LinkCleared, LoopOver or NoJob."""
+    """Read a chunk of large results. Response: LoopData, LinkCleared, LoopFinished or NoJob."""
 
     job_id: str
     name: DataName
@@ -211,7 +219,7 @@ class GetLoopData(ClientRequest, frozen=True):
     length_bytes: Count
 
 
-class AwaitLoopAnswers(ClientRequest, frozen=True):
+class AwaitLoopResultsCached(ClientRequest, frozen=True, tag="AwaitLoopAnswers"):
     """End a loop, and wait briefly until its call results are cached. Response: Done or Busy."""
 
     job_id: str

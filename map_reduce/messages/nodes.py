@@ -38,12 +38,12 @@ class FileStamp(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CheckFiles(ClientRequest, frozen=True):
-    """Ask whether the node sees exactly these files. Response: FilesSeen."""
+    """Ask whether the node sees exactly these files. Response: FileVisibility."""
 
     files: tuple[FileStamp, ...]
 
 
-class FilesSeen(Response, frozen=True):
+class FileVisibility(Response, frozen=True, tag="FilesSeen"):
     """Whether a node can read the files that a client has named."""
 
     all_seen: bool

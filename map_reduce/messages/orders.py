@@ -5,10 +5,10 @@ The master sends *orders*, and the nodes send *reports*.
 
 import msgspec
 
-from map_reduce.messages.base import Busy, Count, Done, No, NodeRequest, Response
+from map_reduce.messages.base import Busy, Count, Done, NodeRequest, Rejected, Response
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.jobs import JobOver, NoJob
+from map_reduce.messages.jobs import JobFinished, NoJob
 from map_reduce.messages.work import AttemptId, MapOutput, Outcome, Rest, Running, StartAttempt
 
 
@@ -16,17 +16,17 @@ class Queued(Response, frozen=True):
     """Response: the order was accepted but must wait, because other jobs occupy all slots."""
 
 
-Answer = Done | Queued | Busy | No | JobOver | NoJob
+ItemResponse = Done | Queued | Busy | Rejected | JobFinished | NoJob
 """The response to a single order or report."""
 
 
 class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Order: stop an attempt if it is running, without reporting it. Response: Done or No.
+    """Order: stop an attempt if it is running, without reporting it. Response: Done or Rejected.
 
     Attributes:
         epoch: the master's epoch.
         if_waiting: only stop the attempt if it is still waiting for a slot. Otherwise the response
-            is No, and the attempt continues.
+            is Rejected, and the attempt continues.
     """
 
     attempt: AttemptId
@@ -34,8 +34,8 @@ class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     if_waiting: bool = False
 
 
-class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Order: change or renew an attempt's call quota. Response: Done or No.
+class SetCallQuota(msgspec.Struct, frozen=True, tag="AllowCalls", array_like=True):
+    """Order: change or renew an attempt's call quota. Response: Done or Rejected.
 
     Attributes:
         has_idle_slots: slots are idle, so the attempt should return some of its records if much
@@ -49,19 +49,19 @@ class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):
     has_idle_slots: bool = False
 
 
-Order = StartAttempt | StopAttempt | AllowCalls
+Order = StartAttempt | StopAttempt | SetCallQuota
 
 
-class OrderAttempts(NodeRequest, frozen=True):
-    """A batch of orders from one node's masters, to be executed in order. Response: Answers."""
+class OrderBatch(NodeRequest, frozen=True, tag="OrderAttempts"):
+    """A batch of orders from one node's masters, executed in order. Response: ResponseBatch."""
 
     orders: tuple[Order, ...]
 
 
-class Answers(Response, frozen=True):
+class ResponseBatch(Response, frozen=True, tag="Answers"):
     """The responses to a batch of orders or reports, in the same order."""
 
-    answers: tuple[Answer, ...]
+    responses: tuple[ItemResponse, ...]
 
 
 class OutputKey(msgspec.Struct, frozen=True, array_like=True):
@@ -74,7 +74,7 @@ class OutputKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AdoptJob(NodeRequest, frozen=True):
-    """Notify a node that the sender is a job's new master. Response: JobAdopted or No.
+    """Notify a node that the sender is a job's new master. Response: JobAdopted or Rejected.
 
     The node continues the job's attempts, and reports them to the sender.
 
@@ -147,7 +147,7 @@ class JobAdopted(Response, frozen=True):
 
 
 class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Report: an attempt has finished. Response: Done, JobOver, NoJob or Busy.
+    """Report: an attempt has finished. Response: Done, JobFinished, NoJob or Busy.
 
     ``pieces`` repeats all of the attempt's partial outputs, because this report can overtake the
     reports about them.
@@ -160,7 +160,7 @@ class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
     pieces: tuple[MapOutput, ...] = ()
 
 
-class PiecesMade(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class PartialOutputsReady(msgspec.Struct, frozen=True, tag="PiecesMade", array_like=True):
     """Report: a running attempt has produced partial outputs. Responses as for AttemptEnded.
 
     Each output carries the span of its records in its part. The list starts with the first output
@@ -173,7 +173,7 @@ class PiecesMade(msgspec.Struct, frozen=True, tag=True, array_like=True):
     pieces: tuple[MapOutput, ...]
 
 
-class GivenBack(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class RecordsReturned(msgspec.Struct, frozen=True, tag="GivenBack", array_like=True):
     """Report: an attempt will not map the records in ``rest``. Responses as for AttemptEnded.
 
     The attempt's output says so too, but this report is sent earlier, so that other attempts can
@@ -186,7 +186,7 @@ class GivenBack(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rest: Rest
 
 
-class RoomAgain(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class CapacityAvailable(msgspec.Struct, frozen=True, tag="RoomAgain", array_like=True):
     """Report: a node that rejected the master's orders has free capacity again.
 
     Responses as for AttemptEnded.
@@ -196,11 +196,11 @@ class RoomAgain(msgspec.Struct, frozen=True, tag=True, array_like=True):
     node: Member
 
 
-AttemptReport = AttemptEnded | GivenBack | PiecesMade | RoomAgain
+AttemptReport = AttemptEnded | RecordsReturned | PartialOutputsReady | CapacityAvailable
 
 
-class ReportAttempts(NodeRequest, frozen=True):
-    """A batch of reports for the masters on one node. Response: Answers."""
+class ReportBatch(NodeRequest, frozen=True, tag="ReportAttempts"):
+    """A batch of reports for the masters on one node. Response: ResponseBatch."""
 
     reports: tuple[AttemptReport, ...]
 
@@ -208,7 +208,7 @@ class ReportAttempts(NodeRequest, frozen=True):
 class AttemptsRunning(NodeRequest, frozen=True):
     """A node's heartbeat to a job's master, with the progress of the job's attempts.
 
-    Response: Done, JobOver or NoJob.
+    Response: Done, JobFinished or NoJob.
     """
 
     job_id: str

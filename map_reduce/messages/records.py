@@ -2,7 +2,8 @@
 
 Apart from :class:`GetReplica`, they are a proposer's requests to one *replica*, and the responses.
 A request names the identity of the intended replica. If the node at that address has a different
-identity, it responds with :class:`~map_reduce.messages.No`, and never on the old replica's behalf.
+identity, it responds with :class:`~map_reduce.messages.Rejected`, and never on the old replica's
+behalf.
 """
 
 import msgspec
@@ -81,16 +82,16 @@ class RecordState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetReplica(ClientRequest, frozen=True):
-    """Request a node's replica identity. Response: ReplicaIs, or No if the replica has failed."""
+    """Request a node's replica identity. Response: ReplicaInfo, or Rejected after a failure."""
 
 
-class ReplicaIs(Response, frozen=True):
+class ReplicaInfo(Response, frozen=True, tag="ReplicaIs"):
     """Response: the replica of the node that received the request."""
 
     replica: Replica
 
 
-class RecordLine(msgspec.Struct, frozen=True, array_like=True):
+class RecordSummary(msgspec.Struct, frozen=True, array_like=True):
     """A record's members, as one replica knows them."""
 
     name: str
@@ -99,7 +100,7 @@ class RecordLine(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ListRecords(ClientRequest, frozen=True):
-    """List a replica's records whose names sort after ``after``. Response: RecordLines.
+    """List a replica's records whose names sort after ``after``. Response: RecordSummaries.
 
     This is used to inspect a ring.
     """
@@ -107,16 +108,16 @@ class ListRecords(ClientRequest, frozen=True):
     after: str
 
 
-class RecordLines(Response, frozen=True):
+class RecordSummaries(Response, frozen=True, tag="RecordLines"):
     replica: Replica
-    lines: tuple[RecordLine, ...]
+    lines: tuple[RecordSummary, ...]
     more: bool
 
 
 class GetRecord(ClientRequest, frozen=True):
     """Read a replica's state of a record, without obtaining a promise.
 
-    Response: RecordHeld or RecordBuried.
+    Response: LastAccepted or RecordTombstoned.
     """
 
     name: str
@@ -126,7 +127,7 @@ class GetRecord(ClientRequest, frozen=True):
 class PrepareRecord(NodeRequest, frozen=True):
     """Paxos phase 1: ask a replica to promise that it accepts no ballot below this one.
 
-    Response: RecordHeld, RecordConflict or RecordBuried.
+    Response: LastAccepted, RecordConflict or RecordTombstoned.
     """
 
     name: str
@@ -137,7 +138,7 @@ class PrepareRecord(NodeRequest, frozen=True):
 class AcceptRecord(NodeRequest, frozen=True):
     """Paxos phase 2: ask a replica to accept this state at this ballot.
 
-    Response: RecordAccepted, RecordConflict or RecordBuried.
+    Response: RecordAccepted, RecordConflict or RecordTombstoned.
     """
 
     name: str
@@ -146,7 +147,7 @@ class AcceptRecord(NodeRequest, frozen=True):
     state: RecordState
 
 
-class RecordHeld(Response, frozen=True):
+class LastAccepted(Response, frozen=True, tag="RecordHeld"):
     """The last state that a replica accepted. As a response to PrepareRecord, also a promise."""
 
     accepted: Ballot
@@ -158,7 +159,7 @@ class RecordAccepted(Response, frozen=True):
     """Response: the replica has accepted the state and written it to disk."""
 
 
-class RecordBuried(Response, frozen=True):
+class RecordTombstoned(Response, frozen=True, tag="RecordBuried"):
     """Response: the record was deleted long ago, and the replica only has a tombstone for it."""
 
 

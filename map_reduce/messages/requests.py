@@ -34,19 +34,19 @@ MESSAGES: tuple[type[Message], ...] = tuple(
 """Every message type, for the codec and for tests."""
 
 BULK: tuple[type[Message], ...] = (
-    PutPiece,
-    GetPiece,
+    PutChunk,
+    GetChunk,
     GetRanges,
     GetFiles,
     ReadCached,
-    OrderLoop,
-    TakeLoopData,
+    SendLoopOrders,
+    UseCachedLoopData,
     GetLoopData,
-    AwaitLoopAnswers,
+    AwaitLoopResultsCached,
 )
 """Request types that use the bulk plane, so that they cannot delay other requests."""
 
-HELD = (GetJob, GetCheck, GetLoopEvents, AttendLoop, BuildBlocks, AttendParts)
+HELD = (GetJob, GetCheck, GetLoopEvents, KeepLoopAlive, BuildBlocks, KeepPartsAlive)
 """Long-poll request types, which a node can hold for up to ``hold_s`` until it has an update."""
 
 HOLD_S_MAX = 60.0

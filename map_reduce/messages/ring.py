@@ -24,14 +24,14 @@ class Neighbours(Response, frozen=True):
     successors: tuple[Member, ...]  # nearest first; includes the member only if it is alone
 
 
-class GetPlace(ClientRequest, frozen=True):
-    """Request a member's full view of its ring position, even during a change. Response: Place.
+class GetRingView(ClientRequest, frozen=True, tag="GetPlace"):
+    """Request a member's full view of its ring position, even during a change. Response: RingView.
 
     This is used to inspect a ring. Members use GetNeighbours instead.
     """
 
 
-class Place(Response, frozen=True):
+class RingView(Response, frozen=True, tag="Place"):
     member: Member
     standing: str  # "outside", "member" or "left": see dht/ring/member.py
     cut_off: bool
@@ -76,16 +76,16 @@ class Route(Response, frozen=True):
     members: tuple[Member, ...]
 
 
-class HeardOf(NodeRequest, frozen=True):
+class GetWitnessReports(NodeRequest, frozen=True, tag="HeardOf"):
     """Ask a witness when it last heard from members that the sender cannot reach.
 
-    Response: Accounts.
+    Response: WitnessReports.
     """
 
     members: tuple[Member, ...]
 
 
-class Account(msgspec.Struct, frozen=True, array_like=True):
+class WitnessReport(msgspec.Struct, frozen=True, array_like=True):
     """A witness's report of its own last contact with a suspected member.
 
     Attributes:
@@ -102,13 +102,13 @@ class Account(msgspec.Struct, frozen=True, array_like=True):
     ended: bool
 
 
-class Accounts(Response, frozen=True):
+class WitnessReports(Response, frozen=True, tag="Accounts"):
     """A witness's reports, one for each member in the request.
 
     They are omitted if the witness is not in a ring, and so cannot confirm anything.
     """
 
-    accounts: tuple[Account, ...]
+    reports: tuple[WitnessReport, ...]
 
 
 class Sighting(msgspec.Struct, frozen=True, array_like=True):
@@ -129,18 +129,18 @@ class Sighting(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Gossip(NodeRequest, frozen=True):
-    """Exchange updates about the ring's membership. Response: Gossiped.
+    """Exchange updates about the ring's membership. Response: GossipResponse.
 
     ``digests`` has a 64-bit digest of the members in each sector. It is empty if the views should
     not be compared.
     """
 
-    news: tuple[Sighting, ...]
+    updates: tuple[Sighting, ...]
     digests: tuple[int, ...]
 
 
-class Gossiped(Response, frozen=True):
+class GossipResponse(Response, frozen=True, tag="Gossiped"):
     """Response to Gossip. ``rest`` has all sightings in the sectors whose digests differ."""
 
-    news: tuple[Sighting, ...]
+    updates: tuple[Sighting, ...]
     rest: tuple[Sighting, ...]

@@ -505,7 +505,7 @@ class BatchSearch(msgspec.Struct, frozen=True, array_like=True):
 class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Order: run an attempt.
 
-    Response: Done (accepted now or earlier), Queued, Busy (no capacity) or No.
+    Response: Done (accepted now or earlier), Queued, Busy (no capacity) or Rejected.
 
     Attributes:
         epoch: the master's epoch. A node rejects epochs below the highest that it has seen.

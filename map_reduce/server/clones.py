@@ -17,7 +17,7 @@ from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError, ConfigError
 from map_reduce.messages import Ping, Pong
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.records import GetReplica, Replica, ReplicaIs
+from map_reduce.messages.records import GetReplica, Replica, ReplicaInfo
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ def reject_clone(
 
     def check(member: Member) -> None:
         try:
-            if peers.request(member.address, GetReplica(), ReplicaIs).replica != own:
+            if peers.request(member.address, GetReplica(), ReplicaInfo).replica != own:
                 return
             # The address of an earlier incarnation can lead to this node, even under another name.
             if peers.request(member.address, Ping(), Pong).member == peers.member:

@@ -30,8 +30,8 @@ from map_reduce.messages import (
     EndedJob,
     EndJob,
     HealthProblem,
-    OrderAttempts,
-    ReportAttempts,
+    OrderBatch,
+    ReportBatch,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import (
@@ -416,7 +416,7 @@ def _build_executor(
             check_capacity=(lambda: "") if base.is_embedded else local.room.refusal,
         ),
         masters=MasterContact(
-            post=BatchSender(peers, ReportAttempts, "map-reduce-reports"),
+            post=BatchSender(peers, ReportBatch, "map-reduce-reports"),
             find_master=partial(find_master, base.cluster.replicas),
             is_over=is_over,
         ),
@@ -487,7 +487,7 @@ def _build_masters(
         clock=base.clock,
         nodes=lambda: ring.directory.nodes,
         alone=base.is_standalone,
-        orders=BatchSender(peers, OrderAttempts, "map-reduce-orders"),
+        orders=BatchSender(peers, OrderBatch, "map-reduce-orders"),
         driver=ThreadDriver(peers, ring.records, ring.blocks, requester),
         lease_s=cluster.lease_s,
         leases=LeasePolicy(cluster.lease_s, lambda: base.lateness.allowance_s),

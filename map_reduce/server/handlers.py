@@ -11,21 +11,21 @@ from map_reduce.dht.blocks.effects import UseDisk
 from map_reduce.dht.blocks.writer import BlockWriter
 from map_reduce.errors import BlockMissingError, Refused
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
+    ChunkStored,
     CompareArc,
     DamagedBlock,
     Done,
     EndedJob,
     EndJob,
+    FindMissingBlocks,
     GetArcs,
-    GetPiece,
+    GetChunk,
     Message,
-    No,
     NoBlock,
-    Piece,
-    PieceStored,
-    PutPiece,
-    WhichMissing,
+    PutChunk,
+    Rejected,
     names,
 )
 from map_reduce.messages.records import (
@@ -62,16 +62,16 @@ def block_handlers(
         add_to_history: adds entries for finished jobs to the history.
     """
 
-    def put_chunk(message: PutPiece) -> DiskSteps:
+    def put_chunk(message: PutChunk) -> DiskSteps:
         try:
             is_complete = yield from writer.put_chunk(message.ref, message.offset, message.data)
         except Refused as error:
-            return No(str(error))
-        if is_complete and message.begins and repair.deletions.of(message.ref.name) is None:
+            return Rejected(str(error))
+        if is_complete and message.starts_job and repair.deletions.of(message.ref.name) is None:
             submit(names.get_job_id(message.ref.name), message.ref)
-        return PieceStored(is_complete)
+        return ChunkStored(is_complete)
 
-    def get_piece(message: GetPiece) -> DiskSteps:
+    def get_piece(message: GetChunk) -> DiskSteps:
         read = partial(
             writer.store_for_block(message.name).read,
             message.name,
@@ -79,7 +79,7 @@ def block_handlers(
             message.length_bytes,
         )
         try:
-            return Piece(*(yield UseDisk(read)))
+            return BlockChunk(*(yield UseDisk(read)))
         except BlockMissingError:
             return NoBlock(message.name)
 
@@ -90,10 +90,10 @@ def block_handlers(
         return Done()
 
     return {
-        PutPiece: lambda m: carry_out(put_chunk(m)),
-        GetPiece: lambda m: carry_out(get_piece(m)),
+        PutChunk: lambda m: carry_out(put_chunk(m)),
+        GetChunk: lambda m: carry_out(get_piece(m)),
         EndJob: end_job,
-        **dict.fromkeys((CompareArc, GetArcs, WhichMissing, DamagedBlock), repair.handle),
+        **dict.fromkeys((CompareArc, GetArcs, FindMissingBlocks, DamagedBlock), repair.handle),
     }
 
 
@@ -102,7 +102,9 @@ def record_handlers(keep: Callable[[Any], Any], deletions: DeletedJobs) -> Reque
 
     def handle_job_record(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
         if deletions.is_forgotten(names.get_job_id(message.name)):
-            return No(f"the job of record {message.name} has ended, and its record was deleted")
+            return Rejected(
+                f"the job of record {message.name} has ended, and its record was deleted"
+            )
         return keep(message)
 
     return {

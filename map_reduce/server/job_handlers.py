@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from map_reduce.dht.transport.batching import handle_each
 from map_reduce.messages import (
     AdoptJob,
-    Answer,
     AttemptReport,
     AttemptsRunning,
     CancelJob,
@@ -22,11 +21,12 @@ from map_reduce.messages import (
     GetJob,
     GetRestoredWork,
     GetTasks,
+    ItemResponse,
     MarkFetched,
     Message,
-    OrderAttempts,
+    OrderBatch,
     ReleaseJob,
-    ReportAttempts,
+    ReportBatch,
     SubmitJob,
     WatchJobs,
 )
@@ -68,7 +68,7 @@ class JobHandlers(NamedTuple):
         """Return the handlers for all job-related requests."""
         masters, attempts = self.masters, self.attempts
 
-        def receive(report: AttemptReport | AttemptsRunning) -> Answer:
+        def receive(report: AttemptReport | AttemptsRunning) -> ItemResponse:
             return masters.of(reported_job_id(report)).handle_report(report)
 
         return {
@@ -79,9 +79,9 @@ class JobHandlers(NamedTuple):
             CancelJob: lambda m: masters.cancel(m.job_id, m.by or user_name()),
             ReleaseJob: masters.release,
             MarkFetched: masters.watcher.mark_fetched,
-            ReportAttempts: lambda m: handle_each(m.reports, receive),
+            ReportBatch: lambda m: handle_each(m.reports, receive),
             AttemptsRunning: receive,
-            OrderAttempts: attempts.handle_orders,
+            OrderBatch: attempts.handle_orders,
             WatchJobs: masters.report_epochs,
             AdoptJob: attempts.adopt,
             GetRestoredWork: attempts.restored_work,

@@ -48,25 +48,25 @@ from map_reduce.errors import ClusterError, ConfigError
 from map_reduce.messages import (
     CLAIM_PREFIX,
     AcceptNodes,
-    AttendParts,
     BuildBlocks,
     CheckFiles,
     Cluster,
     Done,
-    FilesSeen,
     FileStamp,
+    FileVisibility,
     FindSuccessor,
     GetCluster,
+    GetNewPastJobIds,
     GetNode,
     GetOutput,
     GetPackages,
     GetPastJobs,
     JobLine,
+    KeepPartsAlive,
     ListPastJobs,
     Message,
-    NewPastJobs,
-    No,
     NodeStatus,
+    Rejected,
     Request,
     Route,
     StopNode,
@@ -231,7 +231,7 @@ class Node:
         self._handlers = {
             **self._handlers,
             BuildBlocks: builder.handle,
-            AttendParts: lambda m: Done(),
+            KeepPartsAlive: lambda m: Done(),
         }
         holds = self._holds = LongPolls(
             self.changes,
@@ -369,11 +369,11 @@ class Node:
         except Exception as error:
             # A bug in a handler must not kill the calling thread.
             log.exception("could not answer %s", type(body).__name__)
-            return No(f"internal error ({type(error).__name__})")
+            return Rejected(f"internal error ({type(error).__name__})")
         # The request may have added a job to this node.
         if handler is not None:
             self._wake_job_loops()
-        return reply if reply is not None else No(f"{type(body).__name__} is not a request")
+        return reply if reply is not None else Rejected(f"{type(body).__name__} is not a request")
 
     def _build_handlers(self) -> RequestTable:
         return {
@@ -392,7 +392,7 @@ class Node:
             ListPastJobs: self.history.list_jobs,
             GetPastJobs: self.history.get_lines,
             GetOutput: self.outputs.get_lines,
-            NewPastJobs: self.history.news,
+            GetNewPastJobIds: self.history.news,
             CheckFiles: lambda m: self._check_files(m.files),
             GetPackages: self._describe_packages,
             GetNode: lambda m: self._status(with_job_bytes=m.with_job_bytes),
@@ -400,7 +400,7 @@ class Node:
             StopNode: lambda m: self._request_stop(),
         }
 
-    def _check_files(self, files: Sequence[FileStamp]) -> FilesSeen:
+    def _check_files(self, files: Sequence[FileStamp]) -> FileVisibility:
         from map_reduce.server.shared_files import check_files
 
         if (remote := self._parts.local.remote_workers) is not None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from map_reduce.messages import FilesSeen, FileStamp
+from map_reduce.messages import FileStamp, FileVisibility
 from map_reduce.readers.storage.local import has_file
 from map_reduce.system.files import file_identity
 from map_reduce.system.paths import to_extended_path
 
 
-def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSeen:
+def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FileVisibility:
     """Report whether this node sees a client's files.
 
     See :func:`is_same_file_visible` for ``on_any_device``.
@@ -20,8 +20,8 @@ def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSee
         stamp for stamp in stamps if not is_same_file_visible(stamp, on_any_device=on_any_device)
     ]
     if not unseen:
-        return FilesSeen(True)
-    return FilesSeen(False, all(has_file(stamp.path, stamp.fingerprint) for stamp in unseen))
+        return FileVisibility(True)
+    return FileVisibility(False, all(has_file(stamp.path, stamp.fingerprint) for stamp in unseen))
 
 
 def is_same_file_visible(stamp: FileStamp, *, on_any_device: bool = False) -> bool:

@@ -24,7 +24,7 @@ from map_reduce.messages import (
     FindSuccessor,
     HealthProblem,
     Message,
-    No,
+    Rejected,
     Route,
 )
 from map_reduce.messages.identifiers import Identifier, Member
@@ -96,12 +96,12 @@ class StandaloneRepair:
         self.deletions = DeletedJobs(clock.now_s, config.deleted_jobs_max)
         store.watch(changed)
 
-    def handle(self, message: Message) -> No:
+    def handle(self, message: Message) -> Rejected:
         """Reject a repair request, because this node has no peers to compare blocks with."""
-        return No("this node is the only one of its ring")
+        return Rejected("this node is the only one of its ring")
 
-    def refuses(self, ref: BlockRef) -> No | None:
-        """Return a No reply if the block must not be stored, or None if it can be."""
+    def refuses(self, ref: BlockRef) -> Rejected | None:
+        """Return a Rejected reply if the block must not be stored, or None if it can be."""
         return self.deletions.refusal(ref, self._store.ref_of(ref.name), self._me)
 
     def ended(self, ended: EndedJob) -> None:

@@ -22,7 +22,7 @@ from map_reduce.workers.pool.spawner import WorkerSpawner
 from map_reduce.workers.user import WorkerUser
 
 if TYPE_CHECKING:
-    from map_reduce.messages import FilesSeen, FileStamp
+    from map_reduce.messages import FileStamp, FileVisibility
     from map_reduce.workers.interface import NodePool
     from map_reduce.workers.interpreter import PrestartedInterpreter
 
@@ -56,7 +56,7 @@ class RemoteWorkers(NamedTuple):
     """
 
     slots: Callable[[], int]
-    sees: Callable[[Sequence[FileStamp]], FilesSeen]
+    sees: Callable[[Sequence[FileStamp]], FileVisibility]
     follow: Callable[[Callable[[int], None]], None]
     has: Callable[[str], bool] = lambda name: False
     task_bytes_max: int = 0

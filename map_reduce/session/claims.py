@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from map_reduce.dht.transport import Posted
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError
-from map_reduce.messages import CLAIM_PREFIX, AttendParts, Ping
+from map_reduce.messages import CLAIM_PREFIX, KeepPartsAlive, Ping
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.session.heartbeat import LIVENESS_RENEW_S, SEND_S_MAX
@@ -52,7 +52,9 @@ class Claim:
         except ClusterError as error:
             log.info("%s cannot be sent to %s: %s", self.name, address, error)
             return
-        if posted := self._peers.post(address, AttendParts(self.name, CUT_OFF_S_MAX), SEND_S_MAX):
+        if posted := self._peers.post(
+            address, KeepPartsAlive(self.name, CUT_OFF_S_MAX), SEND_S_MAX
+        ):
             self._replace(posted)
         # Another thread may have dropped the claim in the meantime.
         if not self.is_active:

@@ -20,7 +20,7 @@ from map_reduce.dht.transport.effects import AskAll
 from map_reduce.dht.transport.peers import Peers, perform
 from map_reduce.dht.transport.threads import map_concurrently, try_start_thread
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import LARGE_BYTES_MIN, AttendParts, BlockRef, Message, Ping, names
+from map_reduce.messages import LARGE_BYTES_MIN, BlockRef, KeepPartsAlive, Message, Ping, names
 from map_reduce.messages.identifiers import DIGEST_BYTES, Member, digest_of
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.pickling.buffers import locate_buffers
@@ -162,7 +162,9 @@ class Uploads:
                 try_start_thread(
                     threading.Thread(target=self._renew_periodically, name=name, daemon=True)
                 )
-            new = LivenessRequest(self._peers, member, AttendParts(self._script_id, CUT_OFF_S_MAX))
+            new = LivenessRequest(
+                self._peers, member, KeepPartsAlive(self._script_id, CUT_OFF_S_MAX)
+            )
             return (
                 not self._closed.is_set()
                 and self._liveness_requests.setdefault(member, new).renew()

@@ -17,7 +17,7 @@ from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.dht.ring.census import Census
 from map_reduce.dht.ring.invariants import is_ideal
 from map_reduce.errors import ClusterError
-from map_reduce.messages import GetPlace, Place
+from map_reduce.messages import GetRingView, RingView
 from map_reduce.testing.cluster import ChaosCluster
 
 POLL_S = 0.002
@@ -55,7 +55,7 @@ def run_seed_failure_test(
     def kill_seed_midway() -> None:
         deadline_s = time.monotonic() + START_S_MAX
         while time.monotonic() < deadline_s:
-            place = session.peers.request(seed.address, GetPlace(), Place)
+            place = session.peers.request(seed.address, GetRingView(), RingView)
             if len({*place.successors, place.predecessor} - {place.member, None}) >= known:
                 break
             time.sleep(POLL_S)

@@ -12,7 +12,7 @@ from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
-from map_reduce.messages.call_streams import LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.names import get_checked_job_id
@@ -29,7 +29,7 @@ def run_order(
     functions: LoadedFunctions,
     node: str,
     gauge: MemoryGauge,
-    answer: Callable[[LaneAnswers], None],
+    answer: Callable[[CallStreamResults], None],
 ) -> tuple[Outcome, OutputData]:
     """Run a task or a call stream. See ``run_attempt`` and ``run_call_stream`` for the
     arguments."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from map_reduce.messages.call_streams import FeedLane, LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults, FeedCallStream
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.timeouts import QUOTA_TRANSIT_S
 
@@ -114,11 +114,11 @@ class CallStreamLink(CallLink):
         allowance: Allowance,
         now_s: Callable[[], float],
         on_status: Callable[[CallStatus], None],
-        on_results: Callable[[LaneAnswers], None],
+        on_results: Callable[[CallStreamResults], None],
     ) -> None:
         super().__init__(allowance, now_s)
-        self.feeds: deque[tuple[FeedLane, tuple[Path, ...]]] = deque()
-        self.idle_feed: FeedLane | None = None
+        self.feeds: deque[tuple[FeedCallStream, tuple[Path, ...]]] = deque()
+        self.idle_feed: FeedCallStream | None = None
         self.on_results = on_results
         self._on_status = on_status
         self._reported_s = now_s()
@@ -135,7 +135,7 @@ class CallStreamLink(CallLink):
             known_s = self._reported_s if self.is_connected else self._now_s()
             return self._status.started if known_s > expiry_s else None
 
-    def feed(self, feed: FeedLane, files: tuple[Path, ...]) -> None:
+    def feed(self, feed: FeedCallStream, files: tuple[Path, ...]) -> None:
         with self._lock:
             self.idle_feed = feed if feed.is_idle else None
             if not feed.is_idle:
@@ -147,7 +147,7 @@ class CallStreamLink(CallLink):
         """Queue a message that closes the call stream, if the stream is still idle."""
         with self._lock:
             if self.idle_feed is not None:
-                self.feeds.append((FeedLane(self.idle_feed.lane, (), ends=True), ()))
+                self.feeds.append((FeedCallStream(self.idle_feed.attempt, (), ends=True), ()))
                 self.idle_feed = None
 
     def record_status(self, status: CallStatus) -> bool:

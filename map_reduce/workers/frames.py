@@ -22,7 +22,7 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import EntryName
-from map_reduce.messages.call_streams import FeedLane, LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults, FeedCallStream
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
 from map_reduce.messages.tally import Failures
@@ -84,7 +84,7 @@ class SlotsIdle(_Frame, frozen=True):
     number: int
 
 
-class SetAllowance(_Frame, frozen=True):
+class SetQuota(_Frame, frozen=True, tag="SetAllowance"):
     """Sets an attempt's call quota. The initial quota is sent just before ``Run``."""
 
     number: int
@@ -100,7 +100,7 @@ class FeedItems(_Frame, frozen=True):
     """
 
     number: int
-    feed: FeedLane
+    feed: FeedCallStream
     files: tuple[Path, ...] = ()
 
 
@@ -138,7 +138,7 @@ class Report(_Frame, frozen=True):
     failures: Failures = Failures()
 
 
-class GaveBack(_Frame, frozen=True):
+class ReturnRecords(_Frame, frozen=True, tag="GaveBack"):
     """Reports that the running attempt will not map its remaining records.
 
     The attempt's outcome repeats this information.
@@ -148,7 +148,7 @@ class GaveBack(_Frame, frozen=True):
     rest: Rest
 
 
-class Progressed(_Frame, frozen=True):
+class EarlyResultsReady(_Frame, frozen=True, tag="Progressed"):
     """Delivers the results of earlier calls while the running attempt is blocked in a slow call."""
 
     number: int
@@ -156,21 +156,21 @@ class Progressed(_Frame, frozen=True):
     written: int  # see Report
 
 
-class EntryMade(_Frame, frozen=True):
+class CacheEntryWritten(_Frame, frozen=True, tag="EntryMade"):
     """Reports that the running attempt has written a cache entry (see ``interface.entry_path``)."""
 
     number: int
     name: EntryName
 
 
-class Answered(_Frame, frozen=True):
+class CallResultsReady(_Frame, frozen=True, tag="Answered"):
     """Delivers results from the running call stream.
 
     Large results were sent earlier as entry files, which are named after their items.
     """
 
     number: int
-    answers: LaneAnswers
+    results: CallStreamResults
     written: int = 0  # see Report
 
 
@@ -187,7 +187,7 @@ class RestartTimeout(_Frame, frozen=True):
     delay_s: float
 
 
-class SetUpBegan(_Frame, frozen=True):
+class SetUpStarted(_Frame, frozen=True, tag="SetUpBegan"):
     """Reports that a ``per_worker`` function has started. Its own timeout applies while it runs."""
 
     number: int  # identifies the set-up, not the attempt
@@ -224,12 +224,12 @@ class CleanUpFailed(_Frame, frozen=True):
 class Recalled(_Frame, frozen=True):
     """The reply to ``Recall``.
 
-    If ``given_back`` is true, the worker will not run the attempt. Otherwise the attempt has
+    If ``returned`` is true, the worker will not run the attempt. Otherwise the attempt has
     started.
     """
 
     number: int
-    given_back: bool
+    returned: bool
 
 
 class Ended(_Frame, frozen=True):
@@ -250,9 +250,18 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Preempt | SlotsIdle | SetAllowance | FeedItems | LookupReply | CleanUp
-_AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
-_AboutAttempt = Report | GaveBack | Progressed | EntryMade | Answered | LookUp | Recalled | Ended
+ToWorker = Run | Recall | Preempt | SlotsIdle | SetQuota | FeedItems | LookupReply | CleanUp
+_AboutValues = SetUpStarted | SetUpEnded | SetUpFailed | CleanUpFailed
+_AboutAttempt = (
+    Report
+    | ReturnRecords
+    | EarlyResultsReady
+    | CacheEntryWritten
+    | CallResultsReady
+    | LookUp
+    | Recalled
+    | Ended
+)
 FromWorker = _AboutValues | _AboutAttempt | Ready | Imported | RestartTimeout
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 

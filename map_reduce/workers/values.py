@@ -46,9 +46,9 @@ from map_reduce.util.record_clock import task_setup
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
     CleanUpFailed,
-    SetUpBegan,
     SetUpEnded,
     SetUpFailed,
+    SetUpStarted,
 )
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class _Value:
         The block must call :meth:`keep`. Its errors are stored, and raised later by :meth:`result`.
         """
         PROCESS.holds_values = True
-        PROCESS.notify_node(SetUpBegan(self.number, self.name, self.maker.timeout_s))
+        PROCESS.notify_node(SetUpStarted(self.number, self.name, self.maker.timeout_s))
         timer = threading.Timer(self.maker.timeout_s, self._report_timeout, (get_stack,))
         timer.daemon = True
         token = _active_set_ups.set((*_active_set_ups.get(), self))
@@ -146,7 +146,7 @@ class _Value:
 
     def _report_timeout(self, get_stack: Callable[[], traceback.StackSummary]) -> None:
         own = [frame for frame in get_stack() if not frame.filename.startswith(PACKAGE_FOLDER)]
-        began = SetUpBegan(self.number, self.name, self.maker.timeout_s)
+        began = SetUpStarted(self.number, self.name, self.maker.timeout_s)
         text = f"{began.describe_timeout()}\n{''.join(traceback.format_list(own))}"
         PROCESS.notify_node(SetUpFailed(sanitize_text(text.rstrip())))
 

@@ -20,17 +20,17 @@ from map_reduce.dht.ring.placement import majority, replica_group
 from map_reduce.dht.transport import Ask
 from map_reduce.errors import BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
     CompareArc,
     DamagedBlock,
     EndedJob,
+    FindMissingBlocks,
     GetArcs,
-    GetPiece,
+    GetChunk,
     Message,
-    No,
     NoBlock,
-    Piece,
-    WhichMissing,
+    Rejected,
     names,
 )
 from map_reduce.messages.identifiers import Member, identifier_of
@@ -71,8 +71,8 @@ def read_unchecked(
     for source in line:
         for offset in range(0, max(ref.size_bytes, 1), piece_bytes):
             try:
-                ask = Ask(source, GetPiece(ref.name, offset, piece_bytes))
-                reply = yield from request(ask, Piece, NoBlock)
+                ask = Ask(source, GetChunk(ref.name, offset, piece_bytes))
+                reply = yield from request(ask, BlockChunk, NoBlock)
             except ClusterError:
                 break
             if isinstance(reply, NoBlock):
@@ -133,7 +133,7 @@ class DeletesEarly(RepairPlanner):
 class CountsSurplusCopies(RepairPlanner):
     """A mutant that still reports a copy to its peers when it is about to delete that copy."""
 
-    def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
+    def handle(self, message: CompareArc | GetArcs | FindMissingBlocks | DamagedBlock) -> Message:
         surplus = self._surplus
         self._surplus = set()
         reply = super().handle(message)
@@ -167,7 +167,7 @@ class LeavesWithoutHandover(RepairPlanner):
 class AcceptsAfterHandOver(RepairPlanner):
     """A mutant that still accepts new blocks after its handover."""
 
-    def find_rejection_reason(self, ref: BlockRef) -> No | None:
+    def find_rejection_reason(self, ref: BlockRef) -> Rejected | None:
         has_handed_over = self._has_handed_over
         self._has_handed_over = False
         refusal = super().find_rejection_reason(ref)

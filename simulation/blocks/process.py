@@ -20,10 +20,10 @@ from map_reduce.errors import Refused
 from map_reduce.messages import (
     BlockRef,
     BuildBlocks,
-    GetPiece,
+    ChunkStored,
+    GetChunk,
     Message,
-    PieceStored,
-    PutPiece,
+    PutChunk,
     names,
 )
 from map_reduce.messages.identifiers import Member
@@ -139,7 +139,7 @@ class BlockProcess(MemberProcess):
         if isinstance(message, BuildBlocks):
             return self._await_build(message)
         if (
-            isinstance(message, GetPiece)
+            isinstance(message, GetChunk)
             and names.is_cached_upload(message.name)
             and self.world.on_relay
         ):
@@ -147,7 +147,7 @@ class BlockProcess(MemberProcess):
         acknowledges_early = not self.world.mutant.writes_before_ack
         if (
             acknowledges_early
-            and isinstance(message, PutPiece)
+            and isinstance(message, PutChunk)
             and not names.is_cached_upload(message.ref.name)
         ):
             return self.repair.refuses(message.ref) or self._acknowledge_early(message)
@@ -161,11 +161,11 @@ class BlockProcess(MemberProcess):
             yield Sleep(HELD_POLL_S)
         return self._builder.handle(order)
 
-    def _acknowledge_early(self, message: PutPiece) -> Message:
+    def _acknowledge_early(self, message: PutChunk) -> Message:
         """Acknowledge a chunk before it is on disk. Only a mutant does this."""
         put = partial(self.store.put_chunk, message.ref, message.offset, message.data)
         self.run(self.on_disk(put), lambda whole, error: None)
-        return PieceStored(message.offset + len(message.data) == message.ref.size_bytes)
+        return ChunkStored(message.offset + len(message.data) == message.ref.size_bytes)
 
     def _submit(self, job_id: str, spec: BlockRef) -> None:
         """Hook that is called when the node receives a new job's specification."""

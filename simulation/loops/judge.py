@@ -21,7 +21,7 @@ import math
 from collections.abc import Iterator, Sequence
 
 from map_reduce.errors import CallLimitError
-from map_reduce.messages.call_streams import FeedLane
+from map_reduce.messages.call_streams import FeedCallStream
 from map_reduce.messages.loops import LoopOrder
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.splits import InlineItems
@@ -252,7 +252,7 @@ class LoopJudge:
 
 def list_items(order: LoopOrder) -> Sequence[int]:
     """Return the numbers of the items that an order assigns to a worker."""
-    if isinstance(order, FeedLane):
+    if isinstance(order, FeedCallStream):
         return [item.split.first_index for item in order.items]
     if isinstance(order, StartAttempt) and isinstance(work := order.work, MapWork):
         assert isinstance(work.split, InlineItems)

@@ -8,7 +8,7 @@ from itertools import count
 from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes
 from map_reduce.client.loops.driver import TICK_S
 from map_reduce.messages.base import Message
-from map_reduce.messages.call_streams import FeedLane
+from map_reduce.messages.call_streams import FeedCallStream
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.loops import (
     EndLoop,
@@ -16,10 +16,10 @@ from map_reduce.messages.loops import (
     LinkCleared,
     LoopCapacity,
     LoopEvents,
+    LoopFinished,
     LoopOrder,
-    LoopOver,
-    OrderLoop,
     PutData,
+    SendLoopOrders,
     keep_alive_name,
 )
 from map_reduce.messages.splits import InlineItems
@@ -225,7 +225,7 @@ class _SimulatedLink:
             orders = tuple(self.orders)
             self.orders = []
             self._is_sending = True
-            self._send(OrderLoop(self._job_id, self._number, self._ordered, orders))
+            self._send(SendLoopOrders(self._job_id, self._number, self._ordered, orders))
 
     def close(self, last_orders: list[LoopOrder]) -> None:
         self._is_open = False
@@ -256,11 +256,13 @@ class _SimulatedLink:
             if self._is_open:
                 world.time.at(RETRY_US, script, self._send, request)
 
-        world.trace.record(world.time.now_us, isinstance(request, OrderLoop), self._node_number, 0)
+        world.trace.record(
+            world.time.now_us, isinstance(request, SendLoopOrders), self._node_number, 0
+        )
         if not node.is_reachable:
             repeat()
             return
-        if isinstance(request, OrderLoop):
+        if isinstance(request, SendLoopOrders):
             world.log(self._job_id, "to", self._member, *map(_describe, request.orders))
         node.ask(request, send_reply)
 
@@ -268,7 +270,7 @@ class _SimulatedLink:
         loop = self._loop
         scheduler = self._loop.scheduler
         member = self._member
-        if isinstance(request, OrderLoop):
+        if isinstance(request, SendLoopOrders):
             self._ordered = self._ordered + 1
             self._is_sending = False
         if not self._is_open:
@@ -283,7 +285,7 @@ class _SimulatedLink:
             for event in reply.events:
                 scheduler.handle_event(member, event)
             self._fetch()
-        elif isinstance(reply, LoopOver):
+        elif isinstance(reply, LoopFinished):
             loop.close()
         else:
             if isinstance(reply, LinkCleared) and reply.calls_started is not None:
@@ -294,8 +296,8 @@ class _SimulatedLink:
 
 def _describe(order: LoopOrder) -> object:
     """Return a summary of an order for the trace, omitting the data of its items."""
-    if isinstance(order, FeedLane) and order.items:
-        return "FeedLane", order.lane, list_items(order)
+    if isinstance(order, FeedCallStream) and order.items:
+        return "FeedCallStream", order.attempt, list_items(order)
     if isinstance(order, StartAttempt):
         return "StartAttempt", order.attempt, list_items(order)
     return order

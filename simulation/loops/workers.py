@@ -9,7 +9,7 @@ from typing import Protocol
 
 from map_reduce.errors import BadPairError, MapError, WorkerDiedError
 from map_reduce.execution.loops.call_stream import IDLE_S_MAX
-from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults, ItemOutcome, ItemResult
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect, Tally
@@ -297,7 +297,7 @@ class SimulatedCallStream(LoopWorker):
         for number in verdict.numbers:
             self.in_flight.remove(number)
             failed = Failed(_failure(MapError, number), False, is_moved=verdict.moves)
-            self._send_results((ItemAnswer(number, failed),))
+            self._send_results((ItemResult(number, failed),))
 
     def _take_feeds(self) -> bool:
         """Process the script's pending messages, and return whether the stream must close."""
@@ -363,7 +363,7 @@ class SimulatedCallStream(LoopWorker):
         self.in_flight.remove(number)
         self.current = None
         self._worked_s = self.pool.time.now_s()
-        self._send_results((ItemAnswer(number, outcome),))
+        self._send_results((ItemResult(number, outcome),))
         self._work()
 
     def _return_queued_items(self) -> None:
@@ -372,11 +372,11 @@ class SimulatedCallStream(LoopWorker):
             self._queue.clear()
 
     def _send_results(
-        self, answers: tuple[ItemAnswer, ...] = (), given_back: tuple[int, ...] = ()
+        self, answers: tuple[ItemResult, ...] = (), returned: tuple[int, ...] = ()
     ) -> None:
-        news = answers, given_back, Tally(), self._is_closing, Counts(calls_started=self._started)
+        news = answers, returned, Tally(), self._is_closing, Counts(calls_started=self._started)
         called_s = sum(self.plan.item_s(answer.number) for answer in answers)
-        self._link.on_results(LaneAnswers(self.order.attempt, *news, called_s=called_s))
+        self._link.on_results(CallStreamResults(self.order.attempt, *news, called_s=called_s))
 
 
 _CAUSES = {RAISES: "KeyError", EXHAUSTS: ""}

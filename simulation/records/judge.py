@@ -31,9 +31,9 @@ from map_reduce.messages.records import (
     AcceptRecord,
     Ballot,
     Config,
+    LastAccepted,
     PrepareRecord,
     RecordAccepted,
-    RecordHeld,
     RecordState,
     Replica,
 )
@@ -87,7 +87,7 @@ class RecordJudge:
     def replied(self, replica: Replica, request: Message, reply: Message) -> None:
         """Record the promise or acceptance in a replica's reply, and check the invariants."""
         self.checks += 1
-        if isinstance(reply, RecordHeld) and isinstance(request, PrepareRecord):
+        if isinstance(reply, LastAccepted) and isinstance(request, PrepareRecord):
             self._record_promise(replica, request.ballot, reply.accepted)
         elif isinstance(reply, RecordAccepted) and isinstance(request, AcceptRecord):
             self._record_promise(replica, request.ballot, request.ballot)

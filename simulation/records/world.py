@@ -20,9 +20,16 @@ from map_reduce.dht.records.record import Birth
 from map_reduce.dht.records.repair import RecordRepair
 from map_reduce.dht.transport.effects import AskAll, Sleep
 from map_reduce.errors import Unreachable
-from map_reduce.messages import BlockRef, Message, No
+from map_reduce.messages import BlockRef, Message, Rejected
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.messages.records import AcceptRecord, Ballot, Config, GetReplica, Replica, ReplicaIs
+from map_reduce.messages.records import (
+    AcceptRecord,
+    Ballot,
+    Config,
+    GetReplica,
+    Replica,
+    ReplicaInfo,
+)
 from map_reduce.testing.virtual_cluster.driver import VirtualDriver
 from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
@@ -73,7 +80,7 @@ class ReplicaProcess(Host):
 
     def handle(self, message: Message, sender: Member | None) -> Message | VirtualProcess[Message]:
         if isinstance(message, GetReplica):
-            return self._refusal() or ReplicaIs(self.acceptor.me)
+            return self._refusal() or ReplicaInfo(self.acceptor.me)
         self.world.judge.received(self.acceptor.me, self.acceptor.held(self.world.record.name))
         effects = self.acceptor.handle(message)
         assert effects is not None
@@ -96,8 +103,8 @@ class ReplicaProcess(Host):
             self.persist(written)
         return reply
 
-    def _refusal(self) -> No | None:
-        return No("this replica has ended") if self.replica_ended else None
+    def _refusal(self) -> Rejected | None:
+        return Rejected("this replica has ended") if self.replica_ended else None
 
     def persist(self, effects: Iterable[ReplicaEffect]) -> None:
         """Schedule the disk writes for these effects, in order."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 
 from map_reduce.dht.ring.failure_detector import FailureDetector
-from map_reduce.messages import Account
+from map_reduce.messages import WitnessReport
 from map_reduce.messages.identifiers import Member
 
 
@@ -24,7 +24,7 @@ class PerfectDetector(FailureDetector):
 
     def left(self, member: Member) -> None: ...
 
-    def record_witness_report(self, by: Member, account: Account) -> None: ...
+    def record_witness_report(self, by: Member, account: WitnessReport) -> None: ...
 
     def record_refutation(self, member: Member) -> None: ...
 
@@ -35,8 +35,8 @@ class PerfectDetector(FailureDetector):
 
     def record_local_problem(self) -> None: ...
 
-    def get_witness_report(self, member: Member) -> Account:
-        return Account(member, None, failing=False, refused=False, ended=self.ended(member))
+    def get_witness_report(self, member: Member) -> WitnessReport:
+        return WitnessReport(member, None, failing=False, refused=False, ended=self.ended(member))
 
     def heard_s(self, member: Member) -> float | None:
         return None

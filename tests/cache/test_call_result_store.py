@@ -24,7 +24,7 @@ from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_result_id
 from map_reduce.messages.cache import CacheEntry, derive_key
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.entry_names import has_v0_3_call_results
 from map_reduce.messages.identifiers import digest_of
 
@@ -45,7 +45,7 @@ def row(number, item=None, origin=None, size=0, **changes):
 
 
 def key_of(item, origin=None, *rest):
-    return AnswerKey(digest(item), digest(item if origin is None else origin), *rest)
+    return CallResultKey(digest(item), digest(item if origin is None else origin), *rest)
 
 
 def numbers_of(answers):
@@ -152,9 +152,11 @@ class TestSelection:
     def test_items_with_colliding_hashes_are_distinguished(self, store, add):
         twin = (int.from_bytes(digest(0), "big") + (2**64 - 59) * (2**32 - 5)).to_bytes(16, "big")
         add(store, [row(0)])
-        assert CallResultReader(store, KEY).find([AnswerKey(twin, digest(0))]) == [None]
+        assert CallResultReader(store, KEY).find([CallResultKey(twin, digest(0))]) == [None]
         add(store, [row(1, origin=0, digest=twin)])
-        assert numbers_of(CallResultReader(store, KEY).find([AnswerKey(twin, digest(0))])) == [1]
+        assert numbers_of(CallResultReader(store, KEY).find([CallResultKey(twin, digest(0))])) == [
+            1
+        ]
 
     def test_lookup_stops_at_byte_limit(self, store, add, monkeypatch):
         monkeypatch.setattr(reader, "FOUND_BYTES_MAX", 1500)

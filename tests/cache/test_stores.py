@@ -16,7 +16,7 @@ from map_reduce.dht.blocks.store import MemoryBlockStore
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.messages import BlockRef, FindCached, names
 from map_reduce.messages.cache import derive_key
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.identifiers import digest_of, identifier_of
 from map_reduce.testing.cluster import ChaosCluster
 
@@ -146,7 +146,7 @@ class TestBothStores:
         assert put(store, B, "last-run", b"note")
         assert put(store, C, "0-end.1", bytes(100_000))
         writer = CallResultWriter(store, A, EntryOwner(derive_key("job") * 2, "job"), tmp_path)
-        keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(22)]
+        keys = [CallResultKey(digest_of(b"%d" % number), b"") for number in range(22)]
         for key in keys:
             writer.add((), [JournalRow(0, key.digest, b"", False, False, bytes(200_000), {}, [])])
         eventually(lambda: store.count_result_evictions() > evictions)
@@ -155,7 +155,7 @@ class TestBothStores:
         assert all(CallResultReader(store, A).find(keys[6:]))
 
     def test_result_files_are_merged_alongside_legacy_journals(self, store, put, tmp_path):
-        keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(24)]
+        keys = [CallResultKey(digest_of(b"%d" % number), b"") for number in range(24)]
         rows = [JournalRow(0, key.digest, b"", False, False, key.digest, {}, []) for key in keys]
         for number, row in enumerate(rows[:4]):
             assert put(store, A, f"0-1-{number:016x}", msgspec.msgpack.encode([(), [row]]))
@@ -193,7 +193,7 @@ def test_ring_reads_corrupt_result_from_another_replica(ring, tmp_path):
         [path] = [path for path in files if answer in path.read_bytes()]
         path.write_bytes(path.read_bytes().replace(b"paid", b"lost"))
         assert b"lost" in session.cache.read_ranges({entry: [(0, entry.size_bytes)]})[entry][0]
-        [found] = CallResultReader(session.cache, A).find([AnswerKey(b"item", b"")])
+        [found] = CallResultReader(session.cache, A).find([CallResultKey(b"item", b"")])
         assert found.pickled == answer
 
 

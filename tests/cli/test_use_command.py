@@ -11,7 +11,7 @@ import pytest
 from map_reduce.cli import use
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ClusterError
-from map_reduce.messages import GetPlace, Message, Request
+from map_reduce.messages import GetRingView, Message, Request
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
@@ -27,7 +27,7 @@ class StallingNode(Node):
     held = 0
 
     def handle(self, request: Request) -> Message:
-        if isinstance(request.body, GetPlace) and not self.answers.is_set():
+        if isinstance(request.body, GetRingView) and not self.answers.is_set():
             self.held += 1
             self.answers.wait()
         return super().handle(request)

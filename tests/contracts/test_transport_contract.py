@@ -18,18 +18,18 @@ from map_reduce.dht.transport.wire import MESSAGE_BYTES_MAX
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, ProtocolError, Unreachable
 from map_reduce.messages import (
     MESSAGES,
+    BlockChunk,
     BlockRef,
     CancelJob,
+    ChunkStored,
     Done,
+    GetChunk,
     GetNode,
-    GetPiece,
     Message,
-    No,
-    Piece,
-    PieceStored,
     Ping,
     Pong,
-    PutPiece,
+    PutChunk,
+    Rejected,
     Request,
 )
 
@@ -84,15 +84,15 @@ def test_caller_receives_copy_of_reply_object(world: World) -> None:
 
 
 def test_node_can_call_itself_and_other_nodes(world: World) -> None:
-    one, at_one = world.node(always(No("one")))
-    two, at_two = world.node(always(No("two")))
+    one, at_one = world.node(always(Rejected("one")))
+    two, at_two = world.node(always(Rejected("two")))
     assert at_one != at_two
     for caller in (one, two):
-        assert caller.call(at_one, ask(Ping()), WAIT_S) == No("one")
-        assert caller.call(at_two, ask(Ping()), WAIT_S) == No("two")
+        assert caller.call(at_one, ask(Ping()), WAIT_S) == Rejected("one")
+        assert caller.call(at_two, ask(Ping()), WAIT_S) == Rejected("two")
 
 
-@pytest.mark.parametrize("body", [Ping(), GetPiece("a block", 0, 1)], ids=["control", "bulk"])
+@pytest.mark.parametrize("body", [Ping(), GetChunk("a block", 0, 1)], ids=["control", "bulk"])
 def test_requests_are_handled_concurrently(world: World, body: Message) -> None:
     callers = 8
     together = threading.Barrier(callers)
@@ -116,14 +116,14 @@ def test_concurrent_callers_receive_their_own_replies(world: World) -> None:
     transport = world.transport()
 
     def call(number: int) -> bool:
-        body = No(f"caller {number}")
+        body = Rejected(f"caller {number}")
         return all(transport.call(address, ask(body), WAIT_S) == body for _ in range(50))
 
     with ThreadPoolExecutor(8) as threads:
         assert all(threads.map(call, range(8)))
 
 
-@pytest.mark.parametrize("body", [Ping(), GetPiece("a block", 0, 1)], ids=["control", "bulk"])
+@pytest.mark.parametrize("body", [Ping(), GetChunk("a block", 0, 1)], ids=["control", "bulk"])
 def test_call_times_out_while_handler_is_still_running(world: World, body: Message) -> None:
     release = threading.Event()
 
@@ -161,7 +161,7 @@ def test_late_reply_is_not_mistaken_for_next_reply(world: World) -> None:
         if isinstance(request.body, Ping):
             release.wait(WAIT_S)
             answered.set()
-        return No(type(request.body).__name__)
+        return Rejected(type(request.body).__name__)
 
     _, address = world.node(handler)
     transport = world.transport()
@@ -171,7 +171,7 @@ def test_late_reply_is_not_mistaken_for_next_reply(world: World) -> None:
         transport.call(address, ask(Ping()), 0.1)
     release.set()
     assert answered.wait(WAIT_S)
-    assert transport.call(address, ask(GetNode()), WAIT_S) == No("GetNode")
+    assert transport.call(address, ask(GetNode()), WAIT_S) == Rejected("GetNode")
 
 
 def test_zero_or_negative_timeout_raises_unreachable(world: World) -> None:
@@ -194,7 +194,7 @@ def test_zero_or_negative_timeout_raises_unreachable(world: World) -> None:
 def test_call_to_address_without_listener_raises_unreachable(world: World) -> None:
     gone, address = world.node(always(Done()))
     gone.close()
-    for body in (Ping(), GetPiece("a block", 0, 1)):
+    for body in (Ping(), GetChunk("a block", 0, 1)):
         with pytest.raises(Unreachable, match=str(address.port)):
             world.transport().call(address, ask(body), WAIT_S)
 
@@ -219,40 +219,40 @@ def test_one_mebibyte_chunks_can_be_sent_and_received(world: World) -> None:
     seen: list[bytes] = []
 
     def handler(request: Request) -> Message:
-        if isinstance(request.body, PutPiece):
+        if isinstance(request.body, PutChunk):
             seen.append(request.body.data)
-            return PieceStored(True)
-        return Piece(data, len(data))
+            return ChunkStored(True)
+        return BlockChunk(data, len(data))
 
     _, address = world.node(handler)
     transport = world.transport()
-    stored = transport.call(address, ask(PutPiece(REF, 0, data)), WAIT_S)
-    assert stored == PieceStored(True)
+    stored = transport.call(address, ask(PutChunk(REF, 0, data)), WAIT_S)
+    assert stored == ChunkStored(True)
     assert seen == [data]
     assert type(seen[0]) is bytes
-    fetched = transport.call(address, ask(GetPiece(REF.name, 0, PIECE_BYTES)), WAIT_S)
-    assert fetched == Piece(data, len(data))
+    fetched = transport.call(address, ask(GetChunk(REF.name, 0, PIECE_BYTES)), WAIT_S)
+    assert fetched == BlockChunk(data, len(data))
 
 
 def test_message_at_size_limit_is_sent_and_larger_message_is_rejected(world: World) -> None:
     head_bytes = (
-        len(msgspec.msgpack.encode(ask(PutPiece(REF, 0, b"x" * PIECE_BYTES)))) - PIECE_BYTES
+        len(msgspec.msgpack.encode(ask(PutChunk(REF, 0, b"x" * PIECE_BYTES)))) - PIECE_BYTES
     )
     data = b"x" * (MESSAGE_BYTES_MAX - head_bytes)
     _, address = world.node(always(Done()))
     transport = world.transport()
-    assert transport.call(address, ask(PutPiece(REF, 0, data)), WAIT_S) == Done()
-    with pytest.raises(ProtocolError, match=f"PutPiece of {MESSAGE_BYTES_MAX + 1} bytes"):
-        transport.call(address, ask(PutPiece(REF, 0, data + b"x")), WAIT_S)
+    assert transport.call(address, ask(PutChunk(REF, 0, data)), WAIT_S) == Done()
+    with pytest.raises(ProtocolError, match=f"PutChunk of {MESSAGE_BYTES_MAX + 1} bytes"):
+        transport.call(address, ask(PutChunk(REF, 0, data + b"x")), WAIT_S)
 
 
 def test_oversized_reply_becomes_internal_error(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    _, address = world.node(always(Piece(b"x" * (MESSAGE_BYTES_MAX + 1), 1)))
+    _, address = world.node(always(BlockChunk(b"x" * (MESSAGE_BYTES_MAX + 1), 1)))
     with caplog.at_level(logging.ERROR, "map_reduce.transport"):
-        reply = world.transport().call(address, ask(GetPiece("a block", 0, 1)), WAIT_S)
-    assert isinstance(reply, No)
+        reply = world.transport().call(address, ask(GetChunk("a block", 0, 1)), WAIT_S)
+    assert isinstance(reply, Rejected)
     assert reply.reason.startswith("internal error")
     assert f"{MESSAGE_BYTES_MAX}" in caplog.text
 
@@ -268,7 +268,7 @@ def test_handler_exception_is_logged_but_not_revealed_to_caller(
     with caplog.at_level(logging.ERROR, "map_reduce.transport"):
         replies = [transport.call(address, ask(Ping()), WAIT_S) for _ in range(3)]
     for reply in replies:
-        assert isinstance(reply, No)
+        assert isinstance(reply, Rejected)
         assert reply.reason.startswith("internal error")
         assert "secret" not in reply.reason
     assert "the secret of line 7" in caplog.text
@@ -276,7 +276,7 @@ def test_handler_exception_is_logged_but_not_revealed_to_caller(
 
 def test_unencodable_message_raises_protocol_error(world: World) -> None:
     _, address = world.node(always(Done()))
-    for body in (No("\ud800"), GetPiece("a block", 1 << 70, 1), No(object())):  # type: ignore[arg-type]
+    for body in (Rejected("\ud800"), GetChunk("a block", 1 << 70, 1), Rejected(object())):  # type: ignore[arg-type]
         with pytest.raises(ProtocolError, match=type(body).__name__):
             world.transport().call(address, ask(body), WAIT_S)
 
@@ -299,15 +299,15 @@ def test_serve_before_listen_and_repeated_listen_are_rejected(world: World) -> N
         transport.listen(world.anywhere)
 
 
-@pytest.mark.parametrize("body", [Ping(), GetPiece("a block", 0, 1)], ids=["control", "bulk"])
+@pytest.mark.parametrize("body", [Ping(), GetChunk("a block", 0, 1)], ids=["control", "bulk"])
 def test_caller_reconnects_to_node_restarted_at_same_address(world: World, body: Message) -> None:
     caller = world.transport()
-    first, address = world.node(always(No("first")))
-    assert caller.call(address, ask(body), WAIT_S) == No("first")
-    assert caller.call(address, ask(body), WAIT_S) == No("first")
+    first, address = world.node(always(Rejected("first")))
+    assert caller.call(address, ask(body), WAIT_S) == Rejected("first")
+    assert caller.call(address, ask(body), WAIT_S) == Rejected("first")
     first.close()
-    world.node(always(No("second")), address)
-    assert caller.call(address, ask(body), WAIT_S) == No("second")
+    world.node(always(Rejected("second")), address)
+    assert caller.call(address, ask(body), WAIT_S) == Rejected("second")
 
 
 def test_closing_node_fails_pending_calls_to_that_node(world: World) -> None:
@@ -369,7 +369,7 @@ def test_close_is_idempotent_and_leaks_no_threads(world: World) -> None:
     before = set(threading.enumerate())
     node, address = world.node(always(Done()))
     client = world.transport()
-    for body in (Ping(), GetPiece("a block", 0, 1)):
+    for body in (Ping(), GetChunk("a block", 0, 1)):
         client.call(address, ask(body), WAIT_S)
     node.close()
     client.close()

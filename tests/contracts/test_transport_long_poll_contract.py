@@ -12,7 +12,7 @@ from waiting import eventually
 
 from map_reduce.dht.transport import pyro_server
 from map_reduce.errors import Unreachable
-from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Request
+from map_reduce.messages import Done, GetCheck, GetJob, Message, Ping, Rejected, Request
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.long_poll import LongPoll, LongPolls
 
@@ -33,7 +33,7 @@ class Waiting:
         self.held = threading.Semaphore(0)
 
     def answer(self, request: Request) -> Message:
-        return No("news" if self.news else "none")
+        return Rejected("news" if self.news else "none")
 
     def try_hold(self, request: Request) -> LongPoll | None:
         hold = self.holds.try_hold(request)
@@ -70,7 +70,7 @@ def test_long_poll_returns_when_state_changes(
     node.await_held()
     assert not call.done()
     node.tell()
-    assert call.result(WAIT_S) == No("news")
+    assert call.result(WAIT_S) == Rejected("news")
     assert node.open == 0
 
 
@@ -80,7 +80,7 @@ def test_long_poll_returns_after_timeout(world: World) -> None:
     caller = world.transport()
     for _ in range(2):
         body = GetJob("a job", hold_s=BRIEF_S)
-        assert caller.call(address, ask(body), WAIT_S) == No("none")
+        assert caller.call(address, ask(body), WAIT_S) == Rejected("none")
     node.await_held(2)
     assert node.open == 0
 
@@ -93,9 +93,9 @@ def test_long_polls_do_not_delay_other_requests(world: World, threads: ThreadPoo
     caller = world.transport()
     calls = [threads.submit(caller.call, address, ask(HELD), WAIT_S) for _ in range(count)]
     node.await_held(count)
-    assert world.transport().call(address, ask(Ping()), WAIT_S) == No("none")
+    assert world.transport().call(address, ask(Ping()), WAIT_S) == Rejected("none")
     node.tell()
-    assert [call.result(WAIT_S) for call in calls] == [No("news")] * count
+    assert [call.result(WAIT_S) for call in calls] == [Rejected("news")] * count
 
 
 def test_closing_long_polls_releases_callers_and_node_keeps_serving(
@@ -107,8 +107,8 @@ def test_closing_long_polls_releases_callers_and_node_keeps_serving(
     call = threads.submit(caller.call, address, ask(HELD), WAIT_S)
     node.await_held()
     node.holds.close()
-    assert call.result(WAIT_S) == No("none")
-    assert caller.call(address, ask(HELD), WAIT_S) == No("none")
+    assert call.result(WAIT_S) == Rejected("none")
+    assert caller.call(address, ask(HELD), WAIT_S) == Rejected("none")
 
 
 @pytest.mark.parametrize(("closes", "sign_s"), [("node", LONG_S), ("caller", BRIEF_S)])

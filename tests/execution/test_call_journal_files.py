@@ -14,7 +14,7 @@ from map_reduce.execution.calls.journal import (
     read_journal,
     read_open_journal,
 )
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.entry_names import journal_records
 
 TOKENS = (("Point", "1f"),)
@@ -91,7 +91,7 @@ def test_index_reuses_only_successes_that_fit_the_origin(tmp_path):
     }
     with closing(JournalIndex(paths)) as index:
         assert [*map(index.find_by_number, range(6))] == [*rows, None]
-        assert {key: index.find_item(AnswerKey(*key)) for key in expected} == expected
+        assert {key: index.find_item(CallResultKey(*key)) for key in expected} == expected
 
 
 def test_secret_is_concealed_and_its_row_is_ignored_once_it_changes(tmp_path, monkeypatch):

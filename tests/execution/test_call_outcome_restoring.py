@@ -29,7 +29,7 @@ from map_reduce.execution.loops.function import LoopFunction, seed_path_of_item
 from map_reduce.execution.seeding import Seeder
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey
+from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.aliases import resolve
 
@@ -40,7 +40,7 @@ def digest(*values):
 
 def look_up(cache, items, prefix=b"", unpickle=pickle.loads, tokens=(), **options):
     lookup = CallResultLookup(cache.find, ItemDigester(with_code=True), tokens, unpickle, **options)
-    queries = [CacheQuery(AnswerKey(prefix + digest(item), b"o"), [item]) for item in items]
+    queries = [CacheQuery(CallResultKey(prefix + digest(item), b"o"), [item]) for item in items]
     return [found and (found.result, found.digest) for found in lookup.look_up(queries)]
 
 
@@ -197,7 +197,7 @@ def test_former_digests_are_tried_only_if_the_items_can_have_them(monkeypatch):
         lookup = CallResultLookup(
             cache.find, ItemDigester(with_code=with_code), (), pickle.loads, asker, same
         )
-        assert lookup.look_up([CacheQuery(AnswerKey(b"own", b""), values)]) == [None]
+        assert lookup.look_up([CacheQuery(CallResultKey(b"own", b""), values)]) == [None]
         return [key.digest for key in cache.keys]
 
     monkeypatch.setattr(
@@ -221,4 +221,4 @@ def test_tokens_of_later_items_apply_to_later_lookups():
     lookup = CallResultLookup(cache.find, digester, (), lambda data: resolve(pickle.loads(data)))
     for tokens, expected in (((), "old"), ((("Point", "new"),), "new")):
         digester.tokens = tokens
-        assert lookup.look_up([CacheQuery(AnswerKey(b"d", b""), ())])[0].result == expected
+        assert lookup.look_up([CacheQuery(CallResultKey(b"d", b""), ())])[0].result == expected

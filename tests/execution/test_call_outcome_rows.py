@@ -31,7 +31,7 @@ from map_reduce.execution.calls.outcomes import (
     is_job_wide_error,
 )
 from map_reduce.execution.placed import Placed
-from map_reduce.messages.call_cache import StoredAnswer
+from map_reduce.messages.call_cache import CachedCallResult
 
 
 @pytest.mark.parametrize(("result", "error"), [([1], None), (None, ValueError("no"))])
@@ -66,7 +66,9 @@ def test_unusable_outcomes_are_neither_journaled_nor_restored():
 
 def test_cached_result_brings_its_metadata():
     call = make_call(length=3)
-    call.set_cached_result(FoundCallResult("r", StoredAnswer(7, b"ab", {"n": 1}, True, ()), b""))
+    call.set_cached_result(
+        FoundCallResult("r", CachedCallResult(7, b"ab", {"n": 1}, True, ()), b"")
+    )
     assert_fields(call, result="r", counters={"n": 1}, needs_origin=True, answer_id=7)
     assert_fields(call, is_restored=True, size_bytes=OVERHEAD_BYTES + 2)
     assert call.count_cached() == 3
@@ -92,7 +94,7 @@ def test_only_errors_of_the_record_are_final():
 def test_batch_merges_new_results_with_cached_ones_and_journals_only_the_new():
     batch = make_batch_call("abcd", digest=b"d", printed=[("stdout", "x")], needs_origin=True)
     a, b, c, d = batch.parts
-    b.set_cached_result(FoundCallResult("B", StoredAnswer(7, b"", {"n": 10}, False, ()), b""))
+    b.set_cached_result(FoundCallResult("B", CachedCallResult(7, b"", {"n": 10}, False, ()), b""))
     assert not batch.restrict_to([a, c, d])
     assert batch.item == [*"acd"]
     batch.counters = {"n": 5}

@@ -4,7 +4,7 @@ import msgspec
 
 from map_reduce.execution.calls import shared_results
 from map_reduce.execution.calls.journal import JournalIndex
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.tally import AnswerIds, Tally
 from map_reduce.scheduling.jobs.tally import JobTally
 
@@ -39,7 +39,7 @@ def test_duplicate_legacy_journal_rows_get_distinct_deterministic_ids(tmp_path):
 
     def read_ids(paths):
         index = JournalIndex(paths)
-        ids = {index.find_item(AnswerKey(b"digest", b"origin", n)).answer_id for n in range(4)}
+        ids = {index.find_item(CallResultKey(b"digest", b"origin", n)).answer_id for n in range(4)}
         index.close()
         return ids
 

@@ -15,13 +15,13 @@ from map_reduce.execution.calls.lookup_channel import LookupChannel, build_reply
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.previous_outcomes import CallOutcomeRestorer
 from map_reduce.execution.tracking.progress import ProgressTracker
-from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
+from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
 
-KEY = AnswerKey(b"digest", b"origin")
+KEY = CallResultKey(b"digest", b"origin")
 
 
 def stored(result, tokens=()):
-    return StoredAnswer(1, pickle.dumps(result), {}, False, tokens)
+    return CachedCallResult(1, pickle.dumps(result), {}, False, tokens)
 
 
 def channel_to(find):

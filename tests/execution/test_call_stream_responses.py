@@ -41,7 +41,12 @@ from map_reduce.execution.loops.outbox import GROUP_BYTES, GROUP_S, CallStreamOu
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX
-from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, LaneItem
+from map_reduce.messages.call_streams import (
+    CallStreamItem,
+    CallStreamResults,
+    FeedCallStream,
+    ItemResult,
+)
 from map_reduce.messages.calls import Allowance, CallLimits, CallStatus, CallWork, FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockRef
@@ -59,7 +64,7 @@ TOKENS = (("Point", "1"),)
 
 
 def make_item(number, value, **fields):
-    return LaneItem(items_split([value], number), **fields)
+    return CallStreamItem(items_split([value], number), **fields)
 
 
 class Stream(Node):
@@ -84,18 +89,18 @@ class Stream(Node):
         return Unpicklable() if item == "?" else item * 2
 
     def feed(self, items=(), files=(), **fields):
-        self.tracker.inbox.put((FeedLane(LANE, tuple(items), **fields), files))
+        self.tracker.inbox.put((FeedCallStream(LANE, tuple(items), **fields), files))
 
     def receive(self, message):
         self.messages.append(message)
-        self.outcomes |= {answer.number: answer.outcome for answer in message.answers}
-        self.released += message.given_back
+        self.outcomes |= {answer.number: answer.outcome for answer in message.results}
+        self.released += message.returned
         if len(self.outcomes) + len(self.released) == self.count and not message.is_closing:
             self.when_done()
 
     def run(self, values, files=(), quota=None, cache_key="", concurrency=1, **fields):
         items = [
-            value if isinstance(value, LaneItem) else make_item(number, value)
+            value if isinstance(value, CallStreamItem) else make_item(number, value)
             for number, value in enumerate(values)
         ]
         self.tracker.inbox = SimpleQueue()
@@ -130,17 +135,17 @@ def test_stream_responds_to_inline_stored_and_rescued_items(stream, tmp_path):
     for number, name in enumerate("bc", 1):
         split = items_split([name], number)
         (tmp_path / name).write_bytes(split.data)
-        items.append(LaneItem(split.in_block(BlockRef(name, 0, b""))))
-    [row] = make_call(result="rescued").to_rows()
-    items.append(make_item(3, "d", rescued=msgspec.msgpack.encode(row)))
+        items.append(CallStreamItem(split.in_block(BlockRef(name, 0, b""))))
+    [row] = make_call(result="recovered").to_rows()
+    items.append(make_item(3, "d", recovered=msgspec.msgpack.encode(row)))
     wanted = []
     stream.during_call = lambda: wanted.append(stream.tracker.call_status().wanted)
     assert stream.run(items, (tmp_path / "b", tmp_path / "c")) == Counts(calls_started=3)
-    assert stream.list_results() == ["aa", "bb", "cc", "rescued"]
+    assert stream.list_results() == ["aa", "bb", "cc", "recovered"]
     assert (stream.stdout.getvalue(), stream.count_calls(), wanted) == ("012", 3, [4, 3, 2])
-    assert (stream.messages[0], stream.files) == (LaneAnswers(LANE), {})
+    assert (stream.messages[0], stream.files) == (CallStreamResults(LANE), {})
     assert sum(message.called_s for message in stream.messages[1:]) == 0.75
-    assert {one.stored_id for message in stream.messages for one in message.answers} == {None}
+    assert {one.stored_id for message in stream.messages for one in message.results} == {None}
     assert stream.trace[3:5] == [("map", 3, "item 3, in ask", "'d'"), ("", -1, "", "")]
     assert stream.tracker.call_status().beats > 0
 
@@ -202,7 +207,7 @@ def test_preemption_or_expired_quota_releases_the_queued_items(stream, is_preemp
 def test_recall_releases_the_queued_items_and_keeps_the_stream_open(stream):
     stream.tracker.note = lambda *_: stream.feed(recalls=True)
     stream.run("a", quota=Allowance(calls=0))
-    assert_fields(stream.messages[1], given_back=(0,), is_closing=False)
+    assert_fields(stream.messages[1], returned=(0,), is_closing=False)
 
 
 def test_stream_ends_when_idle_but_not_after_a_long_call(stream):
@@ -275,7 +280,7 @@ def test_scripts_digest_is_linked_to_the_result_which_later_needs_no_quota(strea
     items[1] = make_item(1, Decimal("1.000000000"), digest=SCRIPT_DIGEST)
     stream.run(items, quota=Allowance(calls=0), cache_key="key")
     assert stream.list_results() == [0, 2, 4]
-    assert [one.stored_id for message in stream.messages for one in message.answers] == [2, 4, 6]
+    assert [one.stored_id for message in stream.messages for one in message.results] == [2, 4, 6]
     assert [link.pickled for link in read_rows()] == [row.digest for row in rows[1::2]]
 
 
@@ -286,7 +291,7 @@ def test_iterators_in_an_item_become_lists_if_its_digest_is_needed():
         (False, SCRIPT_DIGEST, True),
         (False, b"d", False),
     ):
-        fed = call_results.ReceivedItem(LaneItem(split, digest=digest), None)
+        fed = call_results.ReceivedItem(CallStreamItem(split, digest=digest), None)
         assert (read_item(fed, LoopFunction(str, LABEL, dedupes=dedupes)) == [[1]]) == is_list
 
 
@@ -323,10 +328,10 @@ def test_outbox_reports_everything_once(stream):
         outbox.send_if_due()
         outbox.send()
     first, second = sent
-    assert_fields(first, answers=(ItemAnswer(0, b"r", 7),), given_back=(1,), called_s=3)
+    assert_fields(first, results=(ItemResult(0, b"r", 7),), returned=(1,), called_s=3)
     assert first.tally.counters == (("a", 1), ("n", 11))
     assert first.counts == Counts(user_s=4, wall_s=8, calls_started=5, calls_retried=2)
-    assert_fields(second, answers=(), given_back=(), called_s=0, is_closing=True)
+    assert_fields(second, results=(), returned=(), called_s=0, is_closing=True)
     assert second.tally == Tally(warnings=(("wrote", "wrote"), ("drew", "drew")))
     assert_fields(second.counts, user_s=1, wall_s=2)
 
@@ -378,7 +383,7 @@ def test_outbox_journals_successes_with_their_own_tokens(stream, tmp_path):
 def test_linker_looks_up_only_missing_results_and_also_their_former_digests(stream, monkeypatch):
     def link(linker, **fields):
         call = LinkedCall(0, Origin("", 0), "item", SCRIPT_DIGEST, **fields)
-        linker.link(FeedLane(LANE, ()), [call])
+        linker.link(FeedCallStream(LANE, ()), [call])
         return call
 
     monkeypatch.setattr(ItemDigester, "digest_unregistered", lambda *_: b"former")
@@ -387,7 +392,7 @@ def test_linker_looks_up_only_missing_results_and_also_their_former_digests(stre
     )
     stream.cache.add(b"former", pickled=b"old", tokens=(("Point", "old"),))
     linker = CallLinker(stream.loop, stream.tracker, has_answers=True)
-    linker.link(FeedLane(LANE, (), tokens=TOKENS), [])
+    linker.link(FeedCallStream(LANE, (), tokens=TOKENS), [])
     assert link(linker, is_restored=True).to_rows() == []
     link(CallLinker(stream.loop, stream.tracker, has_answers=False))
     assert stream.cache.keys == []
@@ -419,5 +424,5 @@ def test_recalled_item_neither_prints_nor_blocks_the_output_of_later_items(strea
 
     stream.tracker.note = recall
     stream.when_done = send_another
-    stream.run([make_item(0, "a", rescued=msgspec.msgpack.encode(row))], quota=Allowance(calls=0))
+    stream.run([make_item(0, "a", recovered=msgspec.msgpack.encode(row))], quota=Allowance(calls=0))
     assert (stream.released, stream.stdout.getvalue()) == ([0], "1")

@@ -21,7 +21,7 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH, WorkerHealth
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
-from map_reduce.messages.call_cache import StoredAnswer
+from map_reduce.messages.call_cache import CachedCallResult
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import FileText, TextFormat
 from map_reduce.pickling import skipped_records
@@ -128,7 +128,7 @@ class FakeCache:
 
     def add(self, digest, result=None, *, pickled=None, counters=(), tokens=()):
         data = pickled or pickle.dumps(result)
-        stored = StoredAnswer(len(self.rows) + 1, data, dict(counters), False, tokens)
+        stored = CachedCallResult(len(self.rows) + 1, data, dict(counters), False, tokens)
         self.rows.append((digest, stored))
 
     def find(self, keys):

@@ -40,11 +40,11 @@ told = {"digest": digest.hex(), "rate": hasattr(items[0], "rate") and items[0].r
 if sys.argv[2:]:
     from map_reduce.execution.calls.cached_results import CallResultLookup, CacheQuery
     from map_reduce.fingerprints.items import ItemDigester
-    from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
-    stored = {bytes.fromhex(sys.argv[2]): StoredAnswer(1, pickle.dumps(7), {}, False, ())}
+    from map_reduce.messages.call_cache import CallResultKey, CachedCallResult
+    stored = {bytes.fromhex(sys.argv[2]): CachedCallResult(1, pickle.dumps(7), {}, False, ())}
     find = lambda keys: [stored.get(key.digest) for key in keys]
     lookup = CallResultLookup(find, ItemDigester(with_code=True), (), pickle.loads)
-    [found] = lookup.look_up([CacheQuery(AnswerKey(digest, b""), items)])
+    [found] = lookup.look_up([CacheQuery(CallResultKey(digest, b""), items)])
     told["is_found"] = found is not None
 print(json.dumps(told))
 """

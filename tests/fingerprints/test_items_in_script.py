@@ -161,7 +161,7 @@ ANSWERS = """
 from map_reduce.execution.calls.cached_results import CallResultLookup, CacheQuery
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
+from map_reduce.messages.call_cache import CallResultKey, CachedCallResult
 from map_reduce.pickling import PROCESS, dumps
 from map_reduce.shipping.items import unpickle
 
@@ -183,11 +183,11 @@ if sys.argv[1] == "store":
     sys.exit()
 
 answer, earlier = pickle.loads(pathlib.Path("../answer").read_bytes())
-stored = StoredAnswer(1, answer, {}, False, earlier)
+stored = CachedCallResult(1, answer, {}, False, earlier)
 kinds = Point, Colour, Row, Missing, Refused, Square, OnlyInItems, shapes.Box, shapes.Base
 before = [dict(vars(kind)) for kind in kinds]
 lookup = CallResultLookup(lambda keys: [stored], digester, tokens, unpickle)
-[found] = lookup.look_up([CacheQuery(AnswerKey(digest, b""), [])])
+[found] = lookup.look_up([CacheQuery(CallResultKey(digest, b""), [])])
 item, point, colour, row, deleted, missing, refused, square, *theirs = found.result
 box, side, nothing, broken, double = theirs
 assert [*map(type, (item, point, row, refused, square, box, broken))] == [

@@ -27,7 +27,7 @@ from map_reduce.dht.transport.handshake import BulkPlane, CallerRejected, _check
 from map_reduce.dht.transport.roles import Caller, Role, explain_denial
 from map_reduce.dht.transport.wire import answer
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ConfigError, ProtocolError
-from map_reduce.messages import BlockRef, Message, No, Replica
+from map_reduce.messages import BlockRef, Message, Rejected, Replica
 from map_reduce.messages.identifiers import Address, digest_of
 from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord
 from map_reduce.scheduling.master.specification import decode_specification
@@ -68,7 +68,7 @@ def answering(data: bytes) -> None:
         return asked_for.body
 
     reply = wire.decode_reply(answer(handler, data, CLIENT))
-    assert type(asked[0]) is type(reply) if asked else isinstance(reply, No)
+    assert type(asked[0]) is type(reply) if asked else isinstance(reply, Rejected)
 
 
 def reply(data: bytes) -> None:

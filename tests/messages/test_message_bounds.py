@@ -15,7 +15,7 @@ from map_reduce.messages import (
     Counts,
     Done,
     InlineItems,
-    No,
+    Rejected,
     Sampled,
     SampleWork,
     TaskRules,
@@ -51,7 +51,7 @@ def test_out_of_range_numbers_are_rejected(sent: Any) -> None:
 
 
 def test_message_formats_as_its_reason_or_class_name() -> None:
-    assert f"{No('the disk is full')}, {Done()}" == "the disk is full, Done"
+    assert f"{Rejected('the disk is full')}, {Done()}" == "the disk is full, Done"
 
 
 @pytest.mark.parametrize(

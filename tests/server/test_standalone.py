@@ -25,9 +25,9 @@ from map_reduce.messages import (
     FindSuccessor,
     GetJob,
     GetNeighbours,
-    GetPlace,
-    No,
+    GetRingView,
     Ping,
+    Rejected,
     Request,
     names,
 )
@@ -53,7 +53,7 @@ def test_standalone_ring_responds_like_one_node_ring() -> None:
     place = identifier_of("a block")
     assert lone.locate(place) == whole.locate(place)
     target = place.to_bytes(20, "big")
-    for message in (FindSuccessor(target), GetNeighbours(), GetPlace(), Ping(), GetJob(JOB)):
+    for message in (FindSuccessor(target), GetNeighbours(), GetRingView(), Ping(), GetJob(JOB)):
         assert lone.handle(message, None) == whole.handle(message, None)
 
 
@@ -90,7 +90,7 @@ def test_blocks_of_finished_job_are_rejected(
     assert changed == [ref.name]
     assert repair.refuses(ref) is None
     other = BlockRef(ref.name, 1, digest_of(b"b"))
-    assert repair.refuses(other) == No(f"{ME} has different data under the name {ref.name}")
+    assert repair.refuses(other) == Rejected(f"{ME} has different data under the name {ref.name}")
     over, forgotten = repair.deletions.is_over, repair.deletions.is_forgotten
     assert (over(JOB), forgotten(JOB)) == (False, False)
     repair.ended(EndedJob(JOB, False))

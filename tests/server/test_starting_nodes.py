@@ -15,7 +15,7 @@ from map_reduce._version import PYTHON, VERSION
 from map_reduce.dht.ring import service
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import NotListening
-from map_reduce.messages import Cluster, GetCluster, Message, No, Request
+from map_reduce.messages import Cluster, GetCluster, Message, Rejected, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
@@ -74,7 +74,7 @@ def test_node_creates_ring_if_seed_node_is_in_no_ring(
     def answer(request: Request) -> Message:
         if isinstance(request.body, GetCluster):
             return Cluster("c" * 32, ClusterConfig().settings(), PYTHON, VERSION)
-        return No("not a member yet")
+        return Rejected("not a member yet")
 
     starting = PyroTransport(credentials(None))
     address = starting.listen(ANYWHERE)

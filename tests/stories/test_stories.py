@@ -63,7 +63,7 @@ def tell(name: str) -> str:
     world.run_until(plan.quiet_from_us)
     ends = [describe_state(process.ring) for process in world.processes()]
     lines = world.trace.lines or []
-    lines = [line for line in lines if not re.search("Ping|Gossip|HeardOf", line)]
+    lines = [line for line in lines if not re.search("Ping|Gossip|GetWitnessReports", line)]
     lines = _without_repetitions(lines)
     return "\n".join(
         [

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from map_reduce.dht.transport.credentials import Token
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.dht.transport.pyro_server import ConnectionLimits, ConnectionStage
-from map_reduce.messages import Done, GetPiece, Message, Piece, Ping, Request
+from map_reduce.messages import BlockChunk, Done, GetChunk, Message, Ping, Request
 from map_reduce.messages.identifiers import Address
 
 WAIT_S = 30.0
@@ -114,7 +114,7 @@ def accept_handshake_and_request(sock: socket.socket) -> None:
 
 
 PING_REQUEST = Request("", None, Ping())
-PIECE_REQUEST = Request("", None, GetPiece("a block", 0, 1))
+PIECE_REQUEST = Request("", None, GetChunk("a block", 0, 1))
 CALL = b"cmap_reduce\nrpc\n"
 # Number of handlers in the node under attack.
 HANDLERS_MAX = 4
@@ -144,7 +144,7 @@ class Node:
     def _handle(self, request: Request) -> Message:
         self.handled.append(request.body)
         self._may_answer.wait(WAIT_S)
-        return Piece(bytes(1 << 20), 1) if isinstance(request.body, GetPiece) else Done()
+        return BlockChunk(bytes(1 << 20), 1) if isinstance(request.body, GetChunk) else Done()
 
     def loops(self) -> int:
         return sum(thread.name.endswith(" loop") for thread in threading.enumerate())
@@ -162,5 +162,5 @@ class Node:
         """Assert that the node still serves a new client on both the control and bulk planes."""
         with contextlib.closing(PyroTransport(TOKEN)) as other:
             assert other.call(self.address, PING_REQUEST, WAIT_S) == Done()
-            assert other.call(self.address, PIECE_REQUEST, WAIT_S) == Piece(bytes(1 << 20), 1)
+            assert other.call(self.address, PIECE_REQUEST, WAIT_S) == BlockChunk(bytes(1 << 20), 1)
         assert self.loops() == 2

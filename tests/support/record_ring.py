@@ -16,7 +16,7 @@ from map_reduce.dht.records.service import Records
 from map_reduce.dht.records.store import MemoryRecordStore, RecordStore
 from map_reduce.dht.transport.clock import MonotonicClock
 from map_reduce.dht.transport.peers import Peers
-from map_reduce.messages import Message, No, Request
+from map_reduce.messages import Message, Rejected, Request
 from map_reduce.messages.identifiers import Address, Member
 
 GONE_AFTER_S = 30.0
@@ -62,7 +62,7 @@ class RecordNode:
         return self.answer(request)
 
     def answer(self, request: Request) -> Message:
-        return self.records.handle(request.body) or No("not about records")
+        return self.records.handle(request.body) or Rejected("not about records")
 
     def close(self) -> None:
         self.records.close()

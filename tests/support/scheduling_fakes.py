@@ -23,7 +23,6 @@ from map_reduce.messages import (
     FileText,
     FileTexts,
     Functions,
-    GivenBack,
     InlineItems,
     JobAdopted,
     JobSpec,
@@ -33,6 +32,7 @@ from map_reduce.messages import (
     Outcome,
     OutputKey,
     OutputPart,
+    RecordsReturned,
     ReduceOutput,
     ReduceWork,
     Rest,
@@ -305,16 +305,18 @@ class FakeCluster:
         while self.starts:
             self.feed(self.take(self.starts[0]))
 
-    def give_back(self, at: Member, attempt: AttemptId, rest_at: int, known: int) -> GivenBack:
+    def give_back(
+        self, at: Member, attempt: AttemptId, rest_at: int, known: int
+    ) -> RecordsReturned:
         """Make a map attempt release its records from ``rest_at`` on, and return the event."""
         node = self.nodes[at]
         rest = Rest(rest_at, known, 10 * (rest_at - attempt.first), 0.05, 0.0)
         node.ends[attempt], node.rests[attempt] = rest.first, rest
-        return GivenBack(attempt, attempt.epoch, at, rest)
+        return RecordsReturned(attempt, attempt.epoch, at, rest)
 
-    def report_slow_keys(self, at: Member, attempt: AttemptId) -> GivenBack:
+    def report_slow_keys(self, at: Member, attempt: AttemptId) -> RecordsReturned:
         """Return the event by which a slow attempt offers to release some of its keys."""
-        return GivenBack(attempt, attempt.epoch, at, Rest(0, 0, 0, 0.05, 0.0))
+        return RecordsReturned(attempt, attempt.epoch, at, Rest(0, 0, 0, 0.05, 0.0))
 
     def dividing_reducers(self) -> list[tuple[Member, AttemptId]]:
         """Return the running reduce attempts that can still release partitions."""
@@ -325,7 +327,9 @@ class FakeCluster:
             if isinstance(work, ReduceWork) and work.is_divisible and not node.ends[attempt]
         ]
 
-    def give_back_partitions(self, at: Member, attempt: AttemptId, number: int = 0) -> GivenBack:
+    def give_back_partitions(
+        self, at: Member, attempt: AttemptId, number: int = 0
+    ) -> RecordsReturned:
         """Make a reduce attempt release its later partitions, and return the event.
 
         The attempt keeps its first partition and up to ``number`` more.

@@ -18,7 +18,7 @@ from map_reduce.cache.call_results.file_format import (
 from map_reduce.cache.call_results.files import ResultFile
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CacheEntry
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 
 NO_SLOT = -1
 
@@ -94,7 +94,7 @@ class CallResultIndex:
             self.token_sets.update(index.token_sets)
         return self._numbers_by_entry[file.entry]
 
-    def select(self, key: AnswerKey) -> int:
+    def select(self, key: CallResultKey) -> int:
         """Return the slot of the result that a key selects, or ``NO_SLOT``.
 
         Hashes can collide, so the caller must compare the row with the key.
@@ -109,7 +109,7 @@ class CallResultIndex:
         slot = self._pick_slot(slots, key.occurrence, key.rejected)
         return slot if slot >= 0 else self._select_from_any_origin(key)
 
-    def _select_from_any_origin(self, key: AnswerKey) -> int:
+    def _select_from_any_origin(self, key: CallResultKey) -> int:
         if self._by_item is None:
             self._by_item = _HashTable(self._item_hashes, excluded=NEEDS_ORIGIN)
         value = hash_item(key.digest)

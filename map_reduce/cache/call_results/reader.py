@@ -12,7 +12,7 @@ from map_reduce.cache.call_results.file_format import AnswerRow, FileIndex
 from map_reduce.cache.call_results.files import ResultFile, list_files, read_indexes
 from map_reduce.cache.call_results.index import CallResultIndex
 from map_reduce.cache.store import CacheStore
-from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
+from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
 
 FOUND_BYTES_MAX = 8 << 20
 
@@ -51,7 +51,7 @@ class CallResultReader:
         with self._lock:
             self._index = None
 
-    def find(self, keys: Sequence[AnswerKey]) -> list[StoredAnswer | None]:
+    def find(self, keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
         """Return the cached result for each key, or None for a key that has no result.
 
         The list is truncated after about 8 MiB of results, but always covers at least one key.
@@ -91,8 +91,8 @@ class CallResultReader:
                     yield file, index
 
     def _try_lookup(
-        self, index: CallResultIndex, keys: Sequence[AnswerKey]
-    ) -> tuple[list[StoredAnswer | None], dict[int, AnswerKey]]:
+        self, index: CallResultIndex, keys: Sequence[CallResultKey]
+    ) -> tuple[list[CachedCallResult | None], dict[int, CallResultKey]]:
         """Look up the leading keys, until their results reach ``FOUND_BYTES_MAX``.
 
         Return the results, and the keys whose lookup must be retried, indexed by position.
@@ -105,7 +105,7 @@ class CallResultReader:
             if slot >= 0 and (size_bytes := size_bytes + sizes[slot]) >= FOUND_BYTES_MAX:
                 break
         rows = self._read_rows(index, {slot for slot in slots if slot >= 0})
-        answers: list[StoredAnswer | None] = []
+        answers: list[CachedCallResult | None] = []
         repeats = {}
         token_sets = index.token_sets
         for key, slot in zip(keys, slots, strict=False):
@@ -117,7 +117,9 @@ class CallResultReader:
                 repeats[len(answers)] = replace(key, rejected=(*key.rejected, row.id))
             else:
                 tokens = token_sets[row.token_set]
-                answer = StoredAnswer(row.id, row.pickled, row.counters, row.needs_origin, tokens)
+                answer = CachedCallResult(
+                    row.id, row.pickled, row.counters, row.needs_origin, tokens
+                )
             answers.append(answer)
         return answers, repeats
 

@@ -8,7 +8,7 @@ from map_reduce.client.cluster.findings import strip_rule_number
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.reporting.formatting import address_column_width, format_cluster
-from map_reduce.messages import Place
+from map_reduce.messages import RingView
 from map_reduce.messages.identifiers import Member
 
 FLAWS_SHOWN_MAX = 20
@@ -37,7 +37,7 @@ def ring_report_fields(report: RingReport) -> dict[str, Any]:
     }
 
 
-def _member_fields(report: RingReport, place: Place) -> dict[str, Any]:
+def _member_fields(report: RingReport, place: RingView) -> dict[str, Any]:
     node = report.nodes.get(place.member)
     arc = report.arc(place.member)
     return {
@@ -94,7 +94,7 @@ def format_ring_report(report: RingReport, health: ClusterHealth | None = None) 
     return health.above("\n".join(lines))
 
 
-def _format_row(report: RingReport, place: Place, numbers: dict[Member, str], width: int) -> str:
+def _format_row(report: RingReport, place: RingView, numbers: dict[Member, str], width: int) -> str:
     entry = _member_fields(report, place)
     blocks = "?" if entry["blocks_held"] is None else str(entry["blocks_held"])
     megabytes = "?" if entry["bytes_held"] is None else f"{entry['bytes_held'] / 1e6:.1f}"
@@ -113,7 +113,7 @@ def _label(member: Member, numbers: dict[Member, str]) -> str:
     return numbers.get(member, str(member))
 
 
-def _format_successors(place: Place, numbers: dict[Member, str]) -> str:
+def _format_successors(place: RingView, numbers: dict[Member, str]) -> str:
     """Format a node's successors by number, collapsing runs of three or more into ranges."""
     if place.successors == (place.member,):
         return "alone"

@@ -25,7 +25,7 @@ from map_reduce.dht.ring.invariants import (
 from map_reduce.dht.transport.peers import perform
 from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import GetNode, GetPiece, NodeStatus
+from map_reduce.messages import GetChunk, GetNode, NodeStatus
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
 from map_reduce.server.discovery import find_cluster
 from map_reduce.session.cluster import Session
@@ -98,7 +98,7 @@ def _probe_bulk_ports(session: Session, report: RingReport) -> RingReport:
 
     def probe(member: Member) -> None:
         try:
-            session.long_timeout_peers.send(member.address, GetPiece("probe", 0, 0))
+            session.long_timeout_peers.send(member.address, GetChunk("probe", 0, 0))
         except ClusterError as error:
             failures[member] = (
                 f"{error}; to run jobs from this machine, set MR_BULK_PORT on the nodes, and allow "

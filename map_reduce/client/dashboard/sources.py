@@ -49,7 +49,7 @@ from map_reduce.messages import (
     JobTasks,
     NodeStatus,
     NoJob,
-    PastJobLine,
+    PastJobSummary,
     Tally,
     Timeline,
     names,
@@ -179,10 +179,10 @@ class PastJobsCache:
     def __init__(self, source: HistorySource) -> None:
         self.source = source
         self._lock = threading.Lock()
-        self._lines: list[PastJobLine] = []
+        self._lines: list[PastJobSummary] = []
         self._until_s = 0.0
 
-    def lines(self) -> list[PastJobLine]:
+    def lines(self) -> list[PastJobSummary]:
         """Return the recently finished jobs, refreshing them if needed. Raises ClusterError."""
         with self._lock:
             if time.monotonic() >= self._until_s:
@@ -354,7 +354,9 @@ class LogTail:
         }
 
 
-def merge_with_history(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[str, Any]]:
+def merge_with_history(
+    jobs: list[dict[str, Any]], past: list[PastJobSummary]
+) -> list[dict[str, Any]]:
     """Merge the cluster's current jobs with those in its history, running jobs first."""
     ended = {line.job_id: line for line in past}
     merged = []

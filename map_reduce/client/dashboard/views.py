@@ -27,7 +27,7 @@ from map_reduce.messages import (
     JobTasks,
     NodeStatus,
     PastJob,
-    PastJobLine,
+    PastJobSummary,
     Progress,
     Timeline,
 )
@@ -246,12 +246,12 @@ def job_entry(line: JobLine, master: str) -> JsonObject:
     return _list_entry(line, ended_at_s=None, master=master, waiting_for=waiting_for)
 
 
-def past_job_entry(line: PastJobLine) -> JsonObject:
+def past_job_entry(line: PastJobSummary) -> JsonObject:
     """Return the job list entry for a job from the history."""
     return _list_entry(line, ended_at_s=line.ended_at_s, master="", waiting_for=[])
 
 
-def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
+def _list_entry(line: JobLine | PastJobSummary, **more: Any) -> JsonObject:
     progress = JobProgress.of(line.progress)
     return {
         "id": line.job_id,

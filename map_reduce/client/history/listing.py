@@ -39,7 +39,7 @@ from map_reduce.client.reporting.formatting import (
 from map_reduce.errors import (
     NoNodeError,
 )
-from map_reduce.messages import ENDED, PastJobLine
+from map_reduce.messages import ENDED, PastJobSummary
 from map_reduce.session.cluster import Session
 
 LISTED_MAX = 50
@@ -96,7 +96,7 @@ def _list_stored_jobs(session: Session) -> list[JobInfo]:
     return all_jobs(session, 0) if any(job.phase == "watched" for job in jobs) else jobs
 
 
-def _to_job_info(line: PastJobLine) -> JobInfo:
+def _to_job_info(line: PastJobSummary) -> JobInfo:
     return JobInfo(
         line.job_id,
         line.name,

@@ -129,8 +129,8 @@ class JobLog:
         while more:
             upto = self._upto.get(address, 0)
             reply = self._session.peers.request(address, GetOutput(self._job_id, upto), TaskOutput)
-            if reply.cut and reply.lines:
-                yield _omission_notice(reply.lines[0], reply.cut)
+            if reply.dropped and reply.lines:
+                yield _omission_notice(reply.lines[0], reply.dropped)
             yield from reply.lines
             self._upto[address] = reply.upto
             more = reply.more

@@ -15,9 +15,9 @@ from map_reduce.messages import (
     GetPastJobs,
     ListPastJobs,
     PastJob,
-    PastJobLine,
-    PastJobLines,
     PastJobs,
+    PastJobSummaries,
+    PastJobSummary,
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.history.entries import decode_entry, redact_entry
@@ -35,7 +35,7 @@ QUERIED_NODES_MAX = 3
 class HistorySource(Protocol):
     """A source of past jobs: a cluster, or the history on this machine."""
 
-    def list_jobs(self, message: ListPastJobs) -> PastJobLines: ...
+    def list_jobs(self, message: ListPastJobs) -> PastJobSummaries: ...
 
     def get_lines(self, message: GetPastJobs) -> PastJobs: ...
 
@@ -51,22 +51,22 @@ class ClusterHistory:
         self._session = session
         self._best_informed: Address | None = None
 
-    def list_jobs(self, message: ListPastJobs) -> PastJobLines:
+    def list_jobs(self, message: ListPastJobs) -> PastJobSummaries:
         """Return a page of past jobs.
 
         The first call finds the node that knows the most jobs, and later calls query only that
         node.
         """
-        best: PastJobLines | None = None
+        best: PastJobSummaries | None = None
         problems: list[str] = []
         addresses = [member.address for member in self._session.recent_members()]
         remaining = QUERIED_NODES_MAX if self._best_informed is None else 1
         for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
-                reply = self._session.peers.request(address, message, PastJobLines)
+                reply = self._session.peers.request(address, message, PastJobSummaries)
             except ProtocolError:
                 # The node runs an old version that has no history.
-                reply = PastJobLines((), False)
+                reply = PastJobSummaries((), False)
             except ClusterError as error:
                 problems.append(str(error))
                 continue
@@ -111,12 +111,12 @@ def open_script_history() -> History:
 
 def list_past_lines(
     source: HistorySource, count: float = math.inf, prefix: str = ""
-) -> list[PastJobLine]:
+) -> list[PastJobSummary]:
     """Return the most recently finished jobs whose ids start with ``prefix``.
 
     Job names are redacted, because earlier versions stored them with secrets.
     """
-    lines: list[PastJobLine] = []
+    lines: list[PastJobSummary] = []
     message = ListPastJobs(math.inf, "", prefix)
     while len(lines) < count:
         reply = source.list_jobs(message)
@@ -130,7 +130,7 @@ def list_past_lines(
     return lines if count == math.inf else lines[: int(count)]
 
 
-def job_duration_s(job: PastJobLine | PastJob) -> float:
+def job_duration_s(job: PastJobSummary | PastJob) -> float:
     """Return a job's duration, as measured by its master.
 
     After a takeover, the duration is the difference between the clocks of two machines.

@@ -30,9 +30,9 @@ from map_reduce.messages import (
     BlockRef,
     BlockText,
     CheckFiles,
-    FilesSeen,
     FileStamp,
     FileText,
+    FileVisibility,
     InlineItems,
     LineCount,
     PartItems,
@@ -388,13 +388,13 @@ class InputSplitter:
             return FileReaders(reason=reason)
         return FileReaders(readers, are_all)
 
-    def _query_files(self, stamps: tuple[FileStamp, ...], member: Member) -> FilesSeen | None:
+    def _query_files(self, stamps: tuple[FileStamp, ...], member: Member) -> FileVisibility | None:
         """Ask a node whether it sees all of these files. Return None if it does not respond."""
-        worst = FilesSeen(True)
+        worst = FileVisibility(True)
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
             message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
             try:
-                seen = self._session.peers.request(member.address, message, FilesSeen)
+                seen = self._session.peers.request(member.address, message, FileVisibility)
             except ClusterError:
                 return None
             if seen.on_other_device:

@@ -31,7 +31,7 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.fingerprints.items import ItemDigester, digest_builtin_item
 from map_reduce.job import Job
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey
+from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle
 from map_reduce.util.user_warnings import warn
@@ -110,7 +110,9 @@ class LoopCache:
         # With dedupe, a call's seed is derived from the worker's digest of the item.
         has_unknown_seed = self._loop.dedupes and digest_builtin_item([item]) is None
         values = self._loop.list_key_values(number, item, "its digest" if has_unknown_seed else "")
-        return CacheQuery(AnswerKey(self.digest(values), digest_origin(Origin("", number))), values)
+        return CacheQuery(
+            CallResultKey(self.digest(values), digest_origin(Origin("", number))), values
+        )
 
     def digest(self, values: Sequence[Any]) -> bytes:
         """Return the digest of a cache query's values in their current state."""

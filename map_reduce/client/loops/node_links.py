@@ -18,29 +18,29 @@ from map_reduce.client.reporting.task_output import print_stored_output_notice
 from map_reduce.errors import ClusterError, NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.messages import names
 from map_reduce.messages.base import AMOUNT_MAX, Busy, Done, Message, msgpack_decoder
-from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults, FeedCallStream, ItemResult
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.loops import (
-    AttendLoop,
-    AwaitLoopAnswers,
+    AwaitLoopResultsCached,
     BatchEnded,
     DropData,
     EndLoop,
     GetLoopData,
     GetLoopEvents,
+    KeepLoopAlive,
     LinesPrinted,
     LinkCleared,
     LoopCapacity,
     LoopData,
     LoopEvent,
     LoopEvents,
+    LoopFinished,
     LoopOrder,
-    LoopOver,
-    OrderLoop,
     PutData,
+    SendLoopOrders,
     ShowLoop,
-    TakeLoopData,
+    UseCachedLoopData,
 )
 from map_reduce.messages.splits import BlockItems
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
@@ -191,7 +191,7 @@ class NodeLink:
         """
         with suppress(ClusterError):
             while not self.is_silent:
-                reply = self._send(AwaitLoopAnswers(self._job_id))
+                reply = self._send(AwaitLoopResultsCached(self._job_id))
                 if not isinstance(reply, Busy) or time.monotonic() >= deadline_s:
                     return isinstance(reply, Done)
         return False
@@ -202,7 +202,7 @@ class NodeLink:
         self.is_silent = False
         if isinstance(reply, kind):
             return reply
-        if isinstance(reply, LoopOver):
+        if isinstance(reply, LoopFinished):
             raise LoopCancelledError(reply.reason)
         if isinstance(reply, LinkCleared):
             raise LinkClearedError(reply)
@@ -238,11 +238,11 @@ class NodeLink:
             self._order([])
         if (kept := shared.give(self.member)) is None:
             return False
-        take = TakeLoopData(self._job_id, self._number, self._ordered, shared.name, kept)
+        take = UseCachedLoopData(self._job_id, self._number, self._ordered, shared.name, kept)
         return isinstance(self._send(take), Done)
 
     def _order(self, orders: list[LoopOrder]) -> None:
-        message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
+        message = SendLoopOrders(self._job_id, self._number, self._ordered, tuple(orders))
         sent_s = time.monotonic()
         capacity = self._request(message, LoopCapacity)
         taken_s = time.monotonic() - sent_s
@@ -271,18 +271,18 @@ class NodeLink:
             elif isinstance(event, BatchProgressed):
                 part = OutputPart(event.part.records, self._fetch(event.part), None)
                 events[index] = replace(event, part=part)
-            elif isinstance(event, LaneAnswers):
-                results = map(self._download_result, event.answers)
-                events[index] = replace(event, answers=tuple(results))
+            elif isinstance(event, CallStreamResults):
+                results = map(self._download_result, event.results)
+                events[index] = replace(event, results=tuple(results))
             elif isinstance(event, LinesPrinted):
                 lines = msgpack_decoder(list[WrittenLine]).decode(self._fetch(event.part))
                 self._session.show_lines(self._job_id, lines)
         self._received += len(events)
         return events
 
-    def _download_result(self, answer: ItemAnswer) -> ItemAnswer:
+    def _download_result(self, answer: ItemResult) -> ItemResult:
         if isinstance(answer.outcome, MapOutput):
-            return ItemAnswer(answer.number, self._download_results(answer.outcome))
+            return ItemResult(answer.number, self._download_results(answer.outcome))
         return answer
 
     def _download_results(self, outcome: _Outcome) -> _Outcome:
@@ -408,7 +408,7 @@ class RemoteLink(NodeLink):
                 self._order(orders)
 
     def _receive_all(self) -> None:
-        attend = AttendLoop(self._job_id, self._number, CUT_OFF_S_MAX)
+        attend = KeepLoopAlive(self._job_id, self._number, CUT_OFF_S_MAX)
         attendance = LivenessRequest(self._session.peers, self.member, attend)
         is_first = True
         try:
@@ -434,7 +434,7 @@ def _list_dependencies(order: LoopOrder) -> list[str]:
     """Return the names of the data that an order refers to."""
     refs = []
     splits = []
-    if isinstance(order, FeedLane):
+    if isinstance(order, FeedCallStream):
         splits = [item.split for item in order.items]
     elif isinstance(order, StartAttempt):
         assert order.functions.ref is not None

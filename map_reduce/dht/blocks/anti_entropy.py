@@ -33,12 +33,12 @@ from map_reduce.errors import (
 from map_reduce.messages import (
     ArcBlocks,
     ArcEqual,
-    ArcParts,
     BlockRef,
     CompareArc,
     EndedJob,
     Message,
-    No,
+    Rejected,
+    SubarcDigests,
     identifier_bytes,
     names,
 )
@@ -196,14 +196,14 @@ def handle_compare_arc(inventory: Inventory, message: CompareArc) -> Message:
     """
     arc = Arc.read(message.after, message.upto)
     if arc is None:
-        return No("an identifier must have 20 bytes")
+        return Rejected("an identifier must have 20 bytes")
     if inventory.digest(arc) == message.digest:
         return ArcEqual()
     count = inventory.count(arc)
     parts = arc.parts(min(PARTS_MAX, 1 + 2 * count // LISTED_MAX))
     if count <= LISTED_MAX or len(parts) == 1:
         return ArcBlocks(inventory.refs(arc))
-    return ArcParts(tuple(map(inventory.digest, parts)))
+    return SubarcDigests(tuple(map(inventory.digest, parts)))
 
 
 def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDifference]:
@@ -227,7 +227,7 @@ def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDi
         if isinstance(reply, ArcBlocks):
             local += inventory.refs(part)
             remote += [ref for ref in reply.refs if _is_valid_block_ref(part, ref)]
-        elif isinstance(reply, ArcParts):
+        elif isinstance(reply, SubarcDigests):
             todo += _find_differing_arcs(peer, part, reply, inventory)
         elif not isinstance(reply, ArcEqual):
             raise Refused(f"{peer} did not compare its blocks: {reply}")
@@ -241,7 +241,7 @@ def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDi
 
 
 def _find_differing_arcs(
-    peer: Member, arc: Arc, reply: ArcParts, inventory: Inventory
+    peer: Member, arc: Arc, reply: SubarcDigests, inventory: Inventory
 ) -> list[Arc]:
     parts = arc.parts(len(reply.digests)) if 1 < len(reply.digests) <= PARTS_MAX else ()
     if len(parts) != len(reply.digests) or not parts:

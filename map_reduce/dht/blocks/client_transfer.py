@@ -21,14 +21,14 @@ from map_reduce.dht.transport.peers import Peers
 from map_reduce.dht.transport.threads import CONCURRENT_CALLS_MAX, map_concurrently
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
-    GetPiece,
+    ChunkStored,
+    GetChunk,
     Message,
-    Piece,
-    PieceStored,
     Ping,
     Pong,
-    PutPiece,
+    PutChunk,
 )
 from map_reduce.messages.identifiers import CHUNK_BYTES, Member, digest_of
 
@@ -117,8 +117,8 @@ class Upload:
             self._is_abandoned = True
             raise
 
-    def _load_series(self, begins: bool) -> Iterator[Mapping[Member, Sequence[PutPiece]]]:
-        series: dict[Member, list[PutPiece]] = defaultdict(list)
+    def _load_series(self, begins: bool) -> Iterator[Mapping[Member, Sequence[PutChunk]]]:
+        series: dict[Member, list[PutChunk]] = defaultdict(list)
         size_bytes = 0
         for ref, load, group, _ in self._blocks:
             for offset in _chunk_offsets(ref):
@@ -126,13 +126,13 @@ class Upload:
                     yield series
                     series.clear()
                     size_bytes = 0
-                piece = PutPiece(ref, offset, load(offset, CHUNK_BYTES), begins)
+                piece = PutChunk(ref, offset, load(offset, CHUNK_BYTES), begins)
                 size_bytes += len(piece.data)
                 for member in group:
                     series[member].append(piece)
         yield series
 
-    def _send_series(self, series: Mapping[Member, Sequence[PutPiece]], member: Member) -> None:
+    def _send_series(self, series: Mapping[Member, Sequence[PutChunk]], member: Member) -> None:
         stored = self._stored[member]
         pieces = [piece for piece in series.get(member, ()) if piece.ref not in stored]
         if not pieces or member in self._problems:
@@ -146,7 +146,7 @@ class Upload:
                 member.address, pieces, self._should_continue, BULK_TIMEOUT_S
             )
             for piece, reply in zip(pieces, replies, strict=False):
-                if not isinstance(reply, PieceStored):
+                if not isinstance(reply, ChunkStored):
                     raise refusal(Ask(member, piece), reply)
                 if reply.complete:
                     stored.add(piece.ref)
@@ -154,14 +154,14 @@ class Upload:
             self._problems[member] = str(error)
 
     def _should_continue(self, reply: Message) -> bool:
-        return isinstance(reply, PieceStored) and not self._is_abandoned
+        return isinstance(reply, ChunkStored) and not self._is_abandoned
 
 
 def download(peers: Peers, sources: Mapping[BlockRef, Member]) -> dict[BlockRef, bytes]:
     """Request each block from its given node, and return the blocks that were received intact."""
-    requests: dict[Member, list[GetPiece]] = defaultdict(list)
+    requests: dict[Member, list[GetChunk]] = defaultdict(list)
     for ref, member in sources.items():
-        requests[member] += (GetPiece(ref.name, at, CHUNK_BYTES) for at in _chunk_offsets(ref))
+        requests[member] += (GetChunk(ref.name, at, CHUNK_BYTES) for at in _chunk_offsets(ref))
     pieces: dict[str, list[bytes]] = {ref.name: [] for ref in sources}
 
     def fetch(member: Member) -> None:
@@ -172,7 +172,7 @@ def download(peers: Peers, sources: Mapping[BlockRef, Member]) -> dict[BlockRef,
             log.info("%s did not send its blocks: %s", member, error)
             return
         for request, reply in zip(asked, replies, strict=True):
-            if isinstance(reply, Piece):
+            if isinstance(reply, BlockChunk):
                 pieces[request.name].append(reply.data)
 
     map_concurrently(fetch, [*requests])

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from map_reduce.messages import BlockRef, EndedJob, No, names
+from map_reduce.messages import BlockRef, EndedJob, Rejected, names
 from map_reduce.messages.identifiers import (
     Member,
 )
@@ -64,15 +64,15 @@ class DeletedJobs:
         """Return whether this node knows that no client needs the job any more."""
         return self.of(names.specification(job_id)) is not None
 
-    def refusal(self, ref: BlockRef, stored: BlockRef | None, me: Member) -> No | None:
+    def refusal(self, ref: BlockRef, stored: BlockRef | None, me: Member) -> Rejected | None:
         """Return the reason why this node must reject a block, or None.
 
         ``stored`` is the block that the node already has under the same name, if any.
         """
         if self.of(ref.name) is not None:
-            return No(f"the job of block {ref.name} has ended, and its blocks were deleted")
+            return Rejected(f"the job of block {ref.name} has ended, and its blocks were deleted")
         if stored not in (None, ref):
-            return No(f"{me} has different data under the name {ref.name}")
+            return Rejected(f"{me} has different data under the name {ref.name}")
         return None
 
     def find_deletions(self, refs: Iterable[BlockRef]) -> tuple[EndedJob, ...]:

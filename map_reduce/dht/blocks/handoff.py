@@ -46,18 +46,18 @@ from map_reduce.errors import ClusterError, ProtocolError, Refused
 from map_reduce.messages import (
     BlockRef,
     EndedJob,
+    FindMissingBlocks,
     FindSuccessor,
     Message,
     MissingBlocks,
     Route,
-    WhichMissing,
     identifier_bytes,
 )
 from map_reduce.messages.identifiers import Member, in_arc
 from map_reduce.util.plurals import format_count
 
 ASKED_MAX = 256
-"""Maximum number of blocks per WhichMissing request, which then has about 30 kB."""
+"""Maximum number of blocks per FindMissingBlocks request, which then has about 30 kB."""
 
 
 class MissingReport(NamedTuple):
@@ -115,9 +115,12 @@ class _ArcBlocks(NamedTuple):
 
 
 def handle_which_missing(
-    inventory: Inventory, deletions: DeletedJobs, surplus: Collection[str], message: WhichMissing
+    inventory: Inventory,
+    deletions: DeletedJobs,
+    surplus: Collection[str],
+    message: FindMissingBlocks,
 ) -> MissingBlocks:
-    """Respond to WhichMissing. Blocks of deleted jobs are not reported as missing.
+    """Respond to FindMissingBlocks. Blocks of deleted jobs are not reported as missing.
 
     Args:
         surplus: the names of the blocks that this member has marked for deletion.
@@ -151,7 +154,7 @@ def query_missing(
     ended: dict[EndedJob, None] = {}
     for first in range(0, len(refs), ASKED_MAX):
         batch = refs[first : first + ASKED_MAX]
-        reply: Message = yield Ask(peer, WhichMissing(tuple(batch), is_offer))
+        reply: Message = yield Ask(peer, FindMissingBlocks(tuple(batch), is_offer))
         if not isinstance(reply, MissingBlocks):
             raise Refused(f"{peer} did not say which blocks it has: {reply}")
         numbers = (*reply.missing, *reply.different, *reply.surplus)

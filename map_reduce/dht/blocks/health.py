@@ -30,12 +30,12 @@ from map_reduce.errors import (
     Refused,
 )
 from map_reduce.messages import (
-    ArcEnds,
+    ArcBounds,
     ArcSummaries,
     ArcSummary,
     GetArcs,
     Message,
-    No,
+    Rejected,
     identifier_bytes,
     names,
 )
@@ -106,12 +106,12 @@ class BlocksHealth(NamedTuple):
 def handle_get_arcs(inventory: Inventory, message: GetArcs) -> Message:
     """Respond to GetArcs with a summary of this member's blocks in each requested arc."""
     if len(message.arcs) > ARCS_MAX:
-        return No(f"a request can cover at most {ARCS_MAX} arcs")
+        return Rejected(f"a request can cover at most {ARCS_MAX} arcs")
     summaries = []
     for ends in message.arcs:
         arc = Arc.read(ends.after, ends.upto)
         if arc is None:
-            return No("an identifier must have 20 bytes")
+            return Rejected("an identifier must have 20 bytes")
         summaries.append(_summarize_arc(inventory, arc))
     return ArcSummaries(tuple(summaries))
 
@@ -172,7 +172,7 @@ def _fetch_arc_summaries(member: Member, arcs: Sequence[Arc]) -> Procedure[tuple
     summaries: list[ArcSummary] = []
     for first in range(0, len(arcs), ARCS_MAX):
         batch = arcs[first : first + ARCS_MAX]
-        ends = tuple(ArcEnds(*map(identifier_bytes, arc)) for arc in batch)
+        ends = tuple(ArcBounds(*map(identifier_bytes, arc)) for arc in batch)
         reply = yield Ask(member, GetArcs(ends))
         if not isinstance(reply, ArcSummaries) or len(reply.arcs) != len(batch):
             raise Refused(f"{member} did not list its blocks: {reply}")

@@ -47,11 +47,11 @@ from map_reduce.messages import (
     CompareArc,
     DamagedBlock,
     EndedJob,
+    FindMissingBlocks,
     GetArcs,
     Message,
-    No,
-    PutPiece,
-    WhichMissing,
+    PutChunk,
+    Rejected,
 )
 from map_reduce.messages.identifiers import Member
 
@@ -162,17 +162,17 @@ class BlockRepair:
             self._planner.ended(job, age_s)
         self.bytes_moved = 0
 
-    def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
+    def handle(self, message: CompareArc | GetArcs | FindMissingBlocks | DamagedBlock) -> Message:
         with self._inventory:
             return self._planner.handle(message)
 
-    def refuses(self, ref: BlockRef) -> No | None:
+    def refuses(self, ref: BlockRef) -> Rejected | None:
         """Return the reason why this node must reject a block, or None if it can be stored."""
         with self._inventory as inventory:
             refusal = self._planner.find_rejection_reason(ref)
             is_stored = inventory.named(ref.name) == ref
         if refusal is None and not is_stored and (full := self._disk_full_reason()):
-            return No(full)
+            return Rejected(full)
         return refusal
 
     def ended(self, ended: EndedJob) -> None:
@@ -256,7 +256,7 @@ class BlockRepair:
             case Ask():
                 self._raise_if_stopping()
                 reply = yield effect
-                if isinstance(effect.message, PutPiece):
+                if isinstance(effect.message, PutChunk):
                     self.bytes_moved += len(effect.message.data)
                 return reply
             case Throttle(size_bytes):

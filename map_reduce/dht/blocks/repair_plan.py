@@ -51,10 +51,10 @@ from map_reduce.messages import (
     Done,
     EndedJob,
     EndJob,
+    FindMissingBlocks,
     GetArcs,
     Message,
-    No,
-    WhichMissing,
+    Rejected,
 )
 from map_reduce.messages.identifiers import CHUNK_BYTES, Member, identifier_of
 
@@ -135,14 +135,14 @@ class RepairPlanner:
         self.short = 0
         """The number of under-replicated blocks that the last pass found in this member's arc."""
 
-    def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
+    def handle(self, message: CompareArc | GetArcs | FindMissingBlocks | DamagedBlock) -> Message:
         if isinstance(message, DamagedBlock):
             self._checks.suspect(message.ref.name)
             return Done()
         if isinstance(message, GetArcs):
             return handle_get_arcs(self._inventory, message)
         if self.leaving:
-            return No(f"{self.me} is leaving the ring")
+            return Rejected(f"{self.me} is leaving the ring")
         if isinstance(message, CompareArc):
             return handle_compare_arc(self._inventory, message)
         reply = handle_which_missing(self._inventory, self.deletions, self._surplus, message)
@@ -151,11 +151,11 @@ class RepairPlanner:
             self._schedule.schedule_soon(self._now_s())
         return reply
 
-    def find_rejection_reason(self, ref: BlockRef) -> No | None:
+    def find_rejection_reason(self, ref: BlockRef) -> Rejected | None:
         """Return the reason why this member must reject a block, or None if it can be stored."""
         refusal = self.deletions.refusal(ref, self._inventory.named(ref.name), self.me)
         if refusal is None and self._has_handed_over:
-            return No(f"{self.me} has handed over its blocks and is leaving the ring")
+            return Rejected(f"{self.me} has handed over its blocks and is leaving the ring")
         return refusal
 
     def ended(self, job: EndedJob, age_s: float = 0.0) -> bool:

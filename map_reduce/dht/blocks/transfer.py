@@ -49,16 +49,16 @@ from map_reduce.errors import (
     Unreachable,
 )
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
+    ChunkStored,
     DamagedBlock,
     Done,
-    GetPiece,
+    GetChunk,
     NoBlock,
-    Piece,
-    PieceStored,
     Ping,
     Pong,
-    PutPiece,
+    PutChunk,
     names,
 )
 from map_reduce.messages.identifiers import (
@@ -99,7 +99,7 @@ def send(ref: BlockRef, peer: Member, *, piece_bytes: int = CHUNK_BYTES) -> Bloc
     while has_more:
         data: bytes = yield LoadPiece(ref, offset, piece_bytes)
         yield Throttle(len(data))
-        reply = yield from request(Ask(peer, PutPiece(ref, offset, data)), PieceStored)
+        reply = yield from request(Ask(peer, PutChunk(ref, offset, data)), ChunkStored)
         if reply.complete:
             return
         offset += len(data)
@@ -125,8 +125,8 @@ def receive(
     while offset < ref.size_bytes and not whole:
         length_bytes = min(piece_bytes, ref.size_bytes - offset)
         yield Throttle(length_bytes)
-        ask = Ask(source, GetPiece(ref.name, offset, length_bytes))
-        reply = yield from request(ask, Piece, NoBlock)
+        ask = Ask(source, GetChunk(ref.name, offset, length_bytes))
+        reply = yield from request(ask, BlockChunk, NoBlock)
         if isinstance(reply, NoBlock):
             raise BlockMissingError(f"{source} does not have block {ref.name}")
         if not reply.data or len(reply.data) > length_bytes:

@@ -9,7 +9,7 @@ from map_reduce.dht.blocks.deletions import DeletedJobs
 from map_reduce.dht.blocks.effects import UseDisk
 from map_reduce.dht.blocks.store import BlockStore
 from map_reduce.errors import MapReduceError, Refused
-from map_reduce.messages import BlockRef, No, names
+from map_reduce.messages import BlockRef, Rejected, names
 
 if TYPE_CHECKING:
     from map_reduce.dht.blocks.upload_cache import UploadCache
@@ -22,7 +22,7 @@ class BlockWriter(NamedTuple):
     """
 
     store: BlockStore
-    refuses: Callable[[BlockRef], No | None]
+    refuses: Callable[[BlockRef], Rejected | None]
     deletions: DeletedJobs
     kept: UploadCache | None
 

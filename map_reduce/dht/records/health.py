@@ -20,7 +20,7 @@ from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import Message, names
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.records import Config, ListRecords, RecordLine, RecordLines, Replica
+from map_reduce.messages.records import Config, ListRecords, RecordSummaries, RecordSummary, Replica
 
 LINES_MAX = 200
 """Maximum number of records to list in one response, which then has about 60 kB."""
@@ -53,12 +53,12 @@ class RecordsHealth(NamedTuple):
 def handle_list_records(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
     """Respond to ListRecords with the next page of this replica's records."""
     lines = [
-        RecordLine(entry.name, entry.state.epoch, entry.state.configs)
+        RecordSummary(entry.name, entry.state.epoch, entry.state.configs)
         for entry in held
         if entry.state is not None and not entry.state.deleted and entry.name > message.after
     ]
     lines.sort(key=lambda line: line.name)
-    return RecordLines(me, tuple(lines[:LINES_MAX]), len(lines) > LINES_MAX)
+    return RecordSummaries(me, tuple(lines[:LINES_MAX]), len(lines) > LINES_MAX)
 
 
 def records_health(
@@ -72,7 +72,7 @@ def records_health(
     """
     live: dict[Replica, Member] = {}
     clones = []
-    latest: dict[str, RecordLine] = {}
+    latest: dict[str, RecordSummary] = {}
     problems: list[str] = []
     for member in sorted(members, key=lambda member: member.incarnation):
         try:
@@ -109,11 +109,11 @@ def records_health(
     )
 
 
-def _list_records(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
-    lines: list[RecordLine] = []
+def _list_records(member: Member) -> Procedure[tuple[Replica, list[RecordSummary]]]:
+    lines: list[RecordSummary] = []
     for _ in range(ASKS_MAX):
         reply = yield Ask(member, ListRecords(lines[-1].name if lines else ""))
-        if not isinstance(reply, RecordLines):
+        if not isinstance(reply, RecordSummaries):
             break
         lines += reply.lines
         if not reply.more or not reply.lines:

@@ -30,7 +30,7 @@ vote. A change has two phases::
 
     proposer                       members of the configuration(s)
        ── PrepareRecord(b) ──▶  each promises b, and returns the last state that it accepted
-       ◀──── RecordHeld ──────
+       ◀─── LastAccepted ─────
     read = the state with the highest ballot among the replies
     new  = change(read)             or read itself: the *identity write*
        ── AcceptRecord(b, new) ─▶  each accepts, unless it has promised a higher ballot
@@ -84,7 +84,7 @@ from map_reduce.dht.records.quorums import distinct_members, is_quorum, may_beco
 from map_reduce.dht.records.record import Record
 from map_reduce.dht.transport.effects import AskAll
 from map_reduce.errors import Refused, Undecided, Unreachable
-from map_reduce.messages import Message, No
+from map_reduce.messages import Message, Rejected
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import NamesByJob
 from map_reduce.messages.records import (
@@ -93,12 +93,12 @@ from map_reduce.messages.records import (
     Ballot,
     Config,
     GetRecord,
+    LastAccepted,
     PrepareRecord,
     RecordAccepted,
-    RecordBuried,
     RecordConflict,
-    RecordHeld,
     RecordState,
+    RecordTombstoned,
     Replica,
 )
 
@@ -194,17 +194,17 @@ class Acceptor:
         if not isinstance(message, GetRecord | PrepareRecord | AcceptRecord):
             return None
         if message.identity != self.me.identity:
-            return (Reply(No(f"{self.me} has lost the requested records")),)
+            return (Reply(Rejected(f"{self.me} has lost the requested records")),)
         held = self.held(message.name)
         if held.buried_s:
-            return (Reply(RecordBuried()),)
+            return (Reply(RecordTombstoned()),)
         if isinstance(message, GetRecord):
-            return (Reply(RecordHeld(held.accepted, held.state)),)
+            return (Reply(LastAccepted(held.accepted, held.state)),)
         if message.ballot < held.promised:
             return (Reply(RecordConflict(held.promised)),)
         if isinstance(message, PrepareRecord):
             new = Held(held.name, message.ballot, held.accepted, held.state)
-            return (*self._replace_entry(held, new), Reply(RecordHeld(held.accepted, held.state)))
+            return (*self._replace_entry(held, new), Reply(LastAccepted(held.accepted, held.state)))
         new = Held(held.name, message.ballot, message.ballot, message.state)
         return (*self._replace_entry(held, new), Reply(RecordAccepted()))
 
@@ -304,7 +304,7 @@ class OwnWrite(NamedTuple):
     state: RecordState
 
 
-HeldReplies = dict[Replica, RecordHeld]
+HeldReplies = dict[Replica, LastAccepted]
 
 
 class Proposer:
@@ -759,11 +759,11 @@ def _request(record: Record, replica: Replica, ballot: Ballot | None) -> Message
 
 
 def _select_record_state_replies(replies: Replies) -> HeldReplies:
-    return {r: reply for r, reply in replies.items() if isinstance(reply, RecordHeld)}
+    return {r: reply for r, reply in replies.items() if isinstance(reply, LastAccepted)}
 
 
 def _any_reply_is_purged(replies: Replies) -> bool:
-    return any(isinstance(reply, RecordBuried) for reply in replies.values())
+    return any(isinstance(reply, RecordTombstoned) for reply in replies.values())
 
 
 def _raise_if_purged(replies: Replies) -> None:

@@ -5,8 +5,8 @@ response is sent only once all appends up to that point are durable. Many thread
 disk concurrently, and none of them holds a lock while it waits.
 
 If the disk fails, the replica's in-memory state is ahead of its disk, so its responses would be
-unreliable. The replica then stops serving records, and replies No to every request, including those
-that are already waiting. Once the entire state has been written to disk again, the failure is
+unreliable. The replica then stops serving records, and replies Rejected to every request, including
+those that are already waiting. Once the entire state has been written to disk again, the failure is
 indistinguishable from lost responses, and the replica resumes (:meth:`LocalReplica.renew`).
 """
 
@@ -24,9 +24,9 @@ from map_reduce.dht.records.paxos import (
     find_recorded_address,
 )
 from map_reduce.dht.records.store import RecordStore
-from map_reduce.messages import Message, No
+from map_reduce.messages import Message, Rejected
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.records import GetReplica, ListRecords, Replica, ReplicaIs
+from map_reduce.messages.records import GetReplica, ListRecords, Replica, ReplicaInfo
 
 log = logging.getLogger("map_reduce.records.replica")
 
@@ -60,8 +60,8 @@ class LocalReplica:
         """Persist a record request and return its response, or None for other messages."""
         if isinstance(message, GetReplica):
             if self.leaving:
-                return No(f"{self.me} is leaving the ring")
-            return self._rejection() or ReplicaIs(self.me)
+                return Rejected(f"{self.me} is leaving the ring")
+            return self._rejection() or ReplicaInfo(self.me)
         if isinstance(message, ListRecords):
             # Import lazily, because this module is needed only when someone inspects the ring.
             from map_reduce.dht.records.health import handle_list_records
@@ -145,7 +145,7 @@ class LocalReplica:
         log.warning("%s can store records again", self.me)
         return True
 
-    def _rejection(self) -> No | None:
+    def _rejection(self) -> Rejected | None:
         if self._failure is None:
             return None
-        return No(f"{self.me} cannot store records at the moment: {self._failure}")
+        return Rejected(f"{self.me} cannot store records at the moment: {self._failure}")

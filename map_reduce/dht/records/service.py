@@ -53,10 +53,10 @@ from map_reduce.messages.records import (
     Config,
     GetRecord,
     GetReplica,
-    RecordHeld,
+    LastAccepted,
     RecordState,
     Replica,
-    ReplicaIs,
+    ReplicaInfo,
 )
 
 log = logging.getLogger("map_reduce.records.service")
@@ -159,7 +159,7 @@ class Records:
             members = self._proposer.known(record).members
         ask = {member: GetRecord(record.name, member.identity) for member in members}
         replies = self._parallel.ask(ask, self._request_timeout_s, wait_for_all_replies)
-        answering = [member for member, reply in replies.items() if isinstance(reply, RecordHeld)]
+        answering = [member for member, reply in replies.items() if isinstance(reply, LastAccepted)]
         known = {**self.last_addresses, **self._addresses}
         return tuple(known.get(m.identity, m.address) for m in members if m not in answering)
 
@@ -248,7 +248,7 @@ class Records:
             known = {m: self._replicas[m] for m in members if m in self._replicas}
         ask = {member: GetReplica() for member in members if member not in known}
         replies = self._parallel.ask(ask, self._request_timeout_s, wait_for_all_replies)
-        new = {m: reply.replica for m, reply in replies.items() if isinstance(reply, ReplicaIs)}
+        new = {m: reply.replica for m, reply in replies.items() if isinstance(reply, ReplicaInfo)}
         with self._lock:
             self._replicas.update(new)
             known |= new
@@ -283,7 +283,7 @@ class Records:
         ask: dict[Replica, Message] = {replica: GetReplica() for replica in replicas}
         replies = self._parallel.ask(ask, self._request_timeout_s, wait_for_all_replies)
         return {
-            asked: reply.replica if isinstance(reply, ReplicaIs) else None
+            asked: reply.replica if isinstance(reply, ReplicaInfo) else None
             for asked, reply in replies.items()
         }
 

@@ -16,14 +16,14 @@ from typing import NamedTuple
 from map_reduce.dht.ring.invariants import RingStates, index_by_member
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import ClusterError, NotTrusted
-from map_reduce.messages import GetPlace, Neighbours, Place
+from map_reduce.messages import GetRingView, Neighbours, RingView
 from map_reduce.messages.identifiers import Address, Member
 
 ASKS_MAX = 10_000
 """Maximum number of nodes to query in one census."""
 
 MEMBER = "member"
-"""The value of ``Place.standing`` for a node that is in the ring."""
+"""The value of ``RingView.standing`` for a node that is in the ring."""
 
 
 class SilentMember(NamedTuple):
@@ -43,7 +43,7 @@ class Census(NamedTuple):
         silent: listed successors and predecessors that did not respond. Contacts are not included.
     """
 
-    places: tuple[Place, ...]
+    places: tuple[RingView, ...]
     silent: tuple[SilentMember, ...]
 
     def ring(self) -> RingStates:
@@ -63,7 +63,7 @@ class Census(NamedTuple):
 
 def census(start: Sequence[Address]) -> Procedure[Census]:
     """Query every node that is discoverable from ``start``. Unlisted nodes are missed."""
-    places: dict[Address, Place] = {}
+    places: dict[Address, RingView] = {}
     failures: dict[Address, str] = {}
     untrusted: set[Address] = set()
     waiting = deque(dict.fromkeys(start))
@@ -71,13 +71,13 @@ def census(start: Sequence[Address]) -> Procedure[Census]:
     while waiting and len(places) + len(failures) < ASKS_MAX:
         address = waiting.popleft()
         try:
-            reply = yield Ask(address, GetPlace())
+            reply = yield Ask(address, GetRingView())
         except ClusterError as error:
             failures[address] = str(error).removeprefix(f"{address}: ")
             if isinstance(error, NotTrusted):
                 untrusted.add(address)
             continue
-        if not isinstance(reply, Place):
+        if not isinstance(reply, RingView):
             failures[address] = f"{address} answered {type(reply).__name__}"
             continue
         # Use the address that the node reports, because ``address`` can be an alias.
@@ -91,14 +91,14 @@ def census(start: Sequence[Address]) -> Procedure[Census]:
     return Census(ordered, _find_silent(ordered, failures, untrusted))
 
 
-def _list_neighbours(place: Place) -> tuple[Member, ...]:
+def _list_neighbours(place: RingView) -> tuple[Member, ...]:
     if place.standing != MEMBER:
         return ()
     return place.successors if place.predecessor is None else (*place.successors, place.predecessor)
 
 
 def _find_silent(
-    places: Sequence[Place], failures: dict[Address, str], untrusted: set[Address]
+    places: Sequence[RingView], failures: dict[Address, str], untrusted: set[Address]
 ) -> tuple[SilentMember, ...]:
     answered = {place.member for place in places}
     named = dict.fromkeys(member for place in places for member in _list_neighbours(place))

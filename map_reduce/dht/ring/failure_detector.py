@@ -51,7 +51,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.messages import Account
+from map_reduce.messages import WitnessReport
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import (
     CLEAN_ROUNDS,
@@ -181,7 +181,7 @@ class FailureDetector:
         """Permanently mark a member as gone, because it is leaving or reports being in no ring."""
         self._mark_terminated(member.address, member.incarnation)
 
-    def record_witness_report(self, witness: Member, account: Account) -> None:
+    def record_witness_report(self, witness: Member, account: WitnessReport) -> None:
         """Record a witness's report about another member."""
         self._abstaining.pop(witness, None)
         member = account.member
@@ -220,11 +220,11 @@ class FailureDetector:
         """
         self._lower_health()
 
-    def get_witness_report(self, member: Member) -> Account:
+    def get_witness_report(self, member: Member) -> WitnessReport:
         """Return this node's first-hand evidence about a member, for reporting to other members."""
         heard_s = self._last_contact_s.get(member)
         suspicion = self._suspicions.get(member)
-        return Account(
+        return WitnessReport(
             member=member,
             ago_s=None if heard_s is None else max(0.0, self._now_s() - heard_s),
             failing=suspicion is not None and suspicion.failures > 0,

@@ -42,7 +42,15 @@ from collections.abc import Iterable, Sequence
 
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import FindSuccessor, No, Ping, Pong, Route, WrongCluster, identifier_bytes
+from map_reduce.messages import (
+    FindSuccessor,
+    Ping,
+    Pong,
+    Rejected,
+    Route,
+    WrongCluster,
+    identifier_bytes,
+)
 from map_reduce.messages.identifiers import RING_SIZE, Address, Identifier, Member, distance, in_arc
 
 ASKS_MAX = 64
@@ -89,7 +97,7 @@ def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[t
 
 def describe_unexpected_reply(reply: object) -> str:
     """Describe an unexpected reply to a lookup request, for use in an error message."""
-    if isinstance(reply, No):
+    if isinstance(reply, Rejected):
         return reply.reason
     if isinstance(reply, WrongCluster):
         return "belongs to another cluster"

@@ -86,26 +86,26 @@ from map_reduce.dht.ring.view import MEMBERS_MAX
 from map_reduce.dht.transport import Ask, Procedure, T, translate_effects
 from map_reduce.errors import ClusterError, NotListening
 from map_reduce.messages import (
-    Account,
-    Accounts,
     Busy,
     Done,
     FindSuccessor,
     GetNeighbours,
-    GetPlace,
+    GetRingView,
+    GetWitnessReports,
     Gossip,
-    Gossiped,
-    HeardOf,
+    GossipResponse,
     Leaving,
     Message,
     Neighbours,
-    No,
     Notify,
     Ping,
-    Place,
     Pong,
+    Rejected,
+    RingView,
     Route,
     Sighting,
+    WitnessReport,
+    WitnessReports,
 )
 from map_reduce.messages.identifiers import (
     RING_SIZE,
@@ -358,11 +358,11 @@ class RingState:
                 return self._rectify(member)
             case FindSuccessor(target):
                 return self._rejection() or self._route(Identifier(int.from_bytes(target, "big")))
-            case HeardOf(members):
+            case GetWitnessReports(members):
                 return self._handle_inquiry(members)
             case Leaving():
                 return self._handle_leaving(message)
-            case GetPlace():
+            case GetRingView():
                 return self._report_state()
             case _:
                 return None
@@ -372,12 +372,12 @@ class RingState:
             return Neighbours(self.me, None, ())
         return Neighbours(self.me, self.predecessor, self.successors)
 
-    def _report_state(self) -> Place:
+    def _report_state(self) -> RingView:
         """Return this member's full ring state for an outside observer, even during a change."""
         known = [*self.successors, *self.acquaintances.view()]
         known += [self.predecessor] if self.predecessor is not None else []
         others = [member for member in dict.fromkeys(known) if member != self.me]
-        return Place(
+        return RingView(
             self.me,
             self.standing.value,
             self.cut_off,
@@ -388,12 +388,12 @@ class RingState:
             contacts=self.contacts(),
         )
 
-    def _rejection(self) -> No | None:
+    def _rejection(self) -> Rejected | None:
         """Return a rejection that explains why this member is not serving, or None if it is."""
         if not self.joined:
             ever = "yet" if self.standing is MemberStatus.OUTSIDE else "any more"
-            return No(f"{self.me} is not in the ring {ever}")
-        return No(self.cut_off_message) if self.cut_off else None
+            return Rejected(f"{self.me} is not in the ring {ever}")
+        return Rejected(self.cut_off_message) if self.cut_off else None
 
     @property
     def cut_off_message(self) -> str:
@@ -416,9 +416,9 @@ class RingState:
             return self._rejection() or Done()
         self.record_contact(notifier)
         if self.is_believed_dead(notifier):
-            return No(f"{notifier} has left the ring, or has since restarted")
+            return Rejected(f"{notifier} has left the ring, or has since restarted")
         if notifier.address == self.me.address:
-            return No(f"{self.me} is another incarnation of the notifier")
+            return Rejected(f"{self.me} is another incarnation of the notifier")
         self.acquaintances.learn([notifier])
         if (
             self.predecessor is None
@@ -436,7 +436,7 @@ class RingState:
         self._add_known_peers(named)
         return Done()
 
-    def _handle_inquiry(self, members: Iterable[Member]) -> Accounts:
+    def _handle_inquiry(self, members: Iterable[Member]) -> WitnessReports:
         """Report when this member last heard from each of ``members``, and queue pings to them.
 
         A member that is not in a ring can report only on incarnations at its own address.
@@ -446,23 +446,25 @@ class RingState:
             if member.address == self.me.address:
                 earlier = member.incarnation < self.me.incarnation
                 ago_s = 0.0 if member == self.me else None
-                accounts.append(Account(member, ago_s, failing=False, refused=False, ended=earlier))
+                accounts.append(
+                    WitnessReport(member, ago_s, failing=False, refused=False, ended=earlier)
+                )
                 continue
             if not self.joined:
                 continue
             accounts.append(self.detector.get_witness_report(member))
             if len(self._witness_pings) < WITNESS_PINGS_MAX:
                 self._witness_pings[member] = None
-        return Accounts(tuple(accounts))
+        return WitnessReports(tuple(accounts))
 
-    def _handle_gossip(self, message: Gossip, asker: Member | None) -> Gossiped:
+    def _handle_gossip(self, message: Gossip, asker: Member | None) -> GossipResponse:
         """Merge the sender's membership updates, and return those it is missing (``view.py``)."""
         now_s = self._now_s()
         members = self.acquaintances.members
         rest = members.find_differing_sightings(message.digests, asker, now_s)
         self._views_differ = self._views_differ or bool(rest)
-        self._merge(message.news, news=True)
-        return Gossiped(members.news(now_s), rest)
+        self._merge(message.updates, news=True)
+        return GossipResponse(members.news(now_s), rest)
 
     def _route(self, target: Identifier) -> Route:
         """Serve one lookup step (``lookup.py``): return the likely owner and the members near it.
@@ -573,9 +575,9 @@ class PeerMaintenance(RingState):
         members = self.acquaintances.members
         gossip = Gossip(members.news(self._now_s()), members.digests())
         reply = yield from self._ask(partner, gossip)
-        if isinstance(reply, Gossiped):
+        if isinstance(reply, GossipResponse):
             self._views_differ = bool(reply.rest)
-            self._merge(reply.news, news=True)
+            self._merge(reply.updates, news=True)
             self._merge(reply.rest, news=False)
 
     def _query_witnesses(self) -> Procedure[None]:
@@ -596,11 +598,11 @@ class PeerMaintenance(RingState):
             for witness in self._witnesses(suspect):
                 questions.setdefault(witness, []).append(suspect)
         for witness in list(questions)[:INQUIRIES_MAX]:
-            reply = yield from self._ask(witness, HeardOf(tuple(questions[witness])))
-            if isinstance(reply, Accounts):
-                for account in reply.accounts:
+            reply = yield from self._ask(witness, GetWitnessReports(tuple(questions[witness])))
+            if isinstance(reply, WitnessReports):
+                for account in reply.reports:
                     self.detector.record_witness_report(witness, account)
-                if len(reply.accounts) < len(questions[witness]):
+                if len(reply.reports) < len(questions[witness]):
                     self.detector.record_abstention(witness)
 
     def _witnesses(self, suspect: Member) -> list[Member]:
@@ -641,7 +643,7 @@ class PeerMaintenance(RingState):
             reply = yield Ask(peer, message)
         except ClusterError as error:
             self.failed(peer, error)
-            if isinstance(message, HeardOf) and not isinstance(error, NotListening):
+            if isinstance(message, GetWitnessReports) and not isinstance(error, NotListening):
                 # The witness was not a suspect, so its silence suggests that we might be cut off.
                 self.detector.record_local_problem()
             return None

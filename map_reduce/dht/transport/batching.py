@@ -23,10 +23,10 @@ group commit.
   sender.
 - **Keys.** A queued item can be withdrawn by its key. A new item replaces a queued item with the
   same key.
-- **Responses.** The reply to a batch (:class:`~map_reduce.messages.Answers`) has one response per
-  item, in order. If a peer rejects the batch as a whole, for example because it cannot decode it,
-  each item is resent on its own. A bad item therefore does not affect the others, but an item can
-  be executed twice, just as after a broken connection. All items must be idempotent.
+- **Responses.** The reply to a batch (:class:`~map_reduce.messages.ResponseBatch`) has one response
+  per item, in order. If a peer rejects the batch as a whole, for example because it cannot decode
+  it, each item is resent on its own. A bad item therefore does not affect the others, but an item
+  can be executed twice, just as after a broken connection. All items must be idempotent.
 - **Local delivery.** A node's items for itself are not queued. Its own handler processes them
   immediately, in the caller's thread.
 """
@@ -44,7 +44,7 @@ import msgspec
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.dht.transport.threads import DaemonThreadPool, run_logging_errors
 from map_reduce.errors import ClusterError, ProtocolError, Refused, Unreachable
-from map_reduce.messages import Answer, Answers, Message, No
+from map_reduce.messages import ItemResponse, Message, Rejected, ResponseBatch
 from map_reduce.messages.identifiers import Address
 
 T = TypeVar("T")
@@ -164,7 +164,7 @@ class Outbox(Generic[P, T]):
         self._ready.clear()
 
 
-ResponseCallback = Callable[[Answer | ClusterError], None]
+ResponseCallback = Callable[[ItemResponse | ClusterError], None]
 """Callback for an item's response or error. It runs in a sender thread or the caller's thread."""
 
 
@@ -257,8 +257,8 @@ class BatchSender(Generic[Item]):
 
     def _request_individually(
         self, peer: Address, submissions: Sequence[_QueuedRequest]
-    ) -> Sequence[Answer | ClusterError]:
-        answers: list[Answer | ClusterError] = []
+    ) -> Sequence[ItemResponse | ClusterError]:
+        answers: list[ItemResponse | ClusterError] = []
         for submission in submissions:
             if answers and isinstance(answers[-1], Unreachable):
                 # Do not contact an unreachable peer again, since each item would wait for the full
@@ -270,15 +270,15 @@ class BatchSender(Generic[Item]):
 
     def _request(
         self, peer: Address, submissions: Sequence[_QueuedRequest]
-    ) -> Sequence[Answer | ClusterError]:
+    ) -> Sequence[ItemResponse | ClusterError]:
         """Send the items in one request, and return a response or an error for each item."""
         request = self._envelope(tuple(submission.item for submission in submissions))
         try:
-            reply = self._peers.request(peer, request, Answers)
-            if len(reply.answers) == len(submissions):
-                return reply.answers
+            reply = self._peers.request(peer, request, ResponseBatch)
+            if len(reply.responses) == len(submissions):
+                return reply.responses
             raise ProtocolError(
-                f"{peer} gave {len(reply.answers)} answers to {len(submissions)} items"
+                f"{peer} gave {len(reply.responses)} answers to {len(submissions)} items"
             )
         except (ProtocolError, Refused) as error:
             if len(submissions) > 1:
@@ -294,15 +294,15 @@ class BatchSender(Generic[Item]):
             return (ClusterError(problem),) * len(submissions)
 
 
-def handle_each(items: Sequence[Item], answer: Callable[[Item], Answer]) -> Answers:
+def handle_each(items: Sequence[Item], answer: Callable[[Item], ItemResponse]) -> ResponseBatch:
     """Handle each item of a batch separately, so that one exception does not fail the others."""
-    return Answers(tuple(_handle_safely(item, answer) for item in items))
+    return ResponseBatch(tuple(_handle_safely(item, answer) for item in items))
 
 
-def _handle_safely(item: Item, answer: Callable[[Item], Answer]) -> Answer:
+def _handle_safely(item: Item, answer: Callable[[Item], ItemResponse]) -> ItemResponse:
     try:
         return answer(item)
     except Exception as error:
         # This is a bug in the library, but the other items must still get their responses.
         log.exception("could not answer a %s", type(item).__name__)
-        return No(f"internal error ({type(error).__name__})")
+        return Rejected(f"internal error ({type(error).__name__})")

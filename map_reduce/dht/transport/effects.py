@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from map_reduce.errors import ClusterError, ProtocolError, Refused
-from map_reduce.messages import Busy, Message, No
+from map_reduce.messages import Busy, Message, Rejected
 from map_reduce.messages.identifiers import Address, Member
 
 T = TypeVar("T")
@@ -108,10 +108,10 @@ Procedure = Generator[Ask, Message, T]
 def refusal(ask: Ask, reply: Message) -> ClusterError:
     """Return the exception for a reply of an unexpected type.
 
-    No and Busy become Refused. Any other type becomes ProtocolError.
+    Rejected and Busy become Refused. Any other type becomes ProtocolError.
     """
     request = type(ask.message).__name__
-    if isinstance(reply, No):
+    if isinstance(reply, Rejected):
         return Refused(f"{ask.address} refused {request}: {reply.reason}")
     if isinstance(reply, Busy):
         return Refused(f"{ask.address} is busy and did not accept {request}")

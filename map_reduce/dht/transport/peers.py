@@ -16,7 +16,7 @@ from map_reduce.messages import (
     HELD,
     AttemptsRunning,
     Message,
-    ReportAttempts,
+    ReportBatch,
     Request,
     WrongCluster,
 )
@@ -33,7 +33,7 @@ C = TypeVar("C", bound=Message)
 _SLOW_REQUESTS: tuple[type[Message], ...] = (*BULK, *HELD)
 """Bulk requests and long polls, whose response times do not reflect a node's load."""
 
-_TO_MASTERS = (ReportAttempts, AttemptsRunning)
+_TO_MASTERS = (ReportBatch, AttemptsRunning)
 """The request types that nodes send to a job's master, and retry until the master responds."""
 
 SLOW_RESPONSE_S = 1.0
@@ -128,7 +128,7 @@ class Peers:
         return self.me
 
     def send(self, peer: Address, message: Message, timeout_s: float | None = None) -> Message:
-        """Send a message and return the peer's reply, whatever its type, including Busy and No.
+        """Send a message and return the peer's reply of any type, including Busy and Rejected.
 
         Raises:
             Unreachable: no reply was received in time.
@@ -274,7 +274,7 @@ class Peers:
 
         Raises:
             Unreachable: no reply was received in time.
-            Refused: the reply was No or Busy, or the peer belongs to another cluster.
+            Refused: the reply was Rejected or Busy, or the peer belongs to another cluster.
             ProtocolError: the reply has an unexpected type.
         """
         reply = self.send(peer, message, timeout_s)

@@ -17,8 +17,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.messages import (
-    AttendLoop,
-    AwaitLoopAnswers,
+    AwaitLoopResultsCached,
     BlockRef,
     BuildBlocks,
     CancelJob,
@@ -28,13 +27,14 @@ from map_reduce.messages import (
     GetLoopData,
     GetLoopEvents,
     GetTasks,
+    KeepLoopAlive,
     MarkFetched,
-    OrderLoop,
-    PutPiece,
+    PutChunk,
     ReleaseJob,
     Request,
+    SendLoopOrders,
     SubmitJob,
-    TakeLoopData,
+    UseCachedLoopData,
     names,
 )
 from map_reduce.messages.identifiers import DIGEST_BYTES
@@ -44,7 +44,14 @@ WARN_DAYS = 14
 
 _JOB_REQUESTS = (
     *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob, MarkFetched),
-    *(OrderLoop, TakeLoopData, GetLoopEvents, GetLoopData, AttendLoop, AwaitLoopAnswers),
+    *(
+        SendLoopOrders,
+        UseCachedLoopData,
+        GetLoopEvents,
+        GetLoopData,
+        KeepLoopAlive,
+        AwaitLoopResultsCached,
+    ),
 )
 
 
@@ -94,7 +101,7 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
         return f"{caller} is not a member of the ring"
     if not isinstance(body, ClientRequest):
         return f"only nodes can send {type(body).__name__}, and {caller} is not a node"
-    if isinstance(body, PutPiece):
+    if isinstance(body, PutChunk):
         return _explain_block_denial(body.ref)
     if isinstance(body, BuildBlocks):
         refs = (ref for block in body.blocks for ref in (block.ref, *dict(block.parts)))

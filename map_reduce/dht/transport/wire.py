@@ -24,7 +24,7 @@ import msgspec
 from map_reduce.dht.transport import Handler, Hold, ToHold
 from map_reduce.dht.transport.roles import Caller, explain_denial, with_caller_name
 from map_reduce.errors import ProtocolError
-from map_reduce.messages import MESSAGES, Message, No, Request
+from map_reduce.messages import MESSAGES, Message, Rejected, Request
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Member
 
@@ -127,18 +127,18 @@ def answer(
 ) -> bytes:
     """Decode and authorize a request, call ``wait`` and the handler, and return the encoded reply.
 
-    Only exceptions from ``wait`` propagate. All other errors are logged, and produce a No reply.
-    For an internal error, the No has no details, and the traceback is in this node's log.
+    Only exceptions from ``wait`` propagate. All other errors are logged, and produce a Rejected
+    reply. For an internal error, the reply has no details, and the traceback is in this node's log.
     """
     try:
         request = decode_request(data)
     except ProtocolError as error:
         log.info("refused a request: %s", error)
-        return encode_reply(No(f"the request is invalid: {error}"))
+        return encode_reply(Rejected(f"the request is invalid: {error}"))
     name = type(request.body).__name__
     if (reason := explain_denial(caller, request)) is not None:
         log.warning("refused a %s: %s", name, reason)
-        return encode_reply(No(reason))
+        return encode_reply(Rejected(reason))
     wait(request)
     try:
         return encode_reply(handler(with_caller_name(request, caller)))
@@ -161,4 +161,4 @@ def get_pending_long_poll(to_hold: ToHold | None, request: Request) -> Hold | No
 
 
 def _internal_error(name: str) -> Message:
-    return No(f"internal error while answering a {name}; see the log of that node")
+    return Rejected(f"internal error while answering a {name}; see the log of that node")

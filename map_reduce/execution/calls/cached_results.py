@@ -18,9 +18,9 @@ from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.fingerprints.legacy_items import LegacyItemDigester
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_cache import (
-    AnswerKey,
+    CachedCallResult,
+    CallResultKey,
     FindCallResults,
-    StoredAnswer,
     is_script_digest,
 )
 from map_reduce.pickling.aliases import find_aliases, load_with_aliases
@@ -36,7 +36,7 @@ REJECTED_MAX = 8
 class CacheQuery(NamedTuple):
     """A cache query: an item's key, and the values from which the key's digest was computed."""
 
-    key: AnswerKey
+    key: CallResultKey
     values: Sequence[Any]
 
 
@@ -44,7 +44,7 @@ class FoundCallResult(NamedTuple):
     """A cache hit: the unpickled result, its stored form, and the digest that matched."""
 
     result: Any
-    stored: StoredAnswer
+    stored: CachedCallResult
     digest: bytes
 
 
@@ -130,7 +130,9 @@ class CallResultLookup:
             if (digest := digester.digest(question.values)) != question.key.digest:
                 yield digest
 
-    def _follow_other_links(self, key: AnswerKey, link: StoredAnswer) -> FoundCallResult | None:
+    def _follow_other_links(
+        self, key: CallResultKey, link: CachedCallResult
+    ) -> FoundCallResult | None:
         """Try an item's remaining links, after ``link`` has led to no usable result."""
         tried = {link.pickled}
         while len(key.rejected) < REJECTED_MAX:
@@ -145,12 +147,12 @@ class CallResultLookup:
                     return result
         return None
 
-    def _find_all(self, keys: Sequence[AnswerKey]) -> Iterator[StoredAnswer | None]:
+    def _find_all(self, keys: Sequence[CallResultKey]) -> Iterator[CachedCallResult | None]:
         while keys:
             yield from (stored := self._find(keys))
             keys = keys[len(stored) :]
 
-    def _load(self, key: AnswerKey, stored: StoredAnswer | None) -> FoundCallResult | None:
+    def _load(self, key: CallResultKey, stored: CachedCallResult | None) -> FoundCallResult | None:
         """Unpickle a cached result, trying the next if it is invalid or has a changed secret."""
         while stored is not None and len(key.rejected) < REJECTED_MAX:
             if (aliases := self._aliases.get(stored.tokens)) is None:

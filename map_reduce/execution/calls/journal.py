@@ -16,7 +16,7 @@ import msgspec
 
 from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.system import require_module
@@ -192,7 +192,7 @@ class JournalIndex:
     def find_by_number(self, number: int) -> JournalRow | None:
         return self._select("number = ?", (number, 0))
 
-    def find_item(self, key: AnswerKey) -> JournalRow | None:
+    def find_item(self, key: CallResultKey) -> JournalRow | None:
         """Find a successful outcome for an item of a batch, which has no record number."""
         own = self._select(
             "is_reusable AND digest = ? AND origin = ?", (key.digest, key.origin, key.occurrence)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens, msgpack_decoder
-from map_reduce.messages.call_cache import AnswerKey, FindCallResults, StoredAnswer
+from map_reduce.messages.call_cache import CachedCallResult, CallResultKey, FindCallResults
 
 log = logging.getLogger("map_reduce.execution.calls.answer_channel")
 
@@ -25,7 +25,7 @@ PART_BYTES_MAX = 4 << 20
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
     """The reply to a lookup. Results often share tokens, so they hold indexes into ``tokens``."""
 
-    answers: list[tuple[StoredAnswer, int] | None]
+    answers: list[tuple[CachedCallResult, int] | None]
     tokens: list[ObjectTokens]
     error: str = ""
 
@@ -33,7 +33,7 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
 def build_reply(find: FindCallResults, request: bytes) -> list[bytes]:
     """Handle a worker's lookup request, and return the reply in chunks. The last chunk is empty."""
     try:
-        keys = msgpack_decoder(list[AnswerKey]).decode(request)
+        keys = msgpack_decoder(list[CallResultKey]).decode(request)
         data = msgspec.msgpack.encode(_deduplicate_tokens(find(keys)))
     except Exception as error:
         # The worker is blocked until it gets a reply, so report every error to it.
@@ -43,9 +43,9 @@ def build_reply(find: FindCallResults, request: bytes) -> list[bytes]:
     return [*(data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)), b""]
 
 
-def _deduplicate_tokens(answers: list[StoredAnswer | None]) -> _Reply:
+def _deduplicate_tokens(answers: list[CachedCallResult | None]) -> _Reply:
     indexes: dict[ObjectTokens, int] = {}
-    shared: list[tuple[StoredAnswer, int] | None] = [None] * len(answers)
+    shared: list[tuple[CachedCallResult, int] | None] = [None] * len(answers)
     for position, one in enumerate(answers):
         if one is not None:
             shared[position] = replace(one, tokens=()), indexes.setdefault(one.tokens, len(indexes))
@@ -59,7 +59,7 @@ class LookupChannel:
         self._tracker = tracker
         self._is_closed = False
 
-    def find(self, keys: Sequence[AnswerKey]) -> list[StoredAnswer | None]:
+    def find(self, keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
         """Request cached results from the node, and wait for its reply. See ``FindCallResults``.
 
         Raises:

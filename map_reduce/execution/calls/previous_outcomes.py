@@ -15,7 +15,7 @@ from map_reduce.execution.calls.journal import JournalIndex
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_cache import AnswerKey, FindCallResults
+from map_reduce.messages.call_cache import CallResultKey, FindCallResults
 
 QUERIES_MAX = 2048
 """Maximum number of items in one cache lookup."""
@@ -116,7 +116,9 @@ class CallOutcomeRestorer:
         occurrence = _count_occurrence(self._occurrences, call.digest)
         if (row and call.restore(row)) or self._lookup is None:
             return _RecordSearch(call, values, self._occurrences, [], False)
-        questions.append(CacheQuery(AnswerKey(call.digest, call.origin_digest, occurrence), values))
+        questions.append(
+            CacheQuery(CallResultKey(call.digest, call.origin_digest, occurrence), values)
+        )
         return _RecordSearch(call, values, self._occurrences, [call], False)
 
     def _search_journals_by_item(
@@ -128,7 +130,9 @@ class CallOutcomeRestorer:
         for part in call.parts:
             values = ["item of a batch", part.item, self._job_seed]
             part.digest = self._digester.digest(values)
-            key = AnswerKey(part.digest, origin, _count_occurrence(self._occurrences, part.digest))
+            key = CallResultKey(
+                part.digest, origin, _count_occurrence(self._occurrences, part.digest)
+            )
             row = self._journals and self._journals.find_item(key)
             if row and part.restore(row):
                 call.printed += part.printed
@@ -147,7 +151,7 @@ class CallOutcomeRestorer:
         missing = [part for part in search.missing if not part.is_restored]
         if missing:
             occurrence = _count_occurrence(search.occurrences, call.digest)
-            key = AnswerKey(call.digest, call.origin_digest, occurrence)
+            key = CallResultKey(call.digest, call.origin_digest, occurrence)
             if (found := next(self._look_up([CacheQuery(key, search.values)]), None)) is not None:
                 whole = RecordCall(call.number, call.origin, call.item, call.digest)
                 whole.set_cached_result(found)

@@ -20,7 +20,7 @@ from map_reduce.execution.outputs.result_writer import INLINE_BYTES_MAX
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import ProgressTracker
-from map_reduce.messages.call_streams import ItemOutcome, LaneItem
+from map_reduce.messages.call_streams import CallStreamItem, ItemOutcome
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.identifiers import UNCHECKED
 from map_reduce.messages.splits import BlockRef
@@ -42,7 +42,7 @@ _NO_RESULT = Counts(records_in=1)
 class ReceivedItem(NamedTuple):
     """An item that was sent to a call stream. A large item's pickle is in the file ``path``."""
 
-    item: LaneItem
+    item: CallStreamItem
     path: Path | None
 
     @property

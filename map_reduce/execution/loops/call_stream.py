@@ -46,7 +46,7 @@ from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.execution.user_code.task_view import TaskView
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.call_streams import FeedLane, LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults, FeedCallStream
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import InlineItems
@@ -73,7 +73,7 @@ def run_call_stream(
     tracker: ProgressTracker,
     functions: LoadedFunctions,
     node: str,
-    answer: Callable[[LaneAnswers], None],
+    answer: Callable[[CallStreamResults], None],
 ) -> MapOutput:
     """Process items until the call stream ends.
 
@@ -103,7 +103,7 @@ def run_call_stream(
         caller = _CallStreamRunner(loop, order, tracker, answerer, outbox)
         stack.enter_context(providing_origins(_reject_origin if concurrency else caller.origin))
         tracker.call_status = caller.status
-        answer(LaneAnswers(order.attempt))
+        answer(CallStreamResults(order.attempt))
         events = stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
         # In inline mode, Ctrl-C could otherwise leave the future locked.
         with deferred_signals:
@@ -138,7 +138,7 @@ def _reject_origin() -> NoReturn:
     )
 
 
-def _await_feeds(tracker: ProgressTracker) -> Iterator[tuple[FeedLane, tuple[Path, ...]]]:
+def _await_feeds(tracker: ProgressTracker) -> Iterator[tuple[FeedCallStream, tuple[Path, ...]]]:
     while True:
         try:
             # Use a timeout, because signals cannot interrupt a blocking wait on Windows.
@@ -155,7 +155,7 @@ def _await_feeds(tracker: ProgressTracker) -> Iterator[tuple[FeedLane, tuple[Pat
 
 
 def _read_feed(
-    feed: FeedLane,
+    feed: FeedCallStream,
     files: tuple[Path, ...],
     loop: LoopFunction,
     tracker: ProgressTracker,
@@ -179,8 +179,8 @@ def _read_feed(
         if tracker.note is not None:
             where = f"item {number}, in {loop.label.text}"
             tracker.note("map", number, where, format_value(call.item))
-        if item.rescued:
-            row = msgpack_decoder(JournalRow).decode(item.rescued)
+        if item.recovered:
+            row = msgpack_decoder(JournalRow).decode(item.recovered)
             # If the row contains a secret that this node does not know, the item is called again.
             with suppress(ConfigError):
                 call.restore(replace(row, pickled=reveal(row.pickled)))
@@ -191,8 +191,8 @@ class _CallStreamRunner(CallRunner):
     """Admits a call stream's items in order, and passes their outcomes to the stream's outbox.
 
     Attributes:
-        feeds_begun: the number of ``FeedLane`` messages received. The main thread increments it
-            before it unpickles a message's items.
+        feeds_begun: the number of ``FeedCallStream`` messages received. The main thread increments
+            it before it unpickles a message's items.
     """
 
     def __init__(
@@ -248,8 +248,8 @@ class _CallStreamRunner(CallRunner):
         is_busy = self._outbox.has_answers or self.feeds_begun != self._feeds_taken
         return replace(status, in_flight=status.in_flight or int(is_busy))
 
-    def take(self, feed: FeedLane, items: Sequence[_ReadItem]) -> None:
-        """Process a ``FeedLane`` message whose items have been unpickled."""
+    def take(self, feed: FeedCallStream, items: Sequence[_ReadItem]) -> None:
+        """Process a ``FeedCallStream`` message whose items have been unpickled."""
         self._feeds_taken += 1
         self._worked_s = time.monotonic()
         if feed.tokens is not None:

@@ -23,8 +23,8 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_cache import AnswerKey, is_script_digest
-from map_reduce.messages.call_streams import FeedLane
+from map_reduce.messages.call_cache import CallResultKey, is_script_digest
+from map_reduce.messages.call_streams import FeedCallStream
 from map_reduce.pickling import markers
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class CallLinker:
         self._tokens: ObjectTokens = ()
         self._digester: ItemDigester | None = None
 
-    def link(self, feed: FeedLane, calls: Sequence[LinkedCall]) -> None:
+    def link(self, feed: FeedCallStream, calls: Sequence[LinkedCall]) -> None:
         """Replace the script's digests in ``calls`` with this worker's, and load cached results.
 
         Raises:
@@ -139,7 +139,7 @@ class CallLinker:
             find, digester, self._tokens, pickle.loads, self._digester
         )
         queries = [
-            cached_results.CacheQuery(AnswerKey(digest, call.origin_digest), values)
+            cached_results.CacheQuery(CallResultKey(digest, call.origin_digest), values)
             for call, digest, values in wanted
         ]
         while queries:

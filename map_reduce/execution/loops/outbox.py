@@ -18,7 +18,7 @@ from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.printing import write_printed
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults, ItemOutcome, ItemResult
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed
 from map_reduce.pickling import PROCESS
@@ -52,7 +52,7 @@ class CallStreamOutbox:
         tracker: ProgressTracker,
         journal_path: Path | None,
         thread_counters: dict[str, int],
-        send: Callable[[LaneAnswers], None],
+        send: Callable[[CallStreamResults], None],
     ) -> None:
         self.is_closing = self._was_closing = False
         self.tokens: ObjectTokens = ()
@@ -68,8 +68,8 @@ class CallStreamOutbox:
         # The calls whose printed output is not written yet, in order, and whether each has
         # finished.
         self._has_ended: OrderedDict[RecordCall, bool] = OrderedDict()
-        self._answers: list[ItemAnswer] = []
-        self._given_back: list[int] = []
+        self._answers: list[ItemResult] = []
+        self._returned: list[int] = []
         self._counters: Counter[str] = Counter()
         self._size_bytes = 0
         self._is_urgent = False
@@ -94,7 +94,7 @@ class CallStreamOutbox:
         self._has_ended[call] = False
 
     def release(self, number: int) -> None:
-        self._given_back.append(number)
+        self._returned.append(number)
         self._is_urgent = True
 
     def journal(self, call: RecordCall) -> None:
@@ -122,7 +122,7 @@ class CallStreamOutbox:
             del self._has_ended[call]
 
     def add(self, number: int, outcome: ItemOutcome, stored_id: int | None = None) -> None:
-        self._answers.append(ItemAnswer(number, outcome, stored_id))
+        self._answers.append(ItemResult(number, outcome, stored_id))
         if isinstance(outcome, bytes):
             self._size_bytes += len(outcome)
         self._is_urgent |= not isinstance(outcome, bytes) or self._size_bytes > GROUP_BYTES
@@ -141,7 +141,7 @@ class CallStreamOutbox:
     def send(self) -> None:
         """Send the buffered responses, released items and state changes, if any. Raises OSError."""
         self._flush_journal()
-        if not (self._answers or self._given_back or self.is_closing != self._was_closing):
+        if not (self._answers or self._returned or self.is_closing != self._was_closing):
             return
         while next(iter(self._has_ended.values()), False):
             write_printed(self._has_ended.popitem(last=False)[0].printed)
@@ -151,16 +151,16 @@ class CallStreamOutbox:
         while self._thread_counters:
             self._counters.update(dict([self._thread_counters.popitem()]))
         tally = Tally(tuple(sorted(self._counters.items())), warnings=get_collected_warnings())
-        updates = tuple(self._answers), tuple(self._given_back)
+        updates = tuple(self._answers), tuple(self._returned)
         self._answers = []
-        self._given_back = []
+        self._returned = []
         self._counters = Counter()
         self._size_bytes = 0
         self._is_urgent = False
         self._was_closing = self.is_closing
         counts = self._take_counts()
         self._send(
-            LaneAnswers(
+            CallStreamResults(
                 self._lane, *updates, tally, self.is_closing, counts, called_s=self.called_s
             )
         )

@@ -15,8 +15,8 @@ from map_reduce.errors import ProtocolError, shortened
 from map_reduce.messages import (
     Failure,
     PastJob,
-    PastJobLine,
     PastJobStart,
+    PastJobSummary,
     StageProgress,
     Tally,
     Timeline,
@@ -47,8 +47,8 @@ class SkimmedPastJob(PastJobStart, frozen=True, array_like=True):
     owner: str = ""
     title: str = ""
 
-    def line(self) -> PastJobLine:
-        return PastJobLine(*(getattr(self, name) for name in PastJobLine.__struct_fields__))
+    def line(self) -> PastJobSummary:
+        return PastJobSummary(*(getattr(self, name) for name in PastJobSummary.__struct_fields__))
 
 
 def redact_entry(job: PastJob) -> PastJob:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.dht.transport.peers import Peers, perform
 from map_reduce.errors import ClusterError, Refused
-from map_reduce.messages import PAST_LINES_MAX, GetPastJobs, NewPastJobs, PastJobIds, PastJobs
+from map_reduce.messages import PAST_LINES_MAX, GetNewPastJobIds, GetPastJobs, PastJobIds, PastJobs
 from map_reduce.messages.identifiers import Member
 from map_reduce.scheduling.history.store import History
 from map_reduce.scheduling.jobs.events import NodeSlots
@@ -68,11 +68,12 @@ class GossipCursor(NamedTuple):
     """The position up to which this node has read another node's history.
 
     Attributes:
-        life: identifies the other node's process, whose sequence numbers reset when it restarts.
+        incarnation: identifies the other node's process, whose sequence numbers reset when it
+            restarts.
         upto: the sequence number of the last entry that was read.
     """
 
-    life: int = 0
+    incarnation: int = 0
     upto: int = 0
 
 
@@ -101,7 +102,7 @@ def fetch_missed(
     Raises:
         ClusterError: the peer did not respond, or rejected a request.
     """
-    reply = yield Ask(peer, NewPastJobs(*cursor))
+    reply = yield Ask(peer, GetNewPastJobIds(*cursor))
     if not isinstance(reply, PastJobIds):
         raise Refused(f"{peer} did not say which jobs have ended: {reply}")
     wanted = [job_id for job_id in reply.job_ids if not knows(job_id)]
@@ -111,4 +112,4 @@ def fetch_missed(
         if not isinstance(entries, PastJobs):
             raise Refused(f"{peer} did not list the jobs that it knows: {entries}")
         lines += entries.lines
-    return MissedEntries(tuple(lines), GossipCursor(reply.life, reply.upto))
+    return MissedEntries(tuple(lines), GossipCursor(reply.incarnation, reply.upto))

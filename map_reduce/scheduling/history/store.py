@@ -37,14 +37,14 @@ from map_reduce.dht.transport.threads import try_start_thread
 from map_reduce.messages import (
     PAST_JOBS_MAX,
     Failure,
+    GetNewPastJobIds,
     GetPastJobs,
     ListPastJobs,
-    NewPastJobs,
     PastJob,
     PastJobIds,
-    PastJobLine,
-    PastJobLines,
     PastJobs,
+    PastJobSummaries,
+    PastJobSummary,
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
@@ -273,26 +273,26 @@ class History:
         if self._lock.acquire(timeout=WRITE_S_MAX):
             self._lock.release()
 
-    def list_jobs(self, message: ListPastJobs) -> PastJobLines:
+    def list_jobs(self, message: ListPastJobs) -> PastJobSummaries:
         """Return a page of finished jobs, newest first."""
         self._flush_queued_lines()
         with self._lock, self._files() as files:
             at = bisect_left(self._order, (message.before_s, message.before_id))
             oldest_s = self._retention_cutoff_s
-            entries: list[PastJobLine] = []
+            entries: list[PastJobSummary] = []
             stages = 0
             for at_s, job_id in reversed(self._order[:at]):
                 if at_s < oldest_s:
                     break
-                if not job_id.startswith(message.beginning):
+                if not job_id.startswith(message.id_prefix):
                     continue
                 if len(entries) == PAST_JOBS_MAX or stages >= LISTED_STAGES_MAX:
-                    return PastJobLines(tuple(entries), True, len(self._order))
+                    return PastJobSummaries(tuple(entries), True, len(self._order))
                 line = self._read_line(job_id, files)
                 if line is not None and (entry := _decode(line, SkimmedPastJob)) is not None:
                     entries.append(entry.line())
                     stages += len(entry.progress.stages)
-            return PastJobLines(tuple(entries), False, len(self._order))
+            return PastJobSummaries(tuple(entries), False, len(self._order))
 
     def get_lines(self, message: GetPastJobs) -> PastJobs:
         """Return the complete history lines of the requested jobs."""
@@ -301,10 +301,10 @@ class History:
             lines = (self._read_line(job_id, files) for job_id in message.job_ids)
             return PastJobs(tuple(line for line in lines if line is not None))
 
-    def news(self, message: NewPastJobs) -> PastJobIds:
+    def news(self, message: GetNewPastJobIds) -> PastJobIds:
         """Return the ids of the jobs that were added since another node's last poll."""
         with self._lock, self._files():
-            after = message.upto if message.life == self._incarnation else 0
+            after = message.upto if message.incarnation == self._incarnation else 0
             later = []
             for job_id in reversed(self._locations):
                 if self._locations[job_id].number <= after:

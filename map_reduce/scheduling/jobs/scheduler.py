@@ -9,8 +9,9 @@ master (``scheduling/master/master.py``) feeds it events and executes its effect
 node and in the simulators.
 
     NodesKnown, AttemptTaken/Refused/Ended,        ┌──────────────┐     Start, Stop, Commit,
-    GivenBack, PiecesMade, RoomAgain,           ─▶ │ JobScheduler │ ──▶ then Finish
-    AttemptsRunning, Committed, Tick, Cancel       └──────────────┘
+    RecordsReturned, PartialOutputsReady,       ─▶ │ JobScheduler │ ──▶ then Finish
+    CapacityAvailable, AttemptsRunning,            └──────────────┘
+    Committed, Tick, Cancel
     (after a takeover, TakenOver comes first)
 
 The rules:
@@ -104,20 +105,20 @@ from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
     AttemptsRunning,
+    CapacityAvailable,
     Failed,
     Failure,
     Figures,
-    GivenBack,
     JobSpec,
     MapOutput,
     MapWork,
     OutputPart,
-    PiecesMade,
+    PartialOutputsReady,
     Progress,
+    RecordsReturned,
     ReduceOutput,
     Rest,
     RestoredWork,
-    RoomAgain,
     Running,
     Skipping,
     Source,
@@ -355,11 +356,11 @@ class JobScheduler:
                 self._on_rejected(event)
             case AttemptWithdrawn():
                 self._on_withdrawn(event)
-            case RoomAgain():
+            case CapacityAvailable():
                 self._on_capacity_available(event.node)
-            case GivenBack():
+            case RecordsReturned():
                 self._on_records_released(event)
-            case PiecesMade():
+            case PartialOutputsReady():
                 self._on_partial_outputs(event)
             case Tick():
                 self._on_tick()
@@ -380,7 +381,7 @@ class JobScheduler:
                     backs_up=not isinstance(event, AttemptsRunning | AttemptTaken)
                     or self._waits_behind_others(event.node)
                 )
-            if self.calls is not None and isinstance(event, Tick | AttemptEnded | GivenBack):
+            if self.calls is not None and isinstance(event, Tick | AttemptEnded | RecordsReturned):
                 self._effects += self.calls.rebalance(self._waiting_tasks, self._now_s)
             if self.calls is not None and (calls := self.calls.plan_reservation()) is not None:
                 self.commits.reserve(calls)
@@ -722,7 +723,7 @@ class JobScheduler:
         can_probe = self.calls is None and not isinstance(self.spec.splits[task.index], SplitGroup)
         return replace(skipping, keeps_output=can_probe)
 
-    def _on_records_released(self, event: GivenBack) -> None:
+    def _on_records_released(self, event: RecordsReturned) -> None:
         attempt = self._running.find(event.attempt, event.node)
         if attempt is not None:
             self._mark_healthy(attempt.node)
@@ -956,7 +957,7 @@ class JobScheduler:
         for attempt in task.attempts:
             self._drop(attempt, stop=True)
 
-    def _on_partial_outputs(self, event: PiecesMade | AttemptEnded) -> Attempt | None:
+    def _on_partial_outputs(self, event: PartialOutputsReady | AttemptEnded) -> Attempt | None:
         """Commit a report's new partial outputs (rule 13). Return its attempt if still in
         flight."""
         if (attempt := self._running.find(event.attempt, event.node)) is None:

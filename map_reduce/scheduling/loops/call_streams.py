@@ -44,7 +44,7 @@ from msgspec.structs import replace
 
 from map_reduce.errors import TaskTimeoutError, WorkerDiedError
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_streams import FeedLane, LaneAnswers, LaneItem
+from map_reduce.messages.call_streams import CallStreamItem, CallStreamResults, FeedCallStream
 from map_reduce.messages.calls import (
     Allowance,
     CallLimits,
@@ -53,8 +53,8 @@ from map_reduce.messages.calls import (
     CallWork,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopEvent
-from map_reduce.messages.orders import AllowCalls
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, CallStreamStatus, LoopEvent
+from map_reduce.messages.orders import SetCallQuota
 from map_reduce.messages.tally import Failures, Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, LaneWork, MapOutput
 from map_reduce.scheduling.jobs.call_budget import CallBudget
@@ -168,7 +168,7 @@ class CallStreamScheduler(LoopScheduler):
         self._heard_s = now_s()
         self._tokens: ObjectTokens = ()
         self._crashes: Counter[int] = Counter()  # batch index -> crashes involving its item
-        self._rescued: dict[int, bytes] = {}  # batch index -> result recovered from a journal
+        self._recovered: dict[int, bytes] = {}  # batch index -> result recovered from a journal
         self._item_bytes = self._result_bytes = 0.0
         self._is_ending = False
         # The index of the moved item that was sent last.
@@ -219,12 +219,12 @@ class CallStreamScheduler(LoopScheduler):
         self._outages.end_range()
 
     def handle_event(self, member: Member, event: LoopEvent) -> None:
-        assert isinstance(event, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
-        id_ = event.lane if isinstance(event, LaneAnswers | LaneStatus) else event.attempt
+        assert isinstance(event, CallStreamResults | CallStreamStatus | BatchEnded | BatchWithdrawn)
+        id_ = event.attempt
         # Ignore events from call streams that were stopped or have finished.
         if (lane := self._streams.get(id_)) is None:
             return
-        if isinstance(event, LaneAnswers):
+        if isinstance(event, CallStreamResults):
             self._on_results(lane, event)
         elif isinstance(event, BatchEnded):
             assert isinstance(event.outcome, MapOutput | Failed)
@@ -325,10 +325,10 @@ class CallStreamScheduler(LoopScheduler):
     def end_calls(self) -> None:
         self._is_ending = True
         for id_, lane in self._streams.items():
-            self._order(lane.attempt.node, FeedLane(id_, (), ends=True))
+            self._order(lane.attempt.node, FeedCallStream(id_, (), ends=True))
 
     def _assign(self) -> None:
-        feeds: dict[_OpenCallStream, list[LaneItem]] = {}
+        feeds: dict[_OpenCallStream, list[CallStreamItem]] = {}
         capacities = {
             lane: self._count_capacity(lane) for lane in self._streams.values() if lane.takes_items
         }
@@ -343,12 +343,12 @@ class CallStreamScheduler(LoopScheduler):
                 break
             self.ledger.pop()
             batch = self.ledger.batches[task.index]
-            rescued = self._rescued.get(task.index, b"")
+            recovered = self._recovered.get(task.index, b"")
             lane.items[batch.split.first_index] = task
             if task.moved:
                 self._last_moved = batch.split.first_index
-            item = LaneItem(
-                batch.split, len(task.endings), batch.digest, rescued, is_moved=bool(task.moved)
+            item = CallStreamItem(
+                batch.split, len(task.endings), batch.digest, recovered, is_moved=bool(task.moved)
             )
             feeds.setdefault(lane, []).append(item)
         for lane, items in feeds.items():
@@ -356,10 +356,12 @@ class CallStreamScheduler(LoopScheduler):
                 chunk = tuple(items[first : first + FEED_ITEMS_MAX])
                 tokens = None if lane.tokens == self._tokens else self._tokens
                 lane.tokens = self._tokens
-                self._order(lane.attempt.node, FeedLane(lane.attempt.id, chunk, tokens=tokens))
+                self._order(
+                    lane.attempt.node, FeedCallStream(lane.attempt.id, chunk, tokens=tokens)
+                )
         for lane in capacities:
             if not (lane.items or lane.is_idle or self._is_ending):
-                self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), is_idle=True))
+                self._order(lane.attempt.node, FeedCallStream(lane.attempt.id, (), is_idle=True))
             lane.is_idle = not lane.items
 
     def _awaits_moved_item(self) -> bool:
@@ -498,32 +500,32 @@ class CallStreamScheduler(LoopScheduler):
 
     def _send_quota(self, lane: _OpenCallStream, allowance: Allowance) -> None:
         lane.calls = allowance.calls
-        self._order(lane.attempt.node, AllowCalls(lane.attempt.id, 1, allowance))
+        self._order(lane.attempt.node, SetCallQuota(lane.attempt.id, 1, allowance))
 
     def _recall(self) -> None:
         for lane in self._streams.values():
             if len(lane.items) > lane.calls:
-                self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
+                self._order(lane.attempt.node, FeedCallStream(lane.attempt.id, (), recalls=True))
 
-    def _on_results(self, lane: _OpenCallStream, event: LaneAnswers) -> None:
+    def _on_results(self, lane: _OpenCallStream, event: CallStreamResults) -> None:
         lane.has_begun = True
         lane.takes_items = not event.is_closing
         lane.store_s = event.store_s
-        lane.answered += len(event.answers)
+        lane.answered += len(event.results)
         self._heard_s = self._now_s()
-        if event.answers:
+        if event.results:
             self._streams_allowed += (
                 math.inf if event.called_s is None else event.called_s / STREAM_COST_S
             )
         self.ledger.count(event.tally)
         self.metrics.add_stream_time(event.counts)
         self._count_calls(lane, event.counts.calls_started, event.counts.calls_retried)
-        for number in event.given_back:
+        for number in event.returned:
             self.ledger.put_back(lane.items.pop(number))
-        for rescued in event.rescued:
-            if (task := lane.items.get(rescued.number)) is not None:
-                self._rescued[task.index] = rescued.row
-        for answer in event.answers:
+        for recovered in event.recovered:
+            if (task := lane.items.get(recovered.number)) is not None:
+                self._recovered[task.index] = recovered.row
+        for answer in event.results:
             task = lane.items.pop(answer.number)
             outcome = answer.outcome
             if not self.ledger.is_open(task):
@@ -538,12 +540,12 @@ class CallStreamScheduler(LoopScheduler):
                     connectivity = self._retries.connectivity
                     connectivity.record_output(lane.attempt.node, task, outcome, self._heard_s)
         ahead = len(lane.items) - self._count_capacity(lane)
-        if event.answers and ahead * self._result_bytes > RECALL_BYTES:
-            self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
+        if event.results and ahead * self._result_bytes > RECALL_BYTES:
+            self._order(lane.attempt.node, FeedCallStream(lane.attempt.id, (), recalls=True))
 
     def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
         self._crashes.pop(task.index, None)
-        self._rescued.pop(task.index, None)
+        self._recovered.pop(task.index, None)
         self.metrics.count_item()
         if isinstance(output, bytes):
             self.ledger.complete_with_outcomes(task, output)

@@ -21,7 +21,7 @@ from map_reduce.cache.call_results.writer import CallResultWriter
 from map_reduce.execution.calls.journal import JournalRow, read_journal, read_open_journal
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens
 from map_reduce.messages.call_cache import is_script_digest
-from map_reduce.messages.call_streams import LaneAnswers, RescuedAnswer
+from map_reduce.messages.call_streams import CallStreamResults, RecoveredCallResult
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import AttemptId
 from map_reduce.system.files import discard_file
@@ -159,7 +159,7 @@ class CallStreamJournal:
 
     @contextmanager
     def supervising(
-        self, is_stopped: Callable[[], bool], answer: Callable[[LaneAnswers], None]
+        self, is_stopped: Callable[[], bool], answer: Callable[[CallStreamResults], None]
     ) -> Iterator[None]:
         """Wrap a call stream's execution. On exit, pass any unsent results to ``answer``."""
         with self._journals.keep_writer_alive():
@@ -171,16 +171,16 @@ class CallStreamJournal:
                 elif self._unsent:
                     answer(self._recover_unsent_results())
 
-    def _recover_unsent_results(self) -> LaneAnswers:
+    def _recover_unsent_results(self) -> CallStreamResults:
         kept = []
-        rescued = []
+        recovered = []
         free_bytes = RESCUED_BYTES_MAX
         for tokens, row in self._unsent:
             if not is_script_digest(row.digest):
                 if len(encoded := msgspec.msgpack.encode(row)) > free_bytes:
                     continue
                 free_bytes -= len(encoded)
-                rescued.append(RescuedAnswer(row.number, encoded))
+                recovered.append(RecoveredCallResult(row.number, encoded))
             kept.append((tokens, row))
         self._unsent = kept
-        return LaneAnswers(self._lane, is_closing=True, rescued=tuple(rescued))
+        return CallStreamResults(self._lane, is_closing=True, recovered=tuple(recovered))

@@ -27,38 +27,38 @@ from msgspec.structs import astuple, replace
 
 from map_reduce.errors import MapReduceError, Refused
 from map_reduce.messages import names
-from map_reduce.messages.base import Busy, Done, Message, No
-from map_reduce.messages.call_streams import FeedLane, LaneAnswers
+from map_reduce.messages.base import Busy, Done, Message, Rejected
+from map_reduce.messages.call_streams import CallStreamResults, FeedCallStream
 from map_reduce.messages.calls import CallWork
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
 from map_reduce.messages.loops import (
-    AttendLoop,
-    AwaitLoopAnswers,
+    AwaitLoopResultsCached,
     BatchEnded,
     BatchShortened,
     BatchWithdrawn,
+    CallStreamStatus,
     DropData,
     EndLoop,
     GetLoopData,
     GetLoopEvents,
-    LaneStatus,
+    KeepLoopAlive,
     LinesPrinted,
     LinkCleared,
     LoopCapacity,
     LoopData,
     LoopEvent,
     LoopEvents,
+    LoopFinished,
     LoopOrder,
-    LoopOver,
-    OrderLoop,
     PutData,
+    SendLoopOrders,
     ShowLoop,
-    TakeLoopData,
+    UseCachedLoopData,
     keep_alive_name,
 )
-from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.orders import SetCallQuota, StopAttempt
 from map_reduce.messages.splits import BlockItems, BlockRef, InlineItems
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 from map_reduce.messages.work import (
@@ -117,7 +117,7 @@ class LenderHooks(NamedTuple):
 
     Attributes:
         on_events: called with the id of a loop that has new events, or the name of an
-            ``AttendLoop`` request that has ended. It must not block.
+            ``KeepLoopAlive`` request that has ended. It must not block.
         refusal: returns the reason why the node cannot accept data now, or "".
         wrote: receives the lines that a loop's attempts print.
         attempt_ended: receives the phase and outcome of each attempt.
@@ -156,7 +156,7 @@ class Lender:
         # This lock is never held while calling the pool or a hook.
         self._lock = threading.Lock()
         self._loops: dict[str, LentLoop] = {}
-        self._over: OrderedDict[str, LoopOver] = OrderedDict()
+        self._over: OrderedDict[str, LoopFinished] = OrderedDict()
         self._file_numbers = itertools.count()
         self._journals: list[LoopJournals] = []  # includes those of finished loops
         self._is_closing = False
@@ -164,12 +164,12 @@ class Lender:
     def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
         """Return the handler for each type of request that a loop's script can send."""
         return {
-            OrderLoop: self._order,
-            TakeLoopData: self._take,
+            SendLoopOrders: self._order,
+            UseCachedLoopData: self._take,
             GetLoopEvents: self._get_events,
             GetLoopData: self._get_data,
-            AttendLoop: lambda message: Done(),
-            AwaitLoopAnswers: self._await_stored_results,
+            KeepLoopAlive: lambda message: Done(),
+            AwaitLoopResultsCached: self._await_stored_results,
         }
 
     def stop_calls(self) -> None:
@@ -180,20 +180,20 @@ class Lender:
             journals = [*self._journals]
         for loop in loops:
             with loop.ordering:
-                loop.refusal = No(CLOSING)
+                loop.refusal = Rejected(CLOSING)
                 self._clear(loop)
         if not _await_stored(journals, STORE_S_MAX):
             log.warning("the last answers of a loop were not stored, so calls may be repeated")
 
-    def _await_stored_results(self, message: AwaitLoopAnswers) -> Message:
+    def _await_stored_results(self, message: AwaitLoopResultsCached) -> Message:
         self.end(message.job_id, LEFT, notifies_others=True)
         with self._lock:
             journals = [each for each in self._journals if each.job_id == message.job_id]
         return Done() if _await_stored(journals, STORE_HOLD_S) else Busy()
 
-    def has_events(self, message: GetLoopEvents | AttendLoop) -> bool:
+    def has_events(self, message: GetLoopEvents | KeepLoopAlive) -> bool:
         """Return whether a long-polling request can be completed now."""
-        if isinstance(message, AttendLoop):
+        if isinstance(message, KeepLoopAlive):
             return message.job_id in self._over
         loop = self._find(message.job_id, message.link, message.ordered)
         if isinstance(loop, Message):
@@ -213,7 +213,7 @@ class Lender:
                 return
             # Remember that the loop has ended, so that a late request gets the reason instead of
             # creating a new loop.
-            self._over[job_id] = LoopOver(reason)
+            self._over[job_id] = LoopFinished(reason)
             if len(self._over) > LOOPS_MAX:
                 self._over.popitem(last=False)
         self._clear(loop)
@@ -224,7 +224,8 @@ class Lender:
         """Free the resources of loops whose scripts have disconnected. Call this every few seconds.
 
         Args:
-            is_held: returns whether the :class:`AttendLoop` request with this name is still open.
+            is_held: returns whether the :class:`KeepLoopAlive` request with this name is still
+                open.
         """
         with self._lock:
             loops = [*self._loops.values()]
@@ -284,8 +285,8 @@ class Lender:
     def _find(self, job_id: str, link: int, ordered: int) -> LentLoop | Message:
         """Look up or create a loop's state for a link, or return an error response to send instead.
 
-        ``ordered`` is the number of ``OrderLoop`` messages that the script has already sent on this
-        link.
+        ``ordered`` is the number of ``SendLoopOrders`` messages that the script has already sent on
+        this link.
         """
         # Imported lazily, because only loops need it.
         from map_reduce.scheduling.loops.lent_loop import LentLoop
@@ -302,7 +303,7 @@ class Lender:
             if ordered or (known is not None and known.link > link):
                 return NoJob(job_id)
             if known is None and len(self._loops) >= LOOPS_MAX:
-                return No(f"the node is already running {LOOPS_MAX} loops")
+                return Rejected(f"the node is already running {LOOPS_MAX} loops")
             loop = LentLoop(job_id, link)
             self._loops[job_id] = loop
             # Block the new link's commands until the pool has stopped the previous link's attempts.
@@ -338,7 +339,7 @@ class Lender:
     def _is_current(self, loop: LentLoop) -> bool:
         return self._loops.get(loop.job_id) is loop
 
-    def _order(self, message: OrderLoop) -> Message:
+    def _order(self, message: SendLoopOrders) -> Message:
         loop = self._find(message.job_id, message.link, message.number)
         if isinstance(loop, Message):
             return loop
@@ -352,7 +353,7 @@ class Lender:
                     loop.ordered += 1
             except (MapReduceError, OSError, KeyError) as error:
                 # Remember the error for later requests, because this reply can be lost too.
-                loop.refusal = No(f"the node could not run the loop's tasks: {error}")
+                loop.refusal = Rejected(f"the node could not run the loop's tasks: {error}")
             # Clean up if a command failed, or if the loop has ended in the meantime.
             if loop.refusal is not None or loop.job_id not in self._loops:
                 self._clear(loop)
@@ -377,15 +378,15 @@ class Lender:
                 self._start(loop, order)
             case StopAttempt():
                 self._stop(loop, order)
-            case FeedLane() if (link := loop.attempts.get(order.lane)) is not None:
+            case FeedCallStream() if (link := loop.attempts.get(order.attempt)) is not None:
                 splits = (item.split for item in order.items)
                 refs = (split.ref for split in splits if isinstance(split, BlockItems))
                 link.feed(order, tuple(_find_file(loop, ref) for ref in refs))
-            case AllowCalls() if (link := loop.attempts.get(order.attempt)) is not None:
+            case SetCallQuota() if (link := loop.attempts.get(order.attempt)) is not None:
                 link.update_quota(order.allowance)
                 # Confirm the new quota here if no worker is connected yet to do so.
                 if not link.is_connected:
-                    self._add_event(loop, LaneStatus(order.attempt, link.status))
+                    self._add_event(loop, CallStreamStatus(order.attempt, link.status))
             case PutData():
                 self._put(loop, order)
             case DropData():
@@ -399,7 +400,7 @@ class Lender:
             case EndLoop():
                 self.end(loop.job_id, LEFT, notifies_others=True)
 
-    def _take(self, message: TakeLoopData) -> Message:
+    def _take(self, message: UseCachedLoopData) -> Message:
         loop = self._find(message.job_id, message.link, message.ordered)
         if isinstance(loop, Message):
             return loop
@@ -408,7 +409,7 @@ class Lender:
             # If the file already exists, this message is a duplicate.
             if message.name not in loop.files:
                 if take_kept is None or not take_kept(message.kept, path := self._name_file()):
-                    return No("the node no longer keeps that upload")
+                    return Rejected("the node no longer keeps that upload")
                 self._keep(loop, message.name, path)
         return Done()
 
@@ -445,7 +446,7 @@ class Lender:
             link = CallStreamLink(
                 work.calls.allowance,
                 time.monotonic,
-                lambda status: self._add_event(loop, LaneStatus(id_, status)),
+                lambda status: self._add_event(loop, CallStreamStatus(id_, status)),
                 partial(self._on_results, loop, journal),
             )
         elif not (isinstance(work, MapWork) and isinstance(work.split, InlineItems | BlockItems)):
@@ -555,23 +556,23 @@ class Lender:
             path.write_bytes(data)
         # Fail the link, so that calls do not count as finished without their printed lines.
         except OSError as error:
-            loop.refusal = No(f"the node could not keep printed lines or results: {error}")
+            loop.refusal = Rejected(f"the node could not keep printed lines or results: {error}")
         self._keep(loop, path.stem, path)
         part = OutputPart(part.records, b"", BlockRef(path.stem, len(data), b""))
         self._add_event(loop, create_event(part), [path.stem])
 
     def _on_results(
-        self, loop: LentLoop, journal: CallStreamJournal | None, event: LaneAnswers
+        self, loop: LentLoop, journal: CallStreamJournal | None, event: CallStreamResults
     ) -> None:
-        answers = [*event.answers]
+        answers = [*event.results]
         kept = []
         for index, answer in enumerate(answers):
             if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
-                kept.append(f"item-{event.lane.task}-{answer.number}")
+                kept.append(f"item-{event.attempt.task}-{answer.number}")
                 answers[index] = replace(answer, outcome=_rename_output(output, kept[-1]))
         store_s = 0.0 if (journals := loop.journals) is None else journals.store_s
         self._add_event(
-            loop, replace(event, answers=tuple(answers), store_s=store_s), kept, journal
+            loop, replace(event, results=tuple(answers), store_s=store_s), kept, journal
         )
 
     def _on_end(self, loop: LentLoop, id_: AttemptId, outcome: Outcome, data: OutputData) -> None:
@@ -603,7 +604,7 @@ class Lender:
             number = loop.received + len(loop.events)
             if journal is not None:
                 loop.unstored.add(number)
-            is_outdated = len(loop.events) > LOOPS_MAX and isinstance(event, LaneStatus)
+            is_outdated = len(loop.events) > LOOPS_MAX and isinstance(event, CallStreamStatus)
             # Drop excess status events, which would pile up while the script is disconnected.
             if not is_outdated and loop.cleared is None:
                 loop.events.append((event, [*kept]))
@@ -658,7 +659,7 @@ class Lender:
                 left_bytes = file.seek(0, 2) - file.seek(message.offset)
                 return LoopData(file.read(max(0, min(message.length_bytes, left_bytes))))
         except OSError as error:
-            return No(f"the results cannot be read: {error}")
+            return Rejected(f"the results cannot be read: {error}")
 
 
 def _await_stored(journals: Sequence[LoopJournals], timeout_s: float) -> bool:

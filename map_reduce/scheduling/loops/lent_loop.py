@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from map_reduce.messages.base import No
+from map_reduce.messages.base import Rejected
 from map_reduce.messages.loops import LinkCleared, LoopEvent
 from map_reduce.messages.work import AttemptId
 from map_reduce.workers.call_channel import CallStreamLink
@@ -42,7 +42,7 @@ class LentLoop:
         self.ordering = threading.Lock()  # held while the script's commands are executed
         self.ordered = 0
         # The response to all further requests, once a command has failed.
-        self.refusal: No | None = None
+        self.refusal: Rejected | None = None
         self.attempts: dict[AttemptId, CallStreamLink | None] = {}
         self.has_call_streams = False
         self.files: dict[str, Path] = {}

@@ -26,14 +26,14 @@ from functools import partial
 
 from map_reduce.messages import (
     HOLD_S_MAX,
-    AttendParts,
     BuildBlocks,
     GetCheck,
     GetJob,
     GetLoopEvents,
+    KeepPartsAlive,
     Request,
 )
-from map_reduce.messages.loops import AttendLoop, keep_alive_name
+from map_reduce.messages.loops import KeepLoopAlive, keep_alive_name
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.system.files import open_files_max
@@ -70,7 +70,7 @@ class LongPolls:
         changes: ChangeListeners,
         job_has_news: Callable[[GetJob], bool],
         has_verdict: Callable[[str], bool],
-        loop_has_events: Callable[[GetLoopEvents | AttendLoop], bool] = lambda message: True,
+        loop_has_events: Callable[[GetLoopEvents | KeepLoopAlive], bool] = lambda message: True,
         is_building: Callable[[str], bool] = lambda name: False,
         *,
         holds_max: int,
@@ -99,9 +99,9 @@ class LongPolls:
             return self._hold(body.check_id, body.hold_s, partial(self._has_verdict, body.check_id))
         if isinstance(body, BuildBlocks):
             return self._hold(body.name, body.hold_s, lambda: not self._is_building(body.name))
-        if isinstance(body, AttendParts):
+        if isinstance(body, KeepPartsAlive):
             return self._hold(body.script_id, body.hold_s, lambda: False, CUT_OFF_S_MAX)
-        if isinstance(body, AttendLoop):
+        if isinstance(body, KeepLoopAlive):
             name = keep_alive_name(body.job_id, body.link)
             return self._hold(
                 name, body.hold_s, partial(self._loop_has_events, body), CUT_OFF_S_MAX

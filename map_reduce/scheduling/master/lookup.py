@@ -6,7 +6,7 @@ from map_reduce.dht.records.effects import FindOwners
 from map_reduce.dht.ring.placement import replica_group
 from map_reduce.dht.transport.effects import Ask
 from map_reduce.errors import ClusterError
-from map_reduce.messages import ENDED, Busy, GetJob, JobOver, JobStatus, NoJob
+from map_reduce.messages import ENDED, Busy, GetJob, JobFinished, JobStatus, NoJob
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.scheduling.effects import Steps
 
@@ -14,10 +14,10 @@ NO_PARTS = 1 << 40
 """A value for ``GetJob.first_part`` that is so large that no result parts are returned."""
 
 
-def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
+def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobFinished | None]:
     """Query the job's replica group, and return the status with the highest epoch.
 
-    Return ``JobOver`` if the job has finished, and None if no node reports its status.
+    Return ``JobFinished`` if the job has finished, and None if no node reports its status.
     """
     latest: JobStatus | None = None
     request = GetJob(job_id, NO_PARTS)
@@ -33,7 +33,7 @@ def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]
             continue
         if isinstance(reply, JobStatus):
             if reply.progress.phase in ENDED:
-                return JobOver(job_id)
+                return JobFinished(job_id)
             if latest is None or reply.epoch > latest.epoch:
                 latest = reply
     return latest

@@ -46,7 +46,6 @@ from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
 from map_reduce.messages import (
     CUT_OFF,
-    Answer,
     AttemptEnded,
     AttemptReport,
     AttemptsRunning,
@@ -57,13 +56,14 @@ from map_reduce.messages import (
     Failure,
     GetJob,
     GetTasks,
-    GivenBack,
-    JobOver,
+    ItemResponse,
+    JobFinished,
     JobSpec,
     JobStatus,
     Message,
     NoJob,
-    PiecesMade,
+    PartialOutputsReady,
+    RecordsReturned,
 )
 from map_reduce.messages.timeouts import RENEWALS_PER_LEASE
 from map_reduce.scheduling.effects import Steps, ThreadGroup
@@ -120,7 +120,7 @@ RETRY_S = 0.25
 
 def reported_job_id(report: AttemptReport | AttemptsRunning) -> str:
     """Return the id of the job that a node's report refers to."""
-    if isinstance(report, AttemptEnded | GivenBack | PiecesMade):
+    if isinstance(report, AttemptEnded | RecordsReturned | PartialOutputsReady):
         return report.attempt.job_id
     return report.job_id
 
@@ -198,10 +198,10 @@ class JobMaster:
             self._context.run(ThreadGroup.EVENTS, self._process_events())
         return True
 
-    def handle_report(self, report: AttemptReport | AttemptsRunning) -> Answer:
+    def handle_report(self, report: AttemptReport | AttemptsRunning) -> ItemResponse:
         """Queue a node's report about its attempts, and return the response."""
         if self.ended_s is not None:
-            return JobOver(self.job_id)
+            return JobFinished(self.job_id)
         if not self.is_claimed:
             return NoJob(self.job_id)
         return Done() if self.put(report) else Busy()

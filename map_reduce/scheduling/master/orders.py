@@ -11,15 +11,15 @@ from msgspec.structs import replace
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     Allowance,
-    AllowCalls,
-    Answer,
     AttemptId,
     Busy,
     Done,
+    ItemResponse,
     JobSpec,
     MapWork,
-    No,
     Queued,
+    Rejected,
+    SetCallQuota,
     StartAttempt,
     StopAttempt,
 )
@@ -93,7 +93,7 @@ class Orders:
     def withdraw(self, effect: Withdraw) -> None:
         """Queue an order to stop an attempt only if it is still waiting for a slot."""
 
-        def answered(answer: Answer | ClusterError) -> None:
+        def answered(answer: ItemResponse | ClusterError) -> None:
             # If the response is lost, the node's heartbeats show that the attempt is gone.
             if isinstance(answer, Done):
                 self._on_event(AttemptWithdrawn(effect.attempt, effect.node))
@@ -106,22 +106,22 @@ class Orders:
 
         The response is ignored, because heartbeats show which quota the attempt has.
         """
-        order = AllowCalls(effect.attempt, self._epoch, effect.allowance)
-        self._sender.put(effect.node.address, (AllowCalls, effect.attempt), order, lambda _: None)
+        order = SetCallQuota(effect.attempt, self._epoch, effect.allowance)
+        self._sender.put(effect.node.address, (SetCallQuota, effect.attempt), order, lambda _: None)
 
     def share(self, effect: Share) -> None:
         """Queue a notice to an attempt that slots are idle. The response is ignored."""
         # Send a quota with an outdated version, so that the attempt ignores it and keeps its
         # current quota.
         outdated = Allowance(version=-1)
-        order = AllowCalls(effect.attempt, self._epoch, outdated, has_idle_slots=True)
+        order = SetCallQuota(effect.attempt, self._epoch, outdated, has_idle_slots=True)
         self._sender.put(effect.node.address, (Share, effect.attempt), order, lambda _: None)
 
     def flush(self) -> None:
         self._sender.flush()
 
     def _on_start_response(
-        self, attempt: AttemptId, node: Member, answer: Answer | ClusterError
+        self, attempt: AttemptId, node: Member, answer: ItemResponse | ClusterError
     ) -> None:
         """Turn a node's response to a start order, or the request's failure, into an event."""
         if isinstance(answer, Done | Queued):
@@ -130,7 +130,7 @@ class Orders:
             self._on_event(AttemptRefused(attempt, node, busy=True))
         else:
             reason = str(answer)
-            if isinstance(answer, No):
+            if isinstance(answer, Rejected):
                 reason = f"{node.address} refused it: {answer.reason}"
             log.info("%s did not accept %s: %s", node, attempt, reason)
             self._on_event(AttemptRefused(attempt, node, busy=False, reason=reason))
@@ -145,7 +145,7 @@ def strip_quota_lease(effect: Start) -> Start:
     return replace(effect, work=replace(work, calls=calls))
 
 
-def _on_stop_response(effect: Stop, answer: Answer | ClusterError) -> None:
+def _on_stop_response(effect: Stop, answer: ItemResponse | ClusterError) -> None:
     # A failed stop only occupies a slot for a while, since heartbeats list the attempt again.
     if not isinstance(answer, Done):
         log.info("%s did not stop %s: %s", effect.node, effect.attempt, answer)

@@ -22,8 +22,8 @@ from map_reduce.messages import (
     JobLine,
     JobsWatched,
     Message,
-    No,
     NoJob,
+    Rejected,
     ReleaseJob,
     WatchJobs,
 )
@@ -79,7 +79,7 @@ class MasterRegistry:
 
     def submit(self, job_id: str, spec: BlockRef) -> Message:
         if self._closed:
-            return No("this node is leaving")
+            return Rejected("this node is leaving")
         if not self.watcher.has_ended(job_id):
             self._start_master(job_id, spec, Lease())
         return Done()

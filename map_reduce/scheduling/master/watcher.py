@@ -31,7 +31,6 @@ from map_reduce.errors import ClusterError, MapReduceError, NotListening
 from map_reduce.messages import (
     CUT_OFF,
     OVER,
-    Answer,
     AttemptReport,
     AttemptsRunning,
     BlockRef,
@@ -40,8 +39,9 @@ from map_reduce.messages import (
     EndJob,
     GetJob,
     GetTasks,
+    ItemResponse,
+    JobFinished,
     JobLine,
-    JobOver,
     JobStatus,
     JobsWatched,
     MarkFetched,
@@ -250,10 +250,10 @@ class Watcher:
         """Reject the request, because only a job's master knows its tasks."""
         return NoJob(message.job_id)
 
-    def handle_report(self, report: AttemptReport | AttemptsRunning) -> Answer:
+    def handle_report(self, report: AttemptReport | AttemptsRunning) -> ItemResponse:
         """Respond to a report for a job whose master is not on this node."""
         job_id = reported_job_id(report)
-        return JobOver(job_id) if self.has_ended(job_id) else NoJob(job_id)
+        return JobFinished(job_id) if self.has_ended(job_id) else NoJob(job_id)
 
     def cancel(self, job_id: str, reason: str, *, release: bool = False) -> bool:
         """Schedule writing a cancellation to the job's record. Return False for unknown jobs."""

@@ -24,8 +24,8 @@ from map_reduce.messages import (
     Failed,
     InlineItems,
     Message,
-    No,
     Outcome,
+    Rejected,
     Sampled,
     StartAttempt,
     TaskRules,
@@ -102,7 +102,9 @@ class FunctionChecker:
             if isinstance(split, InlineItems):
                 inline.append(len(split.data))
         if max(inline[0], sum(inline[1:])) > CHECK_INLINE_BYTES_MAX:
-            return No(f"functions of more than {CHECK_INLINE_BYTES_MAX} bytes must be stored first")
+            return Rejected(
+                f"functions of more than {CHECK_INLINE_BYTES_MAX} bytes must be stored first"
+            )
         with self._lock:
             if message.check_id in self._checks:
                 return Done()
@@ -131,7 +133,7 @@ class FunctionChecker:
         with self._lock:
             check = self._checks.get(check_id)
             if check is None:
-                return No(f"check {check_id} is not known here")
+                return Rejected(f"check {check_id} is not known here")
             check.delivered = check.verdict.ready
             return check.verdict
 

@@ -19,16 +19,16 @@ from map_reduce.dht.transport.batching import ResponseCallback
 from map_reduce.dht.transport.effects import Ask
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import (
-    Answer,
     AttemptId,
     AttemptReport,
     AttemptsRunning,
     Done,
-    GivenBack,
-    JobOver,
+    ItemResponse,
+    JobFinished,
     JobStatus,
     NoJob,
-    PiecesMade,
+    PartialOutputsReady,
+    RecordsReturned,
     Rest,
     Running,
     StartAttempt,
@@ -40,7 +40,7 @@ from map_reduce.scheduling.runner.state import TaskRunnerState
 
 log = logging.getLogger("map_reduce.jobs.executor.reporter")
 
-FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
+FindMaster = Callable[[str], Steps[JobStatus | JobFinished | None]]
 """Callback that queries a job's watchers. It returns None if no node knows the job."""
 
 
@@ -120,7 +120,7 @@ class MasterReporter:
         self._sender.flush()
 
     def _on_returned_records_response(
-        self, message: GivenBack, answer: Answer | ClusterError
+        self, message: RecordsReturned, answer: ItemResponse | ClusterError
     ) -> None:
         if isinstance(answer, Done):
             with self._lock:
@@ -137,11 +137,11 @@ class MasterReporter:
             if report is not None:
                 master, message = report
                 on_response = partial(self._on_partial_outputs_response, message)
-                self._sender.put(master, (PiecesMade, attempt), message, on_response)
+                self._sender.put(master, (PartialOutputsReady, attempt), message, on_response)
         self._sender.flush()
 
     def _on_partial_outputs_response(
-        self, message: PiecesMade, answer: Answer | ClusterError
+        self, message: PartialOutputsReady, answer: ItemResponse | ClusterError
     ) -> None:
         if isinstance(answer, Done):
             with self._lock:
@@ -162,13 +162,13 @@ class MasterReporter:
         self._sender.flush()
 
     def _on_outcome_response(
-        self, attempt: AttemptId, epoch: int, answer: Answer | ClusterError
+        self, attempt: AttemptId, epoch: int, answer: ItemResponse | ClusterError
     ) -> None:
         if isinstance(answer, Done):
             with self._lock:
                 self._state.reported(attempt, epoch)
             self.announce_free_capacity()
-        elif isinstance(answer, JobOver):
+        elif isinstance(answer, JobFinished):
             # Clean up in another thread, because there can be a lot of data to delete.
             ended = partial(self._end_job, attempt.job_id)
             self._driver.start(ThreadGroup.STORERS, as_steps(ended))
@@ -233,8 +233,8 @@ class MasterReporter:
         self, job_id: str, master: Address, running: tuple[Running, ...]
     ) -> Steps[None]:
         message = AttemptsRunning(job_id, self._me.member, running)
-        reply = yield Ask(master, message, (Done, JobOver, NoJob))
-        if isinstance(reply, JobOver):
+        reply = yield Ask(master, message, (Done, JobFinished, NoJob))
+        if isinstance(reply, JobFinished):
             self._end_job(job_id)
         elif isinstance(reply, NoJob):
             yield from self._look_up_master(job_id, f"{master} does not know the job")

@@ -26,7 +26,7 @@ import msgspec
 from map_reduce.dht.blocks.store import BlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.execution.shuffle.segments import HEADER, decode_segment, read_header
-from map_reduce.messages import AttemptId, AttemptsBegun, JobOver, RestoredWork, names
+from map_reduce.messages import AttemptId, AttemptsBegun, JobFinished, RestoredWork, names
 from map_reduce.messages.base import json_decoder
 from map_reduce.scheduling.effects import Steps
 from map_reduce.scheduling.runner.reporter import MasterContact
@@ -197,7 +197,7 @@ class RestoredJobs:
             if known is not None or is_served(job_id):
                 job.known_s = self._now_s()
             is_abandoned = self._now_s() - job.known_s >= UNKNOWN_S_MAX
-            if is_over or isinstance(known, JobOver) or is_abandoned:
+            if is_over or isinstance(known, JobFinished) or is_abandoned:
                 self.forget(job_id)
                 self._store.delete_prefix(names.map_outputs(job_id))
 

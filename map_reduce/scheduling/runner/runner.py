@@ -32,8 +32,6 @@ from map_reduce.dht.transport.batching import handle_each
 from map_reduce.errors import MapReduceError
 from map_reduce.messages import (
     AdoptJob,
-    AllowCalls,
-    Answer,
     AttemptId,
     CheckFunctions,
     DeleteStageData,
@@ -41,18 +39,20 @@ from map_reduce.messages import (
     Failed,
     Failure,
     GetRestoredWork,
+    ItemResponse,
     JobAdopted,
     MapOutput,
     MapWork,
     Message,
-    No,
     Order,
-    OrderAttempts,
+    OrderBatch,
     Outcome,
     Queued,
     ReduceOutput,
+    Rejected,
     Rest,
     RestoredWork,
+    SetCallQuota,
     StartAttempt,
     StopAttempt,
     WholeWork,
@@ -181,19 +181,19 @@ class TaskRunner:
             me, clock, driver, pool, self._fetcher, observers.printed, observers.on_verdict
         )
 
-    def handle_orders(self, message: OrderAttempts) -> Message:
+    def handle_orders(self, message: OrderBatch) -> Message:
         """Execute a batch of orders from masters, and return the responses."""
         return handle_each(message.orders, self._handle_order)
 
-    def _handle_order(self, order: Order) -> Answer:
-        if isinstance(order, AllowCalls):
+    def _handle_order(self, order: Order) -> ItemResponse:
+        if isinstance(order, SetCallQuota):
             return self.update_quota(order)
         return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
 
-    def start(self, order: StartAttempt) -> Answer:
+    def start(self, order: StartAttempt) -> ItemResponse:
         """Accept and start an attempt, or reject it."""
         if reason := self._outputs.check_capacity():
-            return No(reason)
+            return Rejected(reason)
         with self._lock:
             response, should_start = self._state.take(order)
             if should_start and self._state.is_blocked_by_other_jobs(order, self._pool.slots):
@@ -245,14 +245,14 @@ class TaskRunner:
         with self._lock:
             return job_id in self._state.masters()
 
-    def stop(self, order: StopAttempt) -> Answer:
+    def stop(self, order: StopAttempt) -> ItemResponse:
         attempt = order.attempt
         with self._lock:
             master = self._state.masters().get(attempt.job_id)
             if (rejection := self._state.check_epoch(order)) is not None:
                 return rejection
             if order.if_waiting and not self._pool.withdraw(attempt):
-                return No(f"{attempt} does not wait for a slot")
+                return Rejected(f"{attempt} does not wait for a slot")
             self._state.forget(attempt)
         if master is not None:
             self._reporter.withdraw(master, attempt)
@@ -261,7 +261,7 @@ class TaskRunner:
         self._pool.stop(*msgspec.structs.astuple(attempt))
         return Done()
 
-    def update_quota(self, order: AllowCalls) -> Answer:
+    def update_quota(self, order: SetCallQuota) -> ItemResponse:
         """Forward a quota update to its attempt, unless the attempt has finished."""
         with self._lock:
             rejection = self._state.check_epoch(order)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError
-from map_reduce.messages import RANGES_MAX, FilePlace, FilePlaces, GetFiles, ReduceWork
+from map_reduce.messages import RANGES_MAX, FileLocation, FileLocations, GetFiles, ReduceWork
 from map_reduce.messages.local_files import LocalSource
 from map_reduce.system.files import discard_file, user_id
 
@@ -50,7 +50,7 @@ def link_local_sources(
             batch = wanted[start : start + RANGES_MAX]
             message = GetFiles(work.prefix, tuple(work.rows[number][1] for number in batch))
             try:
-                files = peers.request(work.nodes[node_index], message, FilePlaces).files
+                files = peers.request(work.nodes[node_index], message, FileLocations).files
             except ClusterError:
                 # Fall back to fetching the data, which has a longer timeout.
                 break
@@ -64,7 +64,7 @@ def link_local_sources(
     return linked
 
 
-def _try_hard_link(file: FilePlace, name: Path) -> bool:
+def _try_hard_link(file: FileLocation, name: Path) -> bool:
     """Create a hard link to the file at ``name``, and return whether it is the expected file."""
     try:
         os.link(file.path, name, follow_symlinks=False)

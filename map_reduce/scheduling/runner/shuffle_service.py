@@ -9,10 +9,18 @@ from typing import Any
 
 from map_reduce.dht.blocks.store import BlockStore
 from map_reduce.errors import BlockMissingError
-from map_reduce.messages import FilePlace, FilePlaces, GetFiles, GetRanges, Message, NoBlock, Ranges
+from map_reduce.messages import (
+    FileLocation,
+    FileLocations,
+    GetFiles,
+    GetRanges,
+    Message,
+    NoBlock,
+    Ranges,
+)
 from map_reduce.messages.identifiers import Address
 
-NO_FILE = FilePlace("", 0, 0, 0)
+NO_FILE = FileLocation("", 0, 0, 0)
 
 
 def read_ranges(store: BlockStore, message: GetRanges) -> Message:
@@ -36,17 +44,19 @@ def shuffle_handlers(
     return {GetRanges: partial(read_ranges, store), GetFiles: partial(locate_files, store, me)}
 
 
-def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
+def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FileLocations:
     """Handle a request for the file paths of map outputs.
 
     The response is empty unless this node listens on a loopback address.
     """
     if not me.is_loopback:
-        return FilePlaces(())
-    return FilePlaces(tuple(_locate_file(store, message.prefix + name) for name in message.names))
+        return FileLocations(())
+    return FileLocations(
+        tuple(_locate_file(store, message.prefix + name) for name in message.names)
+    )
 
 
-def _locate_file(store: BlockStore, name: str) -> FilePlace:
+def _locate_file(store: BlockStore, name: str) -> FileLocation:
     # Check for an output in memory first, because path_of() would write it to disk.
     if store.bytes_in_memory(name) is not None:
         return NO_FILE
@@ -58,4 +68,4 @@ def _locate_file(store: BlockStore, name: str) -> FilePlace:
         file_stat = None
     if file_stat is None:
         return NO_FILE
-    return FilePlace(str(path), file_stat.st_dev, file_stat.st_ino, file_stat.st_size)
+    return FileLocation(str(path), file_stat.st_dev, file_stat.st_ino, file_stat.st_size)

@@ -38,25 +38,25 @@ import msgspec
 
 from map_reduce.messages import (
     AdoptJob,
-    AllowCalls,
-    Answer,
     AttemptEnded,
     AttemptId,
     Busy,
+    CapacityAvailable,
     Done,
-    GivenBack,
+    ItemResponse,
     JobAdopted,
-    JobOver,
+    JobFinished,
     JobStatus,
     MapOutput,
     MapWork,
     Message,
-    No,
     Outcome,
-    PiecesMade,
+    PartialOutputsReady,
+    RecordsReturned,
     ReduceOutput,
+    Rejected,
     Rest,
-    RoomAgain,
+    SetCallQuota,
     StartAttempt,
     StopAttempt,
     names,
@@ -149,7 +149,7 @@ class TaskRunnerState:
         self._is_over = is_over
         self._has_output = has_output
 
-    def take(self, order: StartAttempt) -> tuple[Answer, bool]:
+    def take(self, order: StartAttempt) -> tuple[ItemResponse, bool]:
         """Return the response to a start order, and whether to start the attempt now."""
         rejection = self._serve(order.attempt.job_id, order.epoch, order.master)
         if rejection is not None:
@@ -198,14 +198,14 @@ class TaskRunnerState:
         share = self._attempts_max // len(jobs.keys() | {job_id})
         return jobs[job_id] >= share or len(self.orders) >= 2 * self._attempts_max
 
-    def _serve(self, job_id: str, epoch: int, master: Address) -> No | None:
+    def _serve(self, job_id: str, epoch: int, master: Address) -> Rejected | None:
         """Accept a job's master, or return a rejection if it is stale or the job has finished."""
         if self._is_over(job_id):
-            return No(f"job {job_id} has ended")
+            return Rejected(f"job {job_id} has ended")
         now_s = self._now_s()
         job = self._jobs.setdefault(job_id, _ServedJob(epoch, master, now_s, now_s))
         if epoch < job.epoch:
-            return No(
+            return Rejected(
                 f"{job.master} has taken over job {job_id} with the newer epoch "
                 f"{job.epoch}; this request has epoch {epoch}"
             )
@@ -257,11 +257,11 @@ class TaskRunnerState:
             return outcome.kept is not None or self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
-    def check_epoch(self, message: StopAttempt | AllowCalls) -> No | None:
+    def check_epoch(self, message: StopAttempt | SetCallQuota) -> Rejected | None:
         """Return a rejection if the order comes from a superseded master, and otherwise None."""
         job = self._jobs.get(message.attempt.job_id)
         if job is not None and message.epoch < job.epoch:
-            return No(f"{job.master} has taken over job {message.attempt.job_id}")
+            return Rejected(f"{job.master} has taken over job {message.attempt.job_id}")
         return None
 
     def forget(self, attempt: AttemptId) -> None:
@@ -294,15 +294,15 @@ class TaskRunnerState:
 
     def returned_records_report(
         self, order: StartAttempt, me: Member
-    ) -> tuple[Address, GivenBack] | None:
+    ) -> tuple[Address, RecordsReturned] | None:
         """Return the master's address and the report of returned records, if one is due."""
         job = self._jobs.get(order.attempt.job_id)
         rest = self.unreported_rests.get(order.attempt)
         if job is None or rest is None or not self.is_wanted(order):
             return None
-        return job.master, GivenBack(order.attempt, job.epoch, me, rest)
+        return job.master, RecordsReturned(order.attempt, job.epoch, me, rest)
 
-    def mark_returned_records_reported(self, message: GivenBack) -> None:
+    def mark_returned_records_reported(self, message: RecordsReturned) -> None:
         """Record that a master has acknowledged an attempt's returned input records."""
         job = self._jobs.get(message.attempt.job_id)
         known = self.unreported_rests.get(message.attempt) == message.rest
@@ -320,15 +320,15 @@ class TaskRunnerState:
 
     def partial_output_report(
         self, attempt: AttemptId, me: Member
-    ) -> tuple[Address, PiecesMade] | None:
+    ) -> tuple[Address, PartialOutputsReady] | None:
         """Return the master's address and the report of partial outputs, if one is due."""
         job = self._jobs.get(attempt.job_id)
         kept = self.pieces.get(attempt)
         if job is None or kept is None or not (pieces := kept.list_unacknowledged(job.epoch)):
             return None
-        return job.master, PiecesMade(attempt, job.epoch, me, pieces)
+        return job.master, PartialOutputsReady(attempt, job.epoch, me, pieces)
 
-    def mark_partial_outputs_reported(self, message: PiecesMade) -> None:
+    def mark_partial_outputs_reported(self, message: PartialOutputsReady) -> None:
         if (kept := self.pieces.get(message.attempt)) is not None:
             kept.confirm(message.epoch, message.pieces[-1])
 
@@ -365,7 +365,9 @@ class TaskRunnerState:
         self.forget(attempt)
         self._kept.keep(order, end, outcome)
 
-    def invitations(self, me: Member, *, again: bool = False) -> list[tuple[Address, RoomAgain]]:
+    def invitations(
+        self, me: Member, *, again: bool = False
+    ) -> list[tuple[Address, CapacityAvailable]]:
         """Choose which rejected jobs to invite again, and return (master, message) pairs.
 
         Args:
@@ -384,7 +386,7 @@ class TaskRunnerState:
             job_id = max(waiting, key=lambda job_id: self._rejected[job_id].weighted_wait_s(now_s))
             del self._rejected[job_id]
             self._invited.add(job_id)
-            invitations.append((self._jobs[job_id].master, RoomAgain(job_id, me)))
+            invitations.append((self._jobs[job_id].master, CapacityAvailable(job_id, me)))
         return invitations
 
     def heartbeats_due(self) -> dict[str, Address]:
@@ -429,7 +431,7 @@ class TaskRunnerState:
         return True
 
     def record_lookup(
-        self, job_id: str, known: JobStatus | JobOver | None, *, is_slow: bool = False
+        self, job_id: str, known: JobStatus | JobFinished | None, *, is_slow: bool = False
     ) -> bool:
         """Record the watchers' response. Return whether the job has finished or is abandoned.
 
@@ -437,7 +439,7 @@ class TaskRunnerState:
             is_slow: whether the master accepts connections, and so probably still has the job.
         """
         job = self._jobs.get(job_id)
-        if job is None or isinstance(known, JobOver):
+        if job is None or isinstance(known, JobFinished):
             return job is not None
         if known is None:
             return self._now_s() - job.known_s >= (SLOW_S_MAX if is_slow else self._give_up_s)

@@ -25,7 +25,7 @@ from map_reduce.dht.transport import Ask, translate_effects
 from map_reduce.dht.transport.effects import AskAll, Sleep
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.messages.records import GetRecord, GetReplica, RecordHeld, ReplicaIs
+from map_reduce.messages.records import GetRecord, GetReplica, LastAccepted, ReplicaInfo
 from map_reduce.scheduling.effects import (
     AcquireLock,
     FetchBlock,
@@ -131,19 +131,19 @@ class VirtualDriver:
                 return tuple(
                     replica.address
                     for replica in replicas
-                    if not isinstance(replies.get(replica), RecordHeld)
+                    if not isinstance(replies.get(replica), LastAccepted)
                 )
             case FindReplicas(nodes):
                 responses = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
                 return {
                     node: reply.replica
                     for node, reply in responses.items()
-                    if isinstance(reply, ReplicaIs)
+                    if isinstance(reply, ReplicaInfo)
                 }
             case ProbeReplicas(replicas):
                 seen = yield AskAll(dict.fromkeys(replicas, GetReplica()), self._timeout_s)
                 return {
-                    replica: reply.replica if isinstance(reply, ReplicaIs) else None
+                    replica: reply.replica if isinstance(reply, ReplicaInfo) else None
                     for replica, reply in seen.items()
                 }
         return None

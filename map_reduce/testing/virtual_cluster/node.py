@@ -19,19 +19,19 @@ from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import (
     OVER,
-    Answer,
-    Answers,
     AttemptId,
+    BlockChunk,
     DeleteStageData,
     Done,
     EndJob,
-    GetPiece,
+    GetChunk,
+    ItemResponse,
     Message,
     NoBlock,
-    OrderAttempts,
-    Piece,
+    OrderBatch,
     ReduceWork,
-    ReportAttempts,
+    ReportBatch,
+    ResponseBatch,
     StartAttempt,
     names,
 )
@@ -81,7 +81,7 @@ class SimulatedFetcher:
         for source in order.work.sources if isinstance(order.work, ReduceWork) else ():
             for tries_left in reversed(range(FETCH_TRIES)):
                 try:
-                    yield Ask(source.node, GetPiece(source.name, 0, 0), (Piece,))
+                    yield Ask(source.node, GetChunk(source.name, 0, 0), (BlockChunk,))
                     break
                 except MapReduceError as error:
                     if not (tries_left and isinstance(error, Unreachable) and error.is_overdue):
@@ -167,7 +167,7 @@ class SimulatedJobService:
             clock=clock,
             outputs=OutputStore(self._store, lambda names, size_bytes: names[0]),
             masters=MasterContact(
-                post=SimulatedBatchSender(host, ReportAttempts),
+                post=SimulatedBatchSender(host, ReportBatch),
                 find_master=partial(find_master, REPLICAS),
                 is_over=lambda job_id: self._has_ended,
             ),
@@ -179,7 +179,7 @@ class SimulatedJobService:
             clock=clock,
             nodes=nodes,
             alone=False,
-            orders=SimulatedBatchSender(host, OrderAttempts),
+            orders=SimulatedBatchSender(host, OrderBatch),
             driver=driver,
             lease_s=LEASE_S,
             leases=LeasePolicy(LEASE_S, lambda: me.allowance_s),
@@ -207,8 +207,8 @@ class SimulatedJobService:
             case EndJob(job_id, blocks):
                 self.end(job_id, blocks)
                 return Done()
-            case GetPiece(name):
-                return Piece(b"", 0) if self.has_output(name) else NoBlock(name)
+            case GetChunk(name):
+                return BlockChunk(b"", 0) if self.has_output(name) else NoBlock(name)
         return None
 
     def has_output(self, name: str) -> bool:
@@ -307,10 +307,10 @@ class SimulatedBatchSender:
     def _send(self) -> VirtualProcess[None]:
         while (batch := self._outbox.take()) is not None:
             message = self._envelope(tuple(item for item, _ in batch.items))
-            responses: Sequence[Answer | ClusterError]
+            responses: Sequence[ItemResponse | ClusterError]
             try:
-                reply = yield Ask(batch.peer, message, (Answers,))
-                responses = reply.answers
+                reply = yield Ask(batch.peer, message, (ResponseBatch,))
+                responses = reply.responses
             except ClusterError as error:
                 responses = (error,) * len(batch.items)
             for (_, on_response), response in zip(batch.items, responses, strict=True):

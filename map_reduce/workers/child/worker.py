@@ -49,7 +49,7 @@ from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
 from map_reduce.execution.user_code.functions import LoadedFunctions, open_functions, start_job
-from map_reduce.messages.call_streams import LaneAnswers
+from map_reduce.messages.call_streams import CallStreamResults
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import (
@@ -82,25 +82,25 @@ from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
     REPORT_INTERVAL_S,
-    Answered,
+    CacheEntryWritten,
+    CallResultsReady,
     CleanUp,
+    EarlyResultsReady,
     Ended,
-    EntryMade,
     FeedItems,
     FromWorker,
-    GaveBack,
     Imported,
     LookUp,
     LookupReply,
     Preempt,
-    Progressed,
     Ready,
     Recall,
     Recalled,
     Report,
     RestartTimeout,
+    ReturnRecords,
     Run,
-    SetAllowance,
+    SetQuota,
     SlotsIdle,
     ToWorker,
     encode_frame,
@@ -365,11 +365,11 @@ class WorkerProcess:
 
     def _hand_over_entry(self, run: Run, name: str, path: Path) -> None:
         path.replace(entry_path(run.folder, run.number, name))
-        self._connection.send(EntryMade(run.number, name))
+        self._connection.send(CacheEntryWritten(run.number, name))
 
-    def _send_results(self, run: Run, answers: LaneAnswers) -> None:
+    def _send_results(self, run: Run, answers: CallStreamResults) -> None:
         _flush()
-        self._connection.send(Answered(run.number, answers, self._output.position()))
+        self._connection.send(CallResultsReady(run.number, answers, self._output.position()))
 
     def _reason_to_recycle(self, outcome: Outcome, skipping: Skipping | None) -> str:
         """Return the reason why the next attempt needs a new worker, or "" if it does not.
@@ -434,7 +434,7 @@ class WorkerProcess:
                 )
                 rest = rest or tracker.partitions.release(now_s)
                 if (rest := rest or self._request_more_reducers(tracker, now_s)) is not None:
-                    self._connection.send(GaveBack(run.number, rest))
+                    self._connection.send(ReturnRecords(run.number, rest))
                 tracker.window.end_partial_output_if_due(now_s)
                 self._send_early_results(run, tracker, now_s)
             if events:
@@ -444,7 +444,7 @@ class WorkerProcess:
                     self._handle_message(message)
                     # These messages can be received at any rate, so they must not postpone the next
                     # report.
-                    if not isinstance(message, SetAllowance | FeedItems | LookupReply):
+                    if not isinstance(message, SetQuota | FeedItems | LookupReply):
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
@@ -456,7 +456,7 @@ class WorkerProcess:
         # Results that do not fit in memory or in a frame are sent when the attempt finishes.
         with contextlib.suppress(MemoryError, ProtocolError):
             if (event := results.take_if_stuck(now_s)) is not None:
-                self._connection.send(Progressed(run.number, event, self._output.position()))
+                self._connection.send(EarlyResultsReady(run.number, event, self._output.position()))
 
     def _request_more_reducers(self, tracker: ProgressTracker, now_s: float) -> Rest | None:
         """Request that the reduce be restarted with more tasks, unless the job prints to stdout.
@@ -467,7 +467,7 @@ class WorkerProcess:
         return None if prints else tracker.share(now_s)
 
     def _handle_message(self, message: ToWorker) -> None:
-        if isinstance(message, SetAllowance):
+        if isinstance(message, SetQuota):
             lease_s = message.allowance.lease_s - (time.monotonic() - message.arrived_s)
             tracker = self._trackers.setdefault(message.number, ProgressTracker())
             tracker.update_quota(msgspec.structs.replace(message.allowance, lease_s=lease_s))
@@ -484,10 +484,10 @@ class WorkerProcess:
         elif isinstance(message, SlotsIdle):
             self._sharing = message.number
         elif isinstance(message, Recall):
-            given_back = _claim(self._waiting.get(message.number, [])) is not None
-            if given_back:
+            returned = _claim(self._waiting.get(message.number, [])) is not None
+            if returned:
                 del self._waiting[message.number]
-            self._connection.send(Recalled(message.number, given_back))
+            self._connection.send(Recalled(message.number, returned))
         else:
             self._waiting[message.number] = waiting = [message]
             self._inbox.put(waiting)

@@ -23,8 +23,8 @@ from map_reduce.workers.frames import (
     Recall,
     Recalled,
     RestartTimeout,
-    SetUpBegan,
     SetUpEnded,
+    SetUpStarted,
     ToWorker,
     encode_frame,
     node_frame_reader,
@@ -70,7 +70,7 @@ class WorkerHandle:
         self.gpus: tuple[str, ...] = ()
         self.holds_values = False
         """Whether the worker has called a ``per_worker`` function."""
-        self.set_ups: dict[int, tuple[float, SetUpBegan]] = {}
+        self.set_ups: dict[int, tuple[float, SetUpStarted]] = {}
         """The ``per_worker`` set-ups in progress, each with its deadline."""
         self.set_up_ended_s = 0.0
         self._needs_clean_up = False
@@ -201,7 +201,7 @@ class WorkerHandle:
                     self._spawner.record_slow_imports(self.job, message)
             elif isinstance(message, RestartTimeout):
                 self.set_up_ended_s = processes.awake_s() + message.delay_s
-            elif isinstance(message, SetUpBegan):
+            elif isinstance(message, SetUpStarted):
                 self.holds_values = True
                 deadline_s = processes.awake_s() + message.timeout_s + SET_UP_GRACE_S
                 self.set_ups[message.number] = deadline_s, message

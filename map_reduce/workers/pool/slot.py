@@ -39,21 +39,21 @@ from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
-    Answered,
+    CacheEntryWritten,
+    CallResultsReady,
+    EarlyResultsReady,
     Ended,
-    EntryMade,
     FeedItems,
     FromWorker,
-    GaveBack,
     LookUp,
     LookupReply,
     Preempt,
-    Progressed,
     Recall,
     Recalled,
     Report,
+    ReturnRecords,
     Run,
-    SetAllowance,
+    SetQuota,
     SetUpFailed,
     SlotsIdle,
 )
@@ -251,7 +251,7 @@ class Slot:
         """Send the attempt's quota to the worker, if it was changed or renewed."""
         assert self._worker is not None
         if task.calls is not None and (latest := task.calls.take()) is not None:
-            self._worker.send(SetAllowance(task.number, *latest))
+            self._worker.send(SetQuota(task.number, *latest))
 
     def _send_pending_items(self, task: Assignment, link: CallStreamLink) -> None:
         """Send pending items to a call stream, or close an idle stream if another job is waiting.
@@ -318,8 +318,8 @@ class Slot:
         assert self._worker is not None
         self._worker.recalling = False
         if (ahead := self._sent_ahead) is None:
-            return answer.given_back and answer.number == task.number
-        if answer.given_back:
+            return answer.returned and answer.number == task.number
+        if answer.returned:
             self._sent_ahead = None
             with self._lock:
                 self.ahead = None
@@ -377,18 +377,18 @@ class Slot:
                 # added, because the next progress report can be delayed by that much.
                 if self._record_progress(task, message):
                     deadline_s = awake_s() + task.order.rules.timeout_s + REPORT_INTERVAL_S
-            elif isinstance(message, GaveBack):
+            elif isinstance(message, ReturnRecords):
                 if message.number == task.number:
                     task.rest = message.rest
                     self._on_records_returned(task, message.rest)
-            elif isinstance(message, Progressed) and message.number == task.number:
+            elif isinstance(message, EarlyResultsReady) and message.number == task.number:
                 self._read_output(task, message.written)
                 task.progressed(message.event)
-            elif isinstance(message, EntryMade):
+            elif isinstance(message, CacheEntryWritten):
                 self._take_entry(task, folder, message.name)
-            elif isinstance(message, Answered) and isinstance(task.calls, CallStreamLink):
+            elif isinstance(message, CallResultsReady) and isinstance(task.calls, CallStreamLink):
                 self._read_output(task, message.written)
-                task.calls.on_results(message.answers)
+                task.calls.on_results(message.results)
             elif isinstance(message, LookUp):
                 task.look_up(message.request)
             elif isinstance(message, SetUpFailed):

@@ -9,7 +9,7 @@ from map_reduce.client.cluster.status import ClusterStatus
 from map_reduce.dht.blocks.health import BlocksHealth
 from map_reduce.dht.records.health import RecordsHealth
 from map_reduce.dht.ring.census import Census
-from map_reduce.messages import NodeStatus, Place
+from map_reduce.messages import NodeStatus, RingView
 from map_reduce.messages.identifiers import Address, Member
 
 POD = Member(Address("map-reduce-0.map-reduce", 9000), 1)
@@ -35,7 +35,7 @@ def test_status_table_stays_aligned_with_long_addresses() -> None:
 
 
 def test_ring_table_stays_aligned_with_long_addresses() -> None:
-    places = tuple(Place(member, "member", False, None, (), (), (), ()) for member in NODES)
+    places = tuple(RingView(member, "member", False, None, (), (), (), ()) for member in NODES)
     report = RingReport(
         "c",
         5,

@@ -23,7 +23,7 @@ from map_reduce.dht.blocks.health import ArcHealth, BlocksHealth
 from map_reduce.dht.records.health import RecordsHealth
 from map_reduce.dht.ring.census import Census
 from map_reduce.errors import ConfigError, NoNodeError
-from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Place, Progress
+from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Progress, RingView
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server import contact
 
@@ -36,8 +36,8 @@ def node(member: Member, *problems: tuple[str, str]) -> NodeStatus:
     return NodeStatus(member, 1, 1, 0, 0, 0, (), None, (), "3.11", "1", problems=reported)
 
 
-def place(member: Member) -> Place:
-    return Place(member, "member", False, None, (), (), (), ())
+def place(member: Member) -> RingView:
+    return RingView(member, "member", False, None, (), (), (), ())
 
 
 WELL = RingReport(

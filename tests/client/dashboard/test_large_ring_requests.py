@@ -19,9 +19,9 @@ from map_reduce.messages import (
     GetOutput,
     ListPastJobs,
     Message,
-    No,
     NodeStatus,
-    PastJobLines,
+    PastJobSummaries,
+    Rejected,
     Request,
     Route,
     TaskOutput,
@@ -61,8 +61,8 @@ class ManyNodes:
             case GetOutput():
                 return TaskOutput((), upto=1)
             case ListPastJobs():
-                return PastJobLines((), False)
-        return No("that is not for a page")
+                return PastJobSummaries((), False)
+        return Rejected("that is not for a page")
 
     def close(self) -> None:
         """Do nothing, because this fake has no connections."""

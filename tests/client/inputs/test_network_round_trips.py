@@ -11,7 +11,7 @@ import pytest
 from map_reduce import ServerInterface
 from map_reduce.client.inputs import pending_blocks
 from map_reduce.errors import FunctionError, Unreachable
-from map_reduce.messages import CheckFiles, CheckFunctions, GetNode, GetPiece, PutPiece, names
+from map_reduce.messages import CheckFiles, CheckFunctions, GetChunk, GetNode, PutChunk, names
 from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
@@ -61,7 +61,7 @@ def watch(server, monkeypatch):
 
 def has_input(messages):
     first = messages[0]
-    is_piece = isinstance(first, PutPiece)
+    is_piece = isinstance(first, PutChunk)
     return is_piece and first.ref.name != names.specification(names.get_job_id(first.ref.name))
 
 
@@ -72,7 +72,7 @@ def test_list_upload_and_result_fetch_send_requests_concurrently(server, watch):
     def note(messages):
         if has_input(messages):
             stores.append(len(messages))
-        if isinstance(messages[0], GetPiece):
+        if isinstance(messages[0], GetChunk):
             fetches.append(len(messages))
         if has_input(messages) or isinstance(messages[0], CheckFunctions):
             gate.wait()

@@ -28,7 +28,7 @@ from map_reduce.client.inputs.stable import (
     metadata_cache,
 )
 from map_reduce.errors import InputUnreadableError
-from map_reduce.messages import BlockRef, BlockText, FilesSeen, FileTexts, PartItems
+from map_reduce.messages import BlockRef, BlockText, FileTexts, FileVisibility, PartItems
 from map_reduce.messages.identifiers import UNCHECKED, Address, Member
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_text_streams
@@ -69,7 +69,7 @@ class Cluster:
         self.blocks = {}
         self.cluster = SimpleNamespace(items_per_chunk=16)
         self.task_bytes_max = 0
-        self.peers = SimpleNamespace(request=lambda *_: FilesSeen(sees_files))
+        self.peers = SimpleNamespace(request=lambda *_: FileVisibility(sees_files))
 
     def with_retries(self, call):
         return call()

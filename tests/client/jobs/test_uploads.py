@@ -10,7 +10,7 @@ import pytest
 from waiting import eventually
 
 from map_reduce.dht.blocks.disk_store import KEPT
-from map_reduce.messages import LARGE_BYTES_MIN, BlockRef, BuildBlocks, PutPiece, names
+from map_reduce.messages import LARGE_BYTES_MIN, BlockRef, BuildBlocks, PutChunk, names
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 from map_reduce.pickling.buffers import pack
@@ -39,7 +39,7 @@ class Script:
 
         def count(peer, messages, *rest):
             replies = send_series(peer, messages, *rest)
-            self._sizes += [len(one.data) for one in messages if isinstance(one, PutPiece)]
+            self._sizes += [len(one.data) for one in messages if isinstance(one, PutChunk)]
             return replies
 
         self.peers.send_series = count

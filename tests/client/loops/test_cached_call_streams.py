@@ -15,7 +15,7 @@ from map_reduce.errors import JobCancelledError, MapError
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.testing import ChaosCluster
@@ -43,7 +43,7 @@ class CachedRun:
 
     def find_stored(self):
         reader = CallResultReader(self.session.cache, self.key)
-        found = [reader.find([AnswerKey(digest, b"")])[0] for digest in self.digests]
+        found = [reader.find([CallResultKey(digest, b"")])[0] for digest in self.digests]
         reader.close()
         return {number: pickle.loads(one.pickled) for number, one in enumerate(found) if one}
 

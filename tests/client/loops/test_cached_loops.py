@@ -17,7 +17,7 @@ from map_reduce.client.loops.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey, StoredAnswer
+from map_reduce.messages.call_cache import SCRIPT_PREFIX, CachedCallResult, CallResultKey
 
 
 @dataclass(frozen=True)
@@ -140,8 +140,8 @@ def test_long_loop_with_duplicate_items_suggests_dedupe_once(server, cached, mon
 
 def test_lookup_skips_references_to_missing_cached_results():
     rows = {
-        SCRIPT_PREFIX + bytes(16): [StoredAnswer(n, bytes([n]), {}, False, ()) for n in (1, 2)],
-        b"\2": [StoredAnswer(3, pickle.dumps("paid"), {}, False, ())],
+        SCRIPT_PREFIX + bytes(16): [CachedCallResult(n, bytes([n]), {}, False, ()) for n in (1, 2)],
+        b"\2": [CachedCallResult(3, pickle.dumps("paid"), {}, False, ())],
     }
 
     def find(keys):
@@ -149,7 +149,7 @@ def test_lookup_skips_references_to_missing_cached_results():
         return [next(iter(some), None) for some in usable]
 
     lookup = CallResultLookup(find, ItemDigester(with_code=True), (), pickle.loads)
-    questions = [CacheQuery(AnswerKey(SCRIPT_PREFIX + bytes(16), b""), [])]
+    questions = [CacheQuery(CallResultKey(SCRIPT_PREFIX + bytes(16), b""), [])]
     assert lookup.look_up(questions)[0].result == "paid"
     del rows[b"\2"]
     assert lookup.look_up(questions) == [None]

@@ -15,7 +15,7 @@ from map_reduce.client.loops.driver import RunUpdate
 from map_reduce.client.loops.feeder import ReusedResults
 from map_reduce.errors import InputTypeError
 from map_reduce.execution.calls.cached_results import CacheQuery, FoundCallResult
-from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.tally import EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
@@ -32,7 +32,7 @@ def make_cache(looked_up_max=None):
 
     return Mock(
         look_up=look_up,
-        build_query=lambda item, first: CacheQuery(AnswerKey(item.encode(), first), [item]),
+        build_query=lambda item, first: CacheQuery(CallResultKey(item.encode(), first), [item]),
         digest=lambda values: b"again " + values[0].encode(),
         tokens=("token",),
     )

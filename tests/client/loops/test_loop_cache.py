@@ -18,7 +18,7 @@ from map_reduce.execution.calls.outcomes import digest_origin
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.items import digest_builtin_item
-from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey
+from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
@@ -82,7 +82,7 @@ def test_script_digests_only_custom_items_and_ignores_code_with_a_version(fakes,
         new_digester.assert_called_with(with_code=version is None, with_all_tokens=True)
     for item, digest in [("a", digest_builtin_item(["a"])), (object(), SCRIPT_PREFIX + b"own")]:
         assert cache.build_query(item, 4) == (
-            AnswerKey(digest, digest_origin(Origin("", 4))),
+            CallResultKey(digest, digest_origin(Origin("", 4))),
             [item],
         )
     assert cache.tokens == ("a", "b", "c")

@@ -17,28 +17,33 @@ from map_reduce.client.loops.node_links import (
     RemoteLink,
 )
 from map_reduce.errors import NotListening, NotTrusted, Refused, Unreachable
-from map_reduce.messages.base import Busy, Done, No
-from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, LaneItem
+from map_reduce.messages.base import Busy, Done, Rejected
+from map_reduce.messages.call_streams import (
+    CallStreamItem,
+    CallStreamResults,
+    FeedCallStream,
+    ItemResult,
+)
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.loops import (
-    AttendLoop,
-    AwaitLoopAnswers,
+    AwaitLoopResultsCached,
     BatchEnded,
     BatchWithdrawn,
     DropData,
     EndLoop,
     GetLoopData,
     GetLoopEvents,
+    KeepLoopAlive,
     LinesPrinted,
     LinkCleared,
     LoopCapacity,
     LoopData,
     LoopEvents,
-    LoopOver,
-    OrderLoop,
+    LoopFinished,
     PutData,
+    SendLoopOrders,
     ShowLoop,
-    TakeLoopData,
+    UseCachedLoopData,
 )
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.splits import BlockRef, InlineItems
@@ -139,7 +144,7 @@ class Node:
 
     @property
     def orders(self):
-        return [[*one.orders] for one in self.requests if isinstance(one, OrderLoop)]
+        return [[*one.orders] for one in self.requests if isinstance(one, SendLoopOrders)]
 
 
 @pytest.fixture
@@ -152,7 +157,7 @@ def node(monkeypatch):
 
 
 def feed(*splits):
-    return FeedLane(ATTEMPT, tuple(map(LaneItem, splits)))
+    return FeedCallStream(ATTEMPT, tuple(map(CallStreamItem, splits)))
 
 
 def put(shared):
@@ -165,7 +170,10 @@ def test_messages_are_numbered_and_only_the_first_can_be_empty(node):
     link.flush()
     link.queue(STOP)
     link.flush()
-    assert node.requests == [OrderLoop(JOB_ID, LINK, 0, ()), OrderLoop(JOB_ID, LINK, 1, (STOP,))]
+    assert node.requests == [
+        SendLoopOrders(JOB_ID, LINK, 0, ()),
+        SendLoopOrders(JOB_ID, LINK, 1, (STOP,)),
+    ]
     assert node.listener.mock_calls == [call.record_capacity(link, CAPACITY)] * 2
 
 
@@ -235,7 +243,9 @@ def test_link_tracks_shortest_round_trip_and_latest_send_time(node):
     assert seen == [(0, 0), (3, 100), (2, 103), (2, 105)]
 
 
-@pytest.mark.parametrize("replies", [[Done()], [No("evicted")], []], ids=["taken", "gone", "none"])
+@pytest.mark.parametrize(
+    "replies", [[Done()], [Rejected("evicted")], []], ids=["taken", "gone", "none"]
+)
 def test_shared_data_is_sent_directly_unless_the_node_takes_the_upload(node, replies):
     shared = SharedBytes(b"large")
     shared.give = {MEMBER: "upload" if replies else None}.get
@@ -245,16 +255,16 @@ def test_shared_data_is_sent_directly_unless_the_node_takes_the_upload(node, rep
     link.queue(order)
     link.flush()
     assert node.orders == [[], [order] if replies == [Done()] else [put(shared), order]]
-    take = TakeLoopData(JOB_ID, LINK, 1, shared.name, "upload")
+    take = UseCachedLoopData(JOB_ID, LINK, 1, shared.name, "upload")
     assert node.requests[1:-1] == [take] * len(replies)
 
 
 def test_unexpected_responses_end_the_link_with_matching_errors(node):
     link = node.connect()
     for reply, kind, text in [
-        (LoopOver("cancelled by ada"), LoopCancelledError, "cancelled by ada"),
+        (LoopFinished("cancelled by ada"), LoopCancelledError, "cancelled by ada"),
         (NoJob(JOB_ID), Refused, "it was restarted"),
-        (No("disk full"), Refused, "disk full"),
+        (Rejected("disk full"), Refused, "disk full"),
         (Unreachable("gone"), Unreachable, "gone"),
         (LinkCleared(((ATTEMPT, 2),)), LinkClearedError, "it lost its connection to this script"),
     ]:
@@ -281,13 +291,13 @@ def test_local_link_acknowledges_events_and_fetches_until_there_are_none(node):
 def test_stored_results_are_downloaded_in_ranges(node, monkeypatch):
     def make_events(part):
         output = MapOutput("out", (), Counts(wall_s=2), kept=KeptOutput(part))
-        answers = (ItemAnswer(4, output), ItemAnswer(5, b"small", stored_id=9))
+        answers = (ItemResult(4, output), ItemResult(5, b"small", stored_id=9))
         return [
             BatchEnded(ATTEMPT, output),
             BatchEnded(ATTEMPT, MapOutput("empty", (), Counts())),
             BatchEnded(ATTEMPT, "failed"),
             BatchProgressed(ATTEMPT, 6, part),
-            LaneAnswers(ATTEMPT, answers, given_back=(8,)),
+            CallStreamResults(ATTEMPT, answers, returned=(8,)),
         ]
 
     monkeypatch.setattr(LocalLink, "_chunk_bytes", 2)
@@ -319,7 +329,7 @@ def test_cache_writes_are_confirmed_only_by_done_before_the_deadline(node):
         node.replies = [*replies]
         node.requests.clear()
         assert link.await_cache_writes(node.clock.now_s + 3) is (Done() in replies)
-        assert node.requests == [AwaitLoopAnswers(JOB_ID)] * len(replies)
+        assert node.requests == [AwaitLoopResultsCached(JOB_ID)] * len(replies)
 
 
 def test_remote_link_sends_after_each_flush_and_stops_after_close(node):
@@ -361,7 +371,7 @@ def test_timeout_doubles_only_after_it_expires_and_a_response_ends_the_silence(n
     with pytest.raises(Blocked):
         node.run_sender()
     assert node.timeouts == [5, 5, 10, 20, 40, 80, 120, 120]
-    assert set(node.requests) == {OrderLoop(JOB_ID, LINK, 0, ())}
+    assert set(node.requests) == {SendLoopOrders(JOB_ID, LINK, 0, ())}
     assert not link.is_silent
 
 
@@ -390,7 +400,8 @@ def test_closed_link_neither_retries_nor_waits_for_a_silent_node(node):
 
 
 @pytest.mark.parametrize(
-    ("is_renewed", "first_hold_s", "last"), [(True, 10, LoopOver("x")), (False, 0, NoJob(JOB_ID))]
+    ("is_renewed", "first_hold_s", "last"),
+    [(True, 10, LoopFinished("x")), (False, 0, NoJob(JOB_ID))],
 )
 def test_remote_link_polls_while_it_holds_a_keep_alive(node, is_renewed, first_hold_s, last):
     request = node.keep_alive.return_value
@@ -401,6 +412,8 @@ def test_remote_link_polls_while_it_holds_a_keep_alive(node, is_renewed, first_h
     assert [poll.hold_s for poll in node.requests] == [first_hold_s, 10, 10]
     node.listener.record_events.assert_called_once_with(link, [EVENT])
     node.listener.record_end.assert_called_once()
-    node.keep_alive.assert_called_once_with(node, MEMBER, AttendLoop(JOB_ID, LINK, CUT_OFF_S_MAX))
-    awaited = [call.await_response()] if isinstance(last, LoopOver) else []
+    node.keep_alive.assert_called_once_with(
+        node, MEMBER, KeepLoopAlive(JOB_ID, LINK, CUT_OFF_S_MAX)
+    )
+    awaited = [call.await_response()] if isinstance(last, LoopFinished) else []
     assert request.mock_calls == [call.renew()] * 3 + awaited + [call.drop()]

@@ -21,12 +21,12 @@ from map_reduce.messages import (
     BlockRef,
     CompareArc,
     EndedJob,
+    FindMissingBlocks,
     FindSuccessor,
     GetArcs,
     Message,
-    No,
+    Rejected,
     Route,
-    WhichMissing,
 )
 from map_reduce.messages.identifiers import (
     Address,
@@ -111,7 +111,7 @@ class World:
                 return handle_compare_arc(self.inventory(peer), ask.message)
             case GetArcs():
                 return handle_get_arcs(self.inventory(peer), ask.message)
-            case WhichMissing():
+            case FindMissingBlocks():
                 surplus, inventory = self.surplus[peer], self.inventory(peer)
                 return handle_which_missing(inventory, self.deletions[peer], surplus, ask.message)
             case FindSuccessor(target):
@@ -119,7 +119,7 @@ class World:
                 if owner == peer:
                     return Route(True, (peer, *(m for m in self.behind(peer) if m != peer)))
                 return Route(False, (owner,))
-        return No("what is that?")
+        return Rejected("what is that?")
 
     def perform(self, procedure: Procedure[T]) -> T:
         return perform(procedure, self.ask)

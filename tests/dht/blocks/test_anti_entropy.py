@@ -12,7 +12,7 @@ from map_reduce.dht.blocks.handoff import query_missing
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import ProtocolError, Refused
-from map_reduce.messages import ArcBlocks, ArcParts, BlockRef, CompareArc, Done, MissingBlocks
+from map_reduce.messages import ArcBlocks, BlockRef, CompareArc, Done, MissingBlocks, SubarcDigests
 from map_reduce.messages.identifiers import RING_SIZE, Identifier, identifier_of, in_arc
 
 places = st.one_of(
@@ -152,9 +152,9 @@ def test_same_name_with_different_content_is_not_reported_as_difference():
     ("reply", "error"),
     [
         (Done(), Refused),
-        (ArcParts(()), ProtocolError),
-        (ArcParts((b"a",)), ProtocolError),
-        (ArcParts((b"a",) * 257), ProtocolError),
+        (SubarcDigests(()), ProtocolError),
+        (SubarcDigests((b"a",)), ProtocolError),
+        (SubarcDigests((b"a",) * 257), ProtocolError),
     ],
 )
 def test_invalid_comparison_response_raises_error(reply, error):
@@ -165,7 +165,9 @@ def test_invalid_comparison_response_raises_error(reply, error):
 def test_comparison_is_aborted_if_peer_always_differs(monkeypatch):
     monkeypatch.setattr("map_reduce.dht.blocks.anti_entropy.ASKS_MAX", 50)
     with pytest.raises(ProtocolError, match="did not finish"):
-        perform(compare_arc(PEER, EVERYTHING, Inventory(MANY)), lambda ask: ArcParts((b"a",) * 2))
+        perform(
+            compare_arc(PEER, EVERYTHING, Inventory(MANY)), lambda ask: SubarcDigests((b"a",) * 2)
+        )
 
 
 def test_invalid_or_out_of_range_blocks_in_response_are_ignored():

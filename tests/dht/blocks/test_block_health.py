@@ -13,7 +13,7 @@ from map_reduce.dht.blocks import health as blocks_health
 from map_reduce.dht.blocks.health import count_block_copies, handle_get_arcs
 from map_reduce.dht.blocks.inventory import Inventory
 from map_reduce.dht.transport.peers import perform
-from map_reduce.messages import ArcEnds, CompareArc, GetArcs, No, identifier_bytes
+from map_reduce.messages import ArcBounds, CompareArc, GetArcs, Rejected, identifier_bytes
 from map_reduce.messages.base import ClientRequest
 from map_reduce.messages.identifiers import identifier_of
 
@@ -127,10 +127,10 @@ def test_unresponsive_member_counts_as_holding_no_blocks():
 
 
 @pytest.mark.parametrize(
-    "arcs", [(ArcEnds(b"short", bytes(20)),), (ArcEnds(bytes(20), bytes(20)),) * 257]
+    "arcs", [(ArcBounds(b"short", bytes(20)),), (ArcBounds(bytes(20), bytes(20)),) * 257]
 )
 def test_invalid_arc_summary_request_is_rejected(arcs):
-    assert isinstance(handle_get_arcs(Inventory(), GetArcs(arcs)), No)
+    assert isinstance(handle_get_arcs(Inventory(), GetArcs(arcs)), Rejected)
 
 
 def test_health_check_uses_only_requests_allowed_for_clients():

@@ -17,18 +17,18 @@ from map_reduce.errors import (
     Unreachable,
 )
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
     Busy,
+    ChunkStored,
     DamagedBlock,
     Done,
-    GetPiece,
-    No,
+    GetChunk,
     NoBlock,
-    Piece,
-    PieceStored,
     Ping,
     Pong,
-    PutPiece,
+    PutChunk,
+    Rejected,
 )
 from map_reduce.messages.identifiers import Address, Member, digest_of
 
@@ -107,12 +107,12 @@ class Ring:
             self.told.append(member)
             return Done()
         if nature in ("refuses", "busy", "nonsense"):
-            return {"refuses": No("no room"), "busy": Busy(), "nonsense": Done()}[nature]
-        if isinstance(message, PutPiece):
+            return {"refuses": Rejected("no room"), "busy": Busy(), "nonsense": Done()}[nature]
+        if isinstance(message, PutChunk):
             assert message.offset == len(self.got[member])
             self.got[member] += message.data
-            return PieceStored(len(self.got[member]) == message.ref.size_bytes)
-        assert isinstance(message, GetPiece)
+            return ChunkStored(len(self.got[member]) == message.ref.size_bytes)
+        assert isinstance(message, GetChunk)
         self.asked.append(member)
         if nature == "lacks it":
             return NoBlock(message.name)
@@ -121,7 +121,7 @@ class Ring:
             content = bytes(byte ^ 1 for byte in content)
         if nature == "short":
             content = content[:-1]
-        return Piece(content[message.offset :][: message.length_bytes], len(content))
+        return BlockChunk(content[message.offset :][: message.length_bytes], len(content))
 
 
 TAKES = {"sound", "lacks it", "damaged", "short"}
@@ -174,7 +174,7 @@ def test_unresponsive_member_is_only_pinged_if_block_has_enough_copies():
         return ring.carry_out(effect)
 
     perform(store(block(b"hello"), ring.line, replicas=3, me=me, silent=[silent]), carry_out)
-    assert asked == [(one.address, PutPiece), (silent.address, Ping)]
+    assert asked == [(one.address, PutChunk), (silent.address, Ping)]
     assert ring.here == b"hello"
 
 

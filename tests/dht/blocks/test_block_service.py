@@ -14,15 +14,15 @@ from map_reduce.dht.blocks.tiered_store import TieredBlockStore
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
-    GetPiece,
+    ChunkStored,
+    GetChunk,
     Message,
-    No,
     NoBlock,
-    Piece,
-    PieceStored,
     Ping,
-    PutPiece,
+    PutChunk,
+    Rejected,
     Request,
 )
 from map_reduce.messages.identifiers import CHUNK_BYTES, UNCHECKED, Address, Member, digest_of
@@ -51,14 +51,14 @@ class Replicas:
         if peer in self.dead:
             raise Unreachable(f"{peer} does not answer")
         match request.body:
-            case PutPiece(ref, offset, data, begins):
+            case PutChunk(ref, offset, data, begins):
                 if peer in self.full:
-                    return No("the disk is full")
+                    return Rejected("the disk is full")
                 self.begun += [peer] * begins
-                return PieceStored(self.stores[peer].put_chunk(ref, offset, data))
-            case GetPiece(name, offset, length_bytes):
+                return ChunkStored(self.stores[peer].put_chunk(ref, offset, data))
+            case GetChunk(name, offset, length_bytes):
                 try:
-                    return Piece(*self.stores[peer].read(name, offset, length_bytes))
+                    return BlockChunk(*self.stores[peer].read(name, offset, length_bytes))
                 except BlockMissingError:
                     return NoBlock(name)
 
@@ -111,9 +111,9 @@ def test_client_transfers_large_block_in_groups_of_limited_size(replicas, monkey
 
 def test_upload_to_node_stops_after_node_rejects_block(blocks, replicas):
     replicas.full = {member.address for member in MEMBERS[:3]}
-    with pytest.raises(ClusterError, match=r"job/0 .*2 of 5.*refused PutPiece: the disk is full"):
+    with pytest.raises(ClusterError, match=r"job/0 .*2 of 5.*refused PutChunk: the disk is full"):
         blocks.put_all(some_blocks(3))
-    assert [replicas.asked.count((at.address, PutPiece)) for at in MEMBERS[:5]] == [1, 1, 1, 3, 3]
+    assert [replicas.asked.count((at.address, PutChunk)) for at in MEMBERS[:5]] == [1, 1, 1, 3, 3]
 
 
 def test_put_all_uploads_to_all_replicas_concurrently(blocks, replicas, monkeypatch):
@@ -177,7 +177,7 @@ def test_unresponsive_node_is_sent_no_further_chunk_requests(blocks, replicas):
     assert [kind for peer, kind in replicas.asked if peer == frozen] == [Ping]
     replicas.asked.clear()
     assert blocks.get(ref) == b"hello"
-    assert replicas.asked == [(second, GetPiece)]
+    assert replicas.asked == [(second, GetChunk)]
 
 
 def test_first_copy_is_reported_before_other_nodes_receive_block(blocks, replicas):

@@ -8,7 +8,7 @@ from map_reduce.dht.blocks.disk_store import DiskBlockStore
 from map_reduce.dht.blocks.service import RingBlocks
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import BlockMissingError
-from map_reduce.messages import BlockRef, DamagedBlock, Done, GetPiece, NoBlock, Piece
+from map_reduce.messages import BlockChunk, BlockRef, DamagedBlock, Done, GetChunk, NoBlock
 from map_reduce.messages.identifiers import Address, Member, digest_of
 
 MEMBERS = tuple(Member(Address("n", port), 1) for port in range(1, 9))
@@ -25,11 +25,11 @@ class Copies:
 
     def call(self, peer, request, timeout_s):
         match request.body:
-            case GetPiece(_, offset, length_bytes):
+            case GetChunk(_, offset, length_bytes):
                 if peer not in self.held:
                     return NoBlock(REF.name)
                 content = self.held[peer]
-                return Piece(content[offset : offset + length_bytes], len(content))
+                return BlockChunk(content[offset : offset + length_bytes], len(content))
             case DamagedBlock(ref):
                 assert ref == REF
                 self.told.append(peer)

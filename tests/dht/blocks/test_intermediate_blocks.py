@@ -13,7 +13,7 @@ from map_reduce.dht.blocks.transfer import store
 from map_reduce.dht.transport import Ask
 from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Refused, Unreachable
-from map_reduce.messages import AttemptId, BlockRef, No, PieceStored, names
+from map_reduce.messages import AttemptId, BlockRef, ChunkStored, Rejected, names
 from map_reduce.messages.identifiers import Address, Member
 
 LINE = [Member(Address(f"n{number}", 1), 1) for number in range(7)]
@@ -24,7 +24,7 @@ REF = BlockRef(names.result(ATTEMPT, 2, intermediate=True), 1, b"")
 def holders_of(ref, members=7, me=None, full=(), silent=()):
     def execute(effect):
         if isinstance(effect, Ask):
-            return No("full") if effect.peer in full else PieceStored(True)
+            return Rejected("full") if effect.peer in full else ChunkStored(True)
         if isinstance(effect, AdoptBlock) and me in full:
             raise Refused("full")
         return b"x" if isinstance(effect, LoadPiece) else None

@@ -14,23 +14,23 @@ from map_reduce.dht.transport.effects import Sleep
 from map_reduce.dht.transport.peers import Peers, perform
 from map_reduce.errors import BlockMissingError, MapReduceError, Unreachable
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
     Busy,
+    ChunkStored,
     CompareArc,
     DamagedBlock,
     Done,
     EndedJob,
     EndJob,
+    FindMissingBlocks,
     FindSuccessor,
-    GetPiece,
+    GetChunk,
     MissingBlocks,
-    No,
     NoBlock,
-    Piece,
-    PieceStored,
-    PutPiece,
+    PutChunk,
+    Rejected,
     Route,
-    WhichMissing,
 )
 from map_reduce.messages.identifiers import (
     CHUNK_BYTES,
@@ -103,7 +103,7 @@ class Node:
     def answer(self, body):
         repair = self.repair
         match body:
-            case CompareArc() | WhichMissing() | DamagedBlock():
+            case CompareArc() | FindMissingBlocks() | DamagedBlock():
                 return repair.handle(body)
             case EndJob(job_id, blocks):
                 repair.ended(EndedJob(job_id, blocks))
@@ -112,16 +112,16 @@ class Node:
                 place = int.from_bytes(target, "big")
                 line = sorted(self.net.alive, key=lambda m: distance(place, m.identifier))
                 return Route(line[0] == self.me, tuple(line))
-            case PutPiece(ref, offset, data):
+            case PutChunk(ref, offset, data):
                 try:
-                    return repair.refuses(ref) or PieceStored(
+                    return repair.refuses(ref) or ChunkStored(
                         self.store.put_chunk(ref, offset, data)
                     )
                 except MapReduceError as error:
-                    return No(str(error))
-            case GetPiece(name, offset, length_bytes):
+                    return Rejected(str(error))
+            case GetChunk(name, offset, length_bytes):
                 try:
-                    return Piece(*self.store.read(name, offset, length_bytes))
+                    return BlockChunk(*self.store.read(name, offset, length_bytes))
                 except BlockMissingError:
                     return NoBlock(name)
 
@@ -246,7 +246,7 @@ def test_idle_ring_is_repaired_periodically(net):
 def test_missing_blocks_query_triggers_early_repair(net):
     net.look()
     net.asked.clear()
-    net[ME].answer(WhichMissing((block("a/input/0"),)))
+    net[ME].answer(FindMissingBlocks((block("a/input/0"),)))
     net.clock.seconds += 1.5
     net[ME].repair.step()
     assert net.count(CompareArc) == 2
@@ -291,38 +291,38 @@ def test_node_without_ring_position_sends_no_requests(net, place):
 def test_unresponsive_source_is_tried_once_per_pass(net):
     for number in range(50):
         net[SECOND].put(f"a/input/{number}")
-    net.replies[GetPiece] = None
+    net.replies[GetChunk] = None
     original = net.call
 
     def call(peer, request, timeout_s):
-        if isinstance(request.body, GetPiece):
+        if isinstance(request.body, GetChunk):
             net.asked.append((peer, request.body))
             raise Unreachable("silent")
         return original(peer, request, timeout_s)
 
     net.call = call
     net.look()
-    assert net.count(GetPiece) == 1
+    assert net.count(GetChunk) == 1
 
 
 def test_peer_that_rejects_blocks_is_skipped_for_rest_of_pass(net):
     for number in range(500):
         net[ME].put(f"a/input/{number}")
-    net.replies[PutPiece] = No("the disk is full")
+    net.replies[PutChunk] = Rejected("the disk is full")
     net.look()
-    assert net.count(PutPiece) <= 2
+    assert net.count(PutChunk) <= 2
 
 
 def test_persistent_repair_failure_is_reported_until_resolved(net):
     # Store enough blocks that this node owns some of them.
     for number in range(50):
         net[ME].put(f"a/input/{number}")
-    net.replies[PutPiece] = No("the disk is full")
+    net.replies[PutChunk] = Rejected("the disk is full")
     for looks in range(LATE_INTERVALS + 2):
         assert bool(net[ME].repair.describe_delay()) == (looks > LATE_INTERVALS)
         net.look()
     assert "the disk is full" in net[ME].repair.describe_delay()
-    del net.replies[PutPiece]
+    del net.replies[PutChunk]
     net.look()
     assert net[ME].repair.describe_delay() == ""
 
@@ -395,7 +395,7 @@ def test_node_learns_of_missed_job_deletion_during_repair(net):
         net.look(member)
     assert ("a", True) in net[SECOND].ended
     assert not any(net[member].store.refs() for member in MEMBERS)
-    assert net[ME].answer(PutPiece(block("a/spec"), 0, b"hello")) == net[ME].repair.refuses(
+    assert net[ME].answer(PutChunk(block("a/spec"), 0, b"hello")) == net[ME].repair.refuses(
         block("a/spec")
     )
 
@@ -405,15 +405,15 @@ def test_repair_does_not_send_input_blocks_of_finished_job(net):
     net[SECOND].answer(EndJob("a", False))
     net.look()
     assert net[ME].ended == [("a", False)]
-    assert net.count(PutPiece) == 0
+    assert net.count(PutChunk) == 0
 
 
 def test_leaving_node_hands_off_blocks_and_rejects_repair_requests(net):
     refs = {net[ME].put(f"a/input/{number}") for number in range(10)}
     net[ME].repair.hand_over()
     assert set(net[SECOND].store.refs()) == set(net[THIRD].store.refs()) == refs
-    assert isinstance(net[ME].answer(WhichMissing(tuple(refs))), No)
-    assert isinstance(net[ME].answer(CompareArc(bytes(20), bytes(20), b"")), No)
+    assert isinstance(net[ME].answer(FindMissingBlocks(tuple(refs))), Rejected)
+    assert isinstance(net[ME].answer(CompareArc(bytes(20), bytes(20), b"")), Rejected)
 
 
 def test_leaving_node_does_not_hand_off_input_blocks_of_finished_job(net):
@@ -421,7 +421,7 @@ def test_leaving_node_does_not_hand_off_input_blocks_of_finished_job(net):
     net[SECOND].answer(EndJob("a", False))
     net[ME].repair.hand_over()
     assert net[ME].ended == [("a", False)]
-    assert net.count(PutPiece) == 0
+    assert net.count(PutChunk) == 0
 
 
 def test_only_node_of_ring_leaves_without_handoff(net):
@@ -436,8 +436,8 @@ def test_nodes_leaving_together_do_not_wait_for_each_other(net):
         net[member].put("a/input/0")
         net[member].repair._planner.leaving = True
     net[ME].repair.hand_over()
-    assert net.count(WhichMissing) <= 4
-    assert net.count(PutPiece) == 0
+    assert net.count(FindMissingBlocks) <= 4
+    assert net.count(PutChunk) == 0
 
 
 def test_handoff_stops_at_time_limit(net):
@@ -451,7 +451,7 @@ def test_handoff_stops_at_time_limit(net):
 def test_invalid_peer_responses_cause_no_block_loss(net):
     ref = net[ME].put("a/input/0")
     net.replies[CompareArc] = Busy()
-    net.replies[WhichMissing] = MissingBlocks((-1, 7), (), (), ())
+    net.replies[FindMissingBlocks] = MissingBlocks((-1, 7), (), (), ())
     net.look()
     net[ME].repair.hand_over()
     assert net[ME].store.refs() == (ref,)
@@ -484,7 +484,7 @@ def test_repair_stopped_while_throttled_fetches_no_more_blocks():
 
     net.clock.seconds += PACE.interval_s + 1
     perform(repair.steps(), carry_out)
-    assert net.count(GetPiece) == 1
+    assert net.count(GetChunk) == 1
 
 
 def test_repair_transfers_count_against_rate_limit(net, monkeypatch):
@@ -503,7 +503,7 @@ def test_stopped_repair_sends_and_logs_nothing(net, caplog):
     net[ME].answer(DamagedBlock(block("a/input/0")))
     net[ME].repair.stop()
     net.look()
-    assert net.count(PutPiece) == 0
+    assert net.count(PutChunk) == 0
     assert not caplog.records
 
 
@@ -552,13 +552,13 @@ def test_blocks_received_during_handoff_are_handed_off_or_rejected(net, puts):
         number = next(numbers, None)
         if number is not None:
             ref = block(f"a/input/{number}")
-            if isinstance(net[ME].answer(PutPiece(ref, 0, b"hello")), PieceStored):
+            if isinstance(net[ME].answer(PutChunk(ref, 0, b"hello")), ChunkStored):
                 kept.append(ref)
         return original(peer, request, timeout_s)
 
     net.call = call
     net[ME].repair.hand_over()
-    assert isinstance(net[ME].answer(PutPiece(block("a/input/last"), 0, b"hello")), No)
+    assert isinstance(net[ME].answer(PutChunk(block("a/input/last"), 0, b"hello")), Rejected)
     assert kept
     # If blocks keep arriving, the handoff eventually stops before it is complete.
     if puts < 1000:

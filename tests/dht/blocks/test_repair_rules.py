@@ -9,7 +9,7 @@ from map_reduce.dht.blocks.deletions import DELETION_KEPT_S, DeletedJobs
 from map_reduce.dht.blocks.handoff import handle_which_missing, plan_leave, plan_misplaced_blocks
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.transport.peers import perform
-from map_reduce.messages import EndedJob, MissingBlocks, WhichMissing
+from map_reduce.messages import EndedJob, FindMissingBlocks, MissingBlocks
 from map_reduce.messages.identifiers import identifier_of
 
 BLOCKS = [block(f"job/input/{number}") for number in range(30)]
@@ -116,7 +116,7 @@ def test_deleted_blocks_do_not_count_as_missing():
     deletions.record(EndedJob("gone", True))
     here, gone, lacking = block("a/spec"), block("gone/spec"), block("b/spec")
     other, marked = block("a/spec", b"another put"), block("a/result/0.0")
-    question = WhichMissing((here, gone, lacking, other, marked))
+    question = FindMissingBlocks((here, gone, lacking, other, marked))
     reply = handle_which_missing(Inventory([here, marked]), deletions, {marked.name}, question)
     assert reply == MissingBlocks((2,), (3,), (4,), (EndedJob("gone", True),))
 

@@ -10,7 +10,7 @@ from repair_world import block, members
 from map_reduce.dht.blocks.deletions import DeletedJobs
 from map_reduce.dht.blocks.handoff import handle_which_missing, plan_misplaced_blocks
 from map_reduce.dht.blocks.inventory import Inventory
-from map_reduce.messages import FindSuccessor, Route, WhichMissing
+from map_reduce.messages import FindMissingBlocks, FindSuccessor, Route
 from map_reduce.messages.identifiers import Identifier, distance, identifier_of
 
 REF = block("job/input/0")
@@ -43,7 +43,7 @@ class Stray:
             case FindSuccessor():
                 owns = peer.me == self.group[0]
                 self.reply = Route(owns, self.group if owns else self.group[:1])
-            case WhichMissing():
+            case FindMissingBlocks():
                 self.reply = handle_which_missing(
                     peer.inventory, peer.deletions, peer.surplus, ask.message
                 )

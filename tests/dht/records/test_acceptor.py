@@ -4,16 +4,16 @@ import pytest
 from register_cluster import member, replica
 
 from map_reduce.dht.records.paxos import Acceptor, Held, Persist, Reply
-from map_reduce.messages import No, Ping
+from map_reduce.messages import Ping, Rejected
 from map_reduce.messages.records import (
     NO_BALLOT,
     AcceptRecord,
     Ballot,
     GetRecord,
+    LastAccepted,
     PrepareRecord,
     RecordAccepted,
     RecordConflict,
-    RecordHeld,
     RecordState,
 )
 
@@ -40,7 +40,7 @@ def accept(number, state=STATE):
 
 def test_promise_is_persisted_before_reply(acceptor):
     held = Held("r", ballot(1))
-    assert acceptor.handle(prepare(1)) == (Persist(held), Reply(RecordHeld(NO_BALLOT, None)))
+    assert acceptor.handle(prepare(1)) == (Persist(held), Reply(LastAccepted(NO_BALLOT, None)))
 
 
 def test_accepted_value_is_persisted_before_reply(acceptor):
@@ -61,7 +61,7 @@ def test_ballots_are_ordered_by_epoch_then_number_then_proposer(acceptor):
     acceptor.handle(prepare(1, epoch=1, of=2))
     assert isinstance(acceptor.handle(prepare(99))[-1].message, RecordConflict)
     assert isinstance(acceptor.handle(prepare(1, epoch=1))[-1].message, RecordConflict)
-    assert isinstance(acceptor.handle(prepare(1, epoch=1, of=3))[-1].message, RecordHeld)
+    assert isinstance(acceptor.handle(prepare(1, epoch=1, of=3))[-1].message, LastAccepted)
 
 
 def test_duplicate_request_gets_same_reply_without_write(acceptor):
@@ -73,27 +73,27 @@ def test_duplicate_request_gets_same_reply_without_write(acceptor):
 
 def test_promise_includes_accepted_state(acceptor):
     acceptor.handle(accept(1))
-    reported = RecordHeld(ballot(1), STATE)
+    reported = LastAccepted(ballot(1), STATE)
     assert acceptor.handle(prepare(2))[-1] == Reply(reported)
     assert acceptor.handle(GetRecord("r", ME.identity)) == (Reply(reported),)
 
 
 def test_read_does_not_change_acceptor_state(acceptor):
-    assert acceptor.handle(GetRecord("r", ME.identity)) == (Reply(RecordHeld(NO_BALLOT, None)),)
+    assert acceptor.handle(GetRecord("r", ME.identity)) == (Reply(LastAccepted(NO_BALLOT, None)),)
     assert acceptor.held("r") == Held("r")
 
 
 def test_promise_for_one_record_does_not_affect_other_records(acceptor):
     acceptor.handle(prepare(9))
     other = PrepareRecord("other", ME.identity, ballot(1))
-    assert isinstance(acceptor.handle(other)[-1].message, RecordHeld)
+    assert isinstance(acceptor.handle(other)[-1].message, LastAccepted)
 
 
 @pytest.mark.parametrize("request_of", [prepare, accept])
 def test_request_for_different_replica_identity_is_rejected(acceptor, request_of):
     old = type(request_of(1))("r", 76, *list(_fields(request_of(1)))[2:])
     (reply,) = acceptor.handle(old)
-    assert isinstance(reply.message, No)
+    assert isinstance(reply.message, Rejected)
     assert acceptor.held("r") == Held("r")
 
 

@@ -13,7 +13,7 @@ from waiting import eventually
 from map_reduce.dht.records.parallel import ParallelRequester
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.dht.transport.pyro import PyroTransport
-from map_reduce.messages import Message, No, Ping, Request
+from map_reduce.messages import Message, Ping, Rejected, Request
 from map_reduce.messages.identifiers import Address, Member
 
 ANYWHERE = Address("127.0.0.1", 0)
@@ -32,7 +32,7 @@ class Answering:
 
     def _answer(self, request: Request) -> Message:
         self.may_answer.wait(WAIT_S)
-        return No(str(self.number))
+        return Rejected(str(self.number))
 
     def connections(self) -> int:
         return sum(
@@ -60,7 +60,9 @@ class Asker:
         """Ping all nodes, and return the numbers of those that replied."""
         messages = {Member(node.address, 1): Ping() for node in self.nodes}
         replies = self.parallel.ask(messages, within_s, lambda replies: len(replies) >= enough)
-        return sorted(int(reply.reason) for reply in replies.values() if isinstance(reply, No))
+        return sorted(
+            int(reply.reason) for reply in replies.values() if isinstance(reply, Rejected)
+        )
 
     def close(self) -> None:
         for node in self.nodes:

@@ -5,7 +5,7 @@ from register_cluster import Cluster, proposer, replica
 
 from map_reduce.dht.records.paxos import Acceptor, ChangeOutcome
 from map_reduce.errors import Refused, Undecided, Unreachable
-from map_reduce.messages import No
+from map_reduce.messages import Rejected
 from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord, RecordState, Replica
 from simulation.records.mutants import SkipsIdentityWrite
 
@@ -328,7 +328,7 @@ def test_replica_that_lost_its_disk_rejects_requests_and_can_be_replaced():
     reborn = Replica(cluster.replicas[0].address, 1234)
     cluster.acceptors[cluster.replicas[0]] = cluster.acceptors[reborn] = Acceptor(reborn)
     answer = cluster.answer(cluster.replicas[0], GetRecord(cluster.record.name, 1))
-    assert isinstance(answer, No)
+    assert isinstance(answer, Rejected)
     members = (reborn, *cluster.replicas[1:])
     state = cluster.run(p.reconfigure(cluster.record, members))
     assert state.configs == (members,)

@@ -13,32 +13,32 @@ from map_reduce.messages.records import (
     Ballot,
     GetRecord,
     GetReplica,
+    LastAccepted,
     ListRecords,
     PrepareRecord,
     RecordAccepted,
-    RecordBuried,
     RecordConflict,
-    RecordHeld,
-    RecordLine,
-    RecordLines,
     RecordState,
-    ReplicaIs,
+    RecordSummaries,
+    RecordSummary,
+    RecordTombstoned,
+    ReplicaInfo,
 )
 
 BALLOT = Ballot(2, 3, member(1))
 STATE = RecordState(b"\x00v", ((replica(1, 2**63 - 1),), (replica(2),)), 1, 4, (BALLOT,))
 SAMPLES = [
     GetReplica(),
-    ReplicaIs(replica(1, 2**63 - 1)),
+    ReplicaInfo(replica(1, 2**63 - 1)),
     ListRecords("name"),
-    RecordLines(replica(1), (RecordLine("name", 2, STATE.configs),), True),
+    RecordSummaries(replica(1), (RecordSummary("name", 2, STATE.configs),), True),
     GetRecord("name/shard", 2**63 - 1),
     PrepareRecord("name", 1, BALLOT),
     AcceptRecord("name", 1, BALLOT, STATE),
-    RecordHeld(BALLOT, STATE),
-    RecordHeld(NO_BALLOT, None),
+    LastAccepted(BALLOT, STATE),
+    LastAccepted(NO_BALLOT, None),
     RecordAccepted(),
-    RecordBuried(),
+    RecordTombstoned(),
     RecordConflict(BALLOT),
 ]
 

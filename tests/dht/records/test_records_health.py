@@ -17,8 +17,8 @@ from map_reduce.messages.records import (
     NO_BALLOT,
     Ballot,
     ListRecords,
-    RecordLines,
     RecordState,
+    RecordSummaries,
     Replica,
 )
 
@@ -133,7 +133,7 @@ def test_paginated_listing_returns_all_records(names, size):
     try:
         while True:
             reply = handle_list_records(REPLICAS[0], records, ListRecords(after))
-            assert isinstance(reply, RecordLines)
+            assert isinstance(reply, RecordSummaries)
             assert len(reply.lines) <= size
             found += [line.name for line in reply.lines]
             if not reply.more:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.dht.ring.failure_detector import FailureDetector
-from map_reduce.messages import Account
+from map_reduce.messages import WitnessReport
 from map_reduce.messages.identifiers import Address, Member
 
 PEER, *OTHERS = (Member(Address("peer", port), 5) for port in range(1, 9))
@@ -33,7 +33,7 @@ class Times:
     ) -> None:
         failing = ago_s is None
         self.detector.record_witness_report(
-            by, Account(PEER, ago_s, failing=failing, refused=refused, ended=False)
+            by, WitnessReport(PEER, ago_s, failing=failing, refused=refused, ended=False)
         )
 
 
@@ -131,7 +131,7 @@ def test_witness_clock_drift_does_not_revive_dead_peer() -> None:
         times.silent(1)
         for other in OTHERS[:2]:
             ago_s = 0.96 * second
-            account = Account(PEER, ago_s, failing=True, refused=False, ended=False)
+            account = WitnessReport(PEER, ago_s, failing=True, refused=False, ended=False)
             times.detector.record_witness_report(other, account)
     assert times.detector.dead(PEER)
 
@@ -141,7 +141,7 @@ def test_witness_can_withdraw_confirmation() -> None:
     times.silent(1)
     for other in OTHERS[:2]:
         times.record_witness_report(other)
-    knows_nothing = Account(PEER, None, failing=False, refused=False, ended=False)
+    knows_nothing = WitnessReport(PEER, None, failing=False, refused=False, ended=False)
     times.detector.record_witness_report(OTHERS[0], knows_nothing)
     times.silent(20)
     assert not times.detector.dead(PEER)
@@ -195,7 +195,7 @@ def test_timeout_grows_with_ring_size() -> None:
     many.failed(PEER)
     for other in OTHERS[:2]:
         many.record_witness_report(
-            other, Account(PEER, None, failing=True, refused=False, ended=False)
+            other, WitnessReport(PEER, None, failing=True, refused=False, ended=False)
         )
     assert few.detector.patience_s(PEER) == 10
     assert many.patience_s(PEER) == pytest.approx(23.0, abs=0.1)
@@ -204,7 +204,7 @@ def test_timeout_grows_with_ring_size() -> None:
 def test_exit_report_does_not_apply_to_newer_incarnation() -> None:
     times = Times(members=4)
     times.detector.record_witness_report(
-        OTHERS[0], Account(PEER, 3.0, failing=False, refused=False, ended=True)
+        OTHERS[0], WitnessReport(PEER, 3.0, failing=False, refused=False, ended=True)
     )
     assert times.detector.ended(PEER)
     assert not times.detector.ended(Member(PEER.address, PEER.incarnation + 1))
@@ -225,12 +225,16 @@ def test_timeout_restarts_when_peer_refutes_its_death() -> None:
 def test_witness_report_includes_only_direct_contact() -> None:
     times = Times(members=4)
     other = OTHERS[0]
-    assert times.detector.get_witness_report(other) == Account(other, None, False, False, False)
+    assert times.detector.get_witness_report(other) == WitnessReport(
+        other, None, False, False, False
+    )
     times.detector.record_alive(other)
     times.now += 2
     times.detector.tick()
-    assert times.detector.get_witness_report(other) == Account(other, 2.0, False, False, False)
+    assert times.detector.get_witness_report(other) == WitnessReport(
+        other, 2.0, False, False, False
+    )
     times.record_witness_report(PEER, ago_s=0.0)
     assert times.detector.get_witness_report(PEER).ago_s is None, "hearsay is not passed on"
     times.detector.failed(other, refused=True)
-    assert times.detector.get_witness_report(other) == Account(other, 2.0, True, True, False)
+    assert times.detector.get_witness_report(other) == WitnessReport(other, 2.0, True, True, False)

@@ -13,7 +13,7 @@ from map_reduce.dht.ring.lookup import ASKS_MAX, LISTED_FAILURES_MAX, lookup
 from map_reduce.dht.transport import Ask
 from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Unreachable
-from map_reduce.messages import Message, No, Route
+from map_reduce.messages import Message, Rejected, Route
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from simulation.ring.world import in_ring_order
 
@@ -159,7 +159,7 @@ def test_lookup_terminates_despite_endless_bogus_routes() -> None:
 
 def test_non_route_reply_counts_as_failure() -> None:
     with pytest.raises(Unreachable, match="not today"):
-        perform(lookup(Identifier(7), [Address("a", 1)]), lambda _: No("not today"))
+        perform(lookup(Identifier(7), [Address("a", 1)]), lambda _: Rejected("not today"))
 
 
 def test_lookup_error_truncates_long_list_of_failed_members() -> None:

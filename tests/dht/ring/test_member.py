@@ -10,7 +10,7 @@ from map_reduce.dht.ring.member import MemberStatus
 from map_reduce.dht.transport import Ask
 from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Refused, Unreachable
-from map_reduce.messages import Busy, Done, GetNeighbours, Neighbours, No, Notify, Ping, Pong
+from map_reduce.messages import Busy, Done, GetNeighbours, Neighbours, Notify, Ping, Pong, Rejected
 from map_reduce.messages.identifiers import Address
 from simulation.ring.world import in_ring_order
 
@@ -84,7 +84,7 @@ def test_member_responds_to_pings_while_stabilizing() -> None:
 def test_node_outside_ring_has_no_neighbours_and_rejects_notify() -> None:
     member = SmallRing().new(A)
     assert member.handle(GetNeighbours()) == Neighbours(member.me, None, ())
-    assert isinstance(member.handle(Notify(SmallRing().new(B).me)), No)
+    assert isinstance(member.handle(Notify(SmallRing().new(B).me)), Rejected)
 
 
 def test_successor_is_dropped_only_after_being_declared_dead() -> None:
@@ -119,7 +119,7 @@ def test_ring_heals_quickly_after_graceful_leave() -> None:
 def test_notify_from_departed_member_is_rejected() -> None:
     ring = settled([A, B])
     perform(ring.up[B].leave(), ring.ask)
-    assert isinstance(ring.up[A].handle(Notify(ring.up[B].me)), No)
+    assert isinstance(ring.up[A].handle(Notify(ring.up[B].me)), Rejected)
 
 
 def test_survivor_of_two_member_ring_continues_alone() -> None:

@@ -13,14 +13,14 @@ from map_reduce.dht.transport.batching import ITEMS_MAX, SENDERS_MAX, BatchSende
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, ProtocolError, Unreachable
 from map_reduce.messages import (
-    Answers,
     AttemptId,
     Busy,
     CheckWork,
     Done,
     Functions,
-    No,
-    OrderAttempts,
+    OrderBatch,
+    Rejected,
+    ResponseBatch,
     StartAttempt,
     StopAttempt,
     TaskRules,
@@ -59,10 +59,10 @@ class Network:
             raise Unreachable(f"{peer} is dead")
         self.requests.append((peer, tasks))
         if self.unreadable & set(tasks):
-            return No("the request is invalid")
+            return Rejected("the request is invalid")
         answers = tuple(self.answers.get(task, Done()) for task in tasks)
         lost, self.lose = self.lose, 0
-        return Answers(answers[: len(answers) - lost])
+        return ResponseBatch(answers[: len(answers) - lost])
 
 
 class Heard:
@@ -107,7 +107,7 @@ def post(network):
 
 
 def post_of(network, handler=None):
-    return BatchSender(Peers(network, timeout_s=1, me=ME, handler=handler), OrderAttempts, "post")
+    return BatchSender(Peers(network, timeout_s=1, me=ME, handler=handler), OrderBatch, "post")
 
 
 def stop(task):
@@ -143,9 +143,9 @@ def test_batch_size_is_bounded(post, network, callbacks):
 
 
 def test_each_batched_message_gets_its_own_response(post, network, callbacks):
-    network.answers = {1: Busy(), 3: No("no")}
+    network.answers = {1: Busy(), 3: Rejected("no")}
     together(post, network, callbacks, 1, 2, 3)
-    assert callbacks.await_all(4) == [Done(), Busy(), Done(), No("no")]
+    assert callbacks.await_all(4) == [Done(), Busy(), Done(), Rejected("no")]
 
 
 def test_undecodable_message_does_not_fail_rest_of_batch(post, network, callbacks):
@@ -255,7 +255,7 @@ def test_handler_exception_affects_only_one_message_of_batch():
     def answer(task):
         return Done() if 1 // task else Busy()
 
-    first, fault, last = handle_each((1, 0, 2), answer).answers
+    first, fault, last = handle_each((1, 0, 2), answer).responses
     assert (first, last) == (Done(), Busy())
     assert "ZeroDivisionError" in fault.reason
 
@@ -341,7 +341,7 @@ def recording(call, received):
 
 
 def test_scheduler_receives_response_to_each_order(orders, network, scheduler_events):
-    network.answers = {1: Busy(), 2: No("no such thing")}
+    network.answers = {1: Busy(), 2: Rejected("no such thing")}
     for task in range(3):
         orders.start(start(task))
     orders.flush()

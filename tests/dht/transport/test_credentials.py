@@ -27,7 +27,7 @@ from map_reduce.dht.transport.credentials import (
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ConfigError, NotTrusted, Unreachable
-from map_reduce.messages import Done, Message, No, Notify, Request
+from map_reduce.messages import Done, Message, Notify, Rejected, Request
 from map_reduce.messages.identifiers import Address, Member
 
 ANYWHERE = Address("127.0.0.1", 0)
@@ -203,7 +203,7 @@ def test_ring_messages_require_node_certificate_for_sender_host(
     me = Member(Address("127.0.0.1", 9), 1)
     notify = Notify(me)
     refused = client.call(address, Request("", None, notify), WAIT_S)
-    assert isinstance(refused, No)
+    assert isinstance(refused, Rejected)
     assert "client bob" in refused.reason
     assert node.call(address, Request("", me, notify), WAIT_S) == Done()
     elsewhere = Request("", Member(Address("192.0.2.1", 9), 1), notify)

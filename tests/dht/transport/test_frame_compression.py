@@ -18,12 +18,12 @@ from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import (
+    BlockChunk,
     BlockRef,
-    GetPiece,
+    ChunkStored,
+    GetChunk,
     Message,
-    Piece,
-    PieceStored,
-    PutPiece,
+    PutChunk,
     Request,
     names,
 )
@@ -117,15 +117,15 @@ TEXT = b"what goes over a slow network, and deflates well; " * 5243  # 256 KiB
 
 
 def put_or_get(request: Request) -> Message:
-    if isinstance(request.body, PutPiece):
+    if isinstance(request.body, PutChunk):
         assert request.body.data == TEXT
-        return PieceStored(True)
-    return Piece(TEXT, len(TEXT))
+        return ChunkStored(True)
+    return BlockChunk(TEXT, len(TEXT))
 
 
 MESSAGES: dict[str, Message] = {
-    "put": PutPiece(BlockRef(names.input_block(64 * "a", 0), len(TEXT), digest_of(TEXT)), 0, TEXT),
-    "get": GetPiece("block", 0, len(TEXT)),
+    "put": PutChunk(BlockRef(names.input_block(64 * "a", 0), len(TEXT), digest_of(TEXT)), 0, TEXT),
+    "get": GetChunk("block", 0, len(TEXT)),
 }
 
 

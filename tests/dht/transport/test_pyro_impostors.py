@@ -32,7 +32,7 @@ from map_reduce.dht.transport import wire
 from map_reduce.dht.transport.channel import BODY_BYTES_MAX
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ProtocolError, Unreachable
-from map_reduce.messages import Done, Piece, Request
+from map_reduce.messages import BlockChunk, Done, Request
 
 
 def instead_of_a_greeting(answer: bytes, proves: bool) -> Callable[[socket.socket], None]:
@@ -160,7 +160,7 @@ def test_call_times_out_if_server_does_not_read(client: PyroTransport, impostor:
         release.wait(WAIT_S)
 
     address = impostor(behave)
-    body = Request("", None, Piece(bytes(4_000_000), 1))
+    body = Request("", None, BlockChunk(bytes(4_000_000), 1))
     with pytest.raises(Unreachable, match=r"within 0\.3 s"):
         client.call(address, body, 0.3)
     release.set()

@@ -11,12 +11,12 @@ from map_reduce.dht.transport import Handler
 from map_reduce.dht.transport.connection_pool import Connection
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import Unreachable
-from map_reduce.messages import BlockRef, Done, Message, No, Ping, PutPiece, Request
+from map_reduce.messages import BlockRef, Done, Message, Ping, PutChunk, Rejected, Request
 from map_reduce.messages.identifiers import CHUNK_BYTES, DIGEST_BYTES, Address
 
 WAIT_S = 30.0
 REF = BlockRef("a block", 4, bytes(DIGEST_BYTES))
-PIECES = [Request("", None, PutPiece(REF, offset, bytes(CHUNK_BYTES))) for offset in range(4)]
+PIECES = [Request("", None, PutChunk(REF, offset, bytes(CHUNK_BYTES))) for offset in range(4)]
 
 Transports = Callable[..., PyroTransport]
 
@@ -28,7 +28,7 @@ def serve(server: PyroTransport, handler: Handler) -> Address:
 
 
 def tell_offset(request: Request) -> Message:
-    return No(str(request.body.offset))
+    return Rejected(str(request.body.offset))
 
 
 def always(reply: Message) -> bool:
@@ -53,9 +53,9 @@ def test_series_pipelines_requests_with_separate_deadlines(
 
     note("post")
     note("read_reply")
-    pieces = [Request("", None, PutPiece(REF, offset, bytes(size))) for offset in range(4)]
+    pieces = [Request("", None, PutChunk(REF, offset, bytes(size))) for offset in range(4)]
     replies = transport().call_series(serve(transport(), tell_offset), pieces, always, WAIT_S)
-    assert replies == [No("0"), No("1"), No("2"), No("3")]
+    assert replies == [Rejected("0"), Rejected("1"), Rejected("2"), Rejected("3")]
     assert steps == [
         *["post"] * under_way,
         *["read_reply", "post"] * (4 - under_way),
@@ -67,8 +67,8 @@ def test_series_pipelines_requests_with_separate_deadlines(
 def test_aborted_series_leaves_no_unread_reply_on_connection(transport: Transports) -> None:
     client, address = transport(), serve(transport(), tell_offset)
     replies = client.call_series(address, PIECES, lambda reply: False, WAIT_S)
-    assert replies == [No("0"), No("1")]
-    assert client.call(address, PIECES[3], WAIT_S) == No("3")
+    assert replies == [Rejected("0"), Rejected("1")]
+    assert client.call(address, PIECES[3], WAIT_S) == Rejected("3")
 
 
 def test_series_is_retried_if_pooled_connection_drops(transport: Transports) -> None:
@@ -85,7 +85,7 @@ def test_series_is_retried_if_pooled_connection_drops(transport: Transports) -> 
 
     address = serve(server, cut_once)
     client.call(address, PIECES[3], WAIT_S)
-    assert client.call_series(address, PIECES[:2], always, WAIT_S) == [No("0"), No("1")]
+    assert client.call_series(address, PIECES[:2], always, WAIT_S) == [Rejected("0"), Rejected("1")]
     assert offsets == [3, 0, 0, 1]
 
 
@@ -117,7 +117,7 @@ def test_series_to_frozen_node_times_out(transport: Transports) -> None:
 
     address = serve(transport(), freeze)
     try:
-        with pytest.raises(Unreachable, match=r"no reply to PutPiece within 0\.1 s"):
+        with pytest.raises(Unreachable, match=r"no reply to PutChunk within 0\.1 s"):
             transport().call_series(address, PIECES, always, 0.1)
     finally:
         thawed.set()

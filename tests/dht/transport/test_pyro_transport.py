@@ -22,13 +22,13 @@ from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.dht.transport.pyro_server import ConnectionLimits
 from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreachable
-from map_reduce.messages import Done, GetPiece, Message, No, Ping, Request
+from map_reduce.messages import Done, GetChunk, Message, Ping, Rejected, Request
 from map_reduce.messages.identifiers import Address, Member
 
 WAIT_S = 30.0
 ANYWHERE = Address("127.0.0.1", 0)
 PING = Request("", None, Ping())
-PIECE = Request("", None, GetPiece("a block", 0, 1))
+PIECE = Request("", None, GetChunk("a block", 0, 1))
 
 Node = Callable[..., Address]
 Transports = Callable[..., PyroTransport]
@@ -46,7 +46,7 @@ def node(transport: Transports) -> Node:
     def make(reply: str, address: Address = ANYWHERE, **settings: Any) -> Address:
         made = transport(**settings)
         where = made.listen(address)
-        made.serve(lambda request: No(reply))
+        made.serve(lambda request: Rejected(reply))
         return where
 
     return make
@@ -64,8 +64,8 @@ def test_node_serves_on_any_loopback_address(client: PyroTransport, node: Node, 
     address = node("here", Address(host, 0))
     assert address.host == host
     assert address.port > 0
-    assert client.call(address, PING, WAIT_S) == No("here")
-    assert client.call(address, PIECE, WAIT_S) == No("here")
+    assert client.call(address, PING, WAIT_S) == Rejected("here")
+    assert client.call(address, PIECE, WAIT_S) == Rejected("here")
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "192.0.2.1", "::", "example.org"])
@@ -175,7 +175,7 @@ def test_bulk_port_is_rediscovered_if_reused_by_another_node(
     pool.drop_idle(plane.at(meant))
     pool.drop_idle(of_other.at(other))
     pool.remember(meant, BulkPlane(of_other.port, plane.instance))
-    assert client.call(meant, PIECE, WAIT_S) == No("meant")
+    assert client.call(meant, PIECE, WAIT_S) == Rejected("meant")
     assert pool.bulk_plane(meant) == plane
 
 
@@ -192,7 +192,7 @@ def test_bulk_port_is_rediscovered_after_timeout_on_stale_port(
     pool.remember(meant, BulkPlane(stranger.port, plane.instance))
     with pytest.raises(Unreachable):
         client.call(meant, PIECE, 0.1)
-    assert client.call(meant, PIECE, WAIT_S) == No("meant")
+    assert client.call(meant, PIECE, WAIT_S) == Rejected("meant")
 
 
 def test_connections_are_pooled_and_reused(client: PyroTransport, node: Node) -> None:
@@ -231,7 +231,7 @@ def test_node_closes_surplus_idle_connections_early(
     monkeypatch.setattr("map_reduce.dht.transport.connection_pool.SURPLUS_IDLE_S_MAX", 0.0)
     caller.call(addresses[-1], PING, WAIT_S)
     eventually(lambda: [*map(connection_threads, addresses)] == kept)
-    assert caller.call(addresses[0], PING, WAIT_S) == No("here")
+    assert caller.call(addresses[0], PING, WAIT_S) == Rejected("here")
 
 
 def test_connection_is_closed_after_idle_timeout(node: Node, transport: Transports) -> None:
@@ -247,7 +247,7 @@ def test_client_reconnects_after_peer_closes_idle_connection(
 ) -> None:
     address = node("here", limits=ConnectionLimits(idle_s_max=0.05))
     for request in (PING, PIECE, PING, PIECE):
-        assert client.call(address, request, WAIT_S) == No("here")
+        assert client.call(address, request, WAIT_S) == Rejected("here")
         eventually(lambda: connection_threads(address) == 0)
 
 
@@ -343,16 +343,16 @@ def test_pyro4_is_imported_only_by_pyro_transport() -> None:
 
 EXCHANGE = """
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages import BlockRef, Piece, Ping, PutPiece, Request
+from map_reduce.messages import BlockRef, BlockChunk, Ping, PutChunk, Request
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.dht.transport.credentials import Token
 server, client = PyroTransport(Token(bytes(32))), PyroTransport(Token(bytes(32)))
 address = server.listen(Address("127.0.0.1", 0))
-server.serve(lambda request: Piece(bytes(1 << 20), 1))
+server.serve(lambda request: BlockChunk(bytes(1 << 20), 1))
 def exchange():
-    for body in Ping(), PutPiece(BlockRef("b", 1, b""), 0, bytes(1 << 20)):
+    for body in Ping(), PutChunk(BlockRef("b", 1, b""), 0, bytes(1 << 20)):
         reply = client.call(address, Request("", None, body), 30)
-        assert reply == Piece(bytes(1 << 20), 1)
+        assert reply == BlockChunk(bytes(1 << 20), 1)
 """
 
 
@@ -417,7 +417,7 @@ def test_plain_pyro4_proxy_can_call_node(transport: Transports, tmp_path: Path) 
     """The proxy uses Pyro4's own TLS support, with our serializer registered in Pyro4."""
     server = transport(Certificates(make_folder(tmp_path / "node")))
     address = server.listen(ANYWHERE)
-    server.serve(lambda request: No("to a proxy"))
+    server.serve(lambda request: Rejected("to a proxy"))
     client = make_folder(tmp_path / "client", Role.CLIENT)
     script = f"""
 import Pyro4, Pyro4.util
@@ -447,7 +447,7 @@ with Pyro4.Proxy("PYRO:map_reduce@{address}") as proxy:
     for _ in range(3):
         print(repr(wire.decode_reply(proxy.rpc(wire.encode_request(Request("", None, Ping()))))))
 """
-    assert run_python(script) == "No(reason='to a proxy')\n" * 3
+    assert run_python(script) == "Rejected(reason='to a proxy')\n" * 3
 
 
 def test_handler_error_log_names_sender(

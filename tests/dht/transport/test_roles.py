@@ -16,7 +16,7 @@ from map_reduce.messages import (
     GetJob,
     Message,
     Ping,
-    PutPiece,
+    PutChunk,
     ReleaseJob,
     Request,
     SubmitJob,
@@ -30,11 +30,11 @@ NODE = Caller(Role.NODE, "n1", frozenset({"10.0.0.5", "n1.example"}))
 
 CLIENTS_ASK = {
     *("GetCluster", "GetNeighbours", "FindSuccessor", "GetNode", "Ping"),
-    *("GetPlace", "GetArcs", "CompareArc", "GetReplica", "GetRecord", "ListRecords"),
-    *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
+    *("GetRingView", "GetArcs", "CompareArc", "GetReplica", "GetRecord", "ListRecords"),
+    *("CheckFunctions", "GetCheck", "CheckFiles", "PutChunk", "GetChunk"),
     *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob", "MarkFetched"),
-    *("OrderLoop", "GetLoopEvents", "GetLoopData", "AttendLoop", "AwaitLoopAnswers"),
-    *("TakeLoopData", "BuildBlocks", "AttendParts"),
+    *("SendLoopOrders", "GetLoopEvents", "GetLoopData", "KeepLoopAlive", "AwaitLoopResultsCached"),
+    *("UseCachedLoopData", "BuildBlocks", "KeepPartsAlive"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
     *("ReadCached", "DeleteCached", "GetCacheState"),
@@ -88,7 +88,7 @@ def test_node_can_claim_only_hosts_in_its_certificate(kind: type[Message]) -> No
 @pytest.mark.parametrize("kind", ["map", "result"])
 def test_client_cannot_store_task_outputs(kind: str) -> None:
     name = f"{JOB}/{kind}/0.0.0"
-    body = PutPiece(ref_of(name), 0, b"x")
+    body = PutChunk(ref_of(name), 0, b"x")
     assert name in str(explain_denial(CLIENT, Request("", None, body)))
     assert explain_denial(NODE, Request("", None, body)) is None
 
@@ -122,20 +122,20 @@ def test_client_request_with_invalid_check_id_is_denied(name: str) -> None:
     "name", [*STRANGE, f"{JOB}/", f"{JOB}/ÿ", f"{JOB}/\0", f"{JOB}/{'n' * 65}", f"x/{JOB}"]
 )
 def test_client_upload_with_invalid_block_name_is_denied(name: str) -> None:
-    body = PutPiece(ref_of(name), 0, b"x")
+    body = PutChunk(ref_of(name), 0, b"x")
     assert "not the name of a block" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 @pytest.mark.parametrize("digest", [b"", bytes(DIGEST_BYTES + 1), bytes(1 << 20)])
 def test_client_upload_with_invalid_digest_is_denied(digest: bytes) -> None:
-    body = PutPiece(ref_of(f"{JOB}/input/0", digest), 0, b"x")
+    body = PutChunk(ref_of(f"{JOB}/input/0", digest), 0, b"x")
     assert "digest" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 def test_client_can_store_specification_functions_and_input() -> None:
     own = (names.specification(JOB), names.functions(JOB), names.input_block(JOB, 10**9, 9))
     for name in own:
-        assert explain_denial(CLIENT, Request("", None, PutPiece(ref_of(name), 0, b"x"))) is None
+        assert explain_denial(CLIENT, Request("", None, PutChunk(ref_of(name), 0, b"x"))) is None
 
 
 def test_sender_host_is_not_checked_without_certificate() -> None:

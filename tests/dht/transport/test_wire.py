@@ -20,15 +20,15 @@ from map_reduce.errors import ProtocolError
 from map_reduce.messages import (
     MESSAGES,
     RANGES_MAX,
+    BlockChunk,
     BlockRef,
-    GetPiece,
+    GetChunk,
     GetRanges,
     Message,
-    No,
-    Piece,
     Ping,
-    PutPiece,
+    PutChunk,
     ReduceWork,
+    Rejected,
     Request,
 )
 from map_reduce.messages.blocks import REQUEST_DATA_BYTES_MAX
@@ -197,7 +197,7 @@ def test_huge_declared_length_does_not_allocate_memory(
 
 def test_extra_fields_from_newer_version_are_ignored() -> None:
     later = packed("c", None, ["No", "why", "and more"], "and more")
-    assert wire.decode_request(later) == Request("c", None, No("why"))
+    assert wire.decode_request(later) == Request("c", None, Rejected("why"))
 
 
 def parts_of_messages() -> list[type[msgspec.Struct]]:
@@ -220,8 +220,10 @@ def test_every_nested_message_type_accepts_extra_fields(kind: type[msgspec.Struc
 
 
 def test_message_size_limit_applies_to_encoding_and_decoding() -> None:
-    with pytest.raises(ProtocolError, match=r"Piece of 4194.* bytes was not sent.* 4194304 bytes"):
-        wire.encode_reply(Piece(b"x" * wire.MESSAGE_BYTES_MAX, 1))
+    with pytest.raises(
+        ProtocolError, match=r"BlockChunk of 4194.* bytes was not sent.* 4194304 bytes"
+    ):
+        wire.encode_reply(BlockChunk(b"x" * wire.MESSAGE_BYTES_MAX, 1))
     long = b"\x00" * (wire.MESSAGE_BYTES_MAX + 1)
     for decode in (wire.decode_request, wire.decode_reply):
         with pytest.raises(ProtocolError, match="exceeds the limit of 4194304"):
@@ -230,7 +232,7 @@ def test_message_size_limit_applies_to_encoding_and_decoding() -> None:
 
 @pytest.mark.parametrize(
     "body",
-    [No("\ud800"), No(cast(str, object())), Piece(b"", 1 << 64)],
+    [Rejected("\ud800"), Rejected(cast(str, object())), BlockChunk(b"", 1 << 64)],
     ids=["surrogate", "object", "int"],
 )
 def test_unencodable_message_raises_protocol_error(body: Message) -> None:
@@ -246,14 +248,14 @@ def test_ping_request_encoding_is_stable() -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        GetPiece("a", -1, 1),
-        GetPiece("a", 0, -1),
-        GetPiece("a", 0, 1 << 40),
+        GetChunk("a", -1, 1),
+        GetChunk("a", 0, -1),
+        GetChunk("a", 0, 1 << 40),
         GetRanges("", (("a", -1, 1),)),
         GetRanges("", (("a", 0, -1),)),
         GetRanges("", (("a", 0, 0),) * (RANGES_MAX + 1)),
-        PutPiece(BlockRef("a", -1, b""), 0, b""),
-        PutPiece(BlockRef("a", 1, b""), -1, b""),
+        PutChunk(BlockRef("a", -1, b""), 0, b""),
+        PutChunk(BlockRef("a", 1, b""), -1, b""),
     ],
 )
 def test_out_of_range_offsets_and_lengths_are_rejected(body: Message) -> None:

@@ -28,7 +28,7 @@ from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError, Refused, Unreachable
 from map_reduce.messages import Busy, Done, JobSpec, Message, NoJob, StopNode, SubmitJob
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.records import GetReplica, ReplicaIs
+from map_reduce.messages.records import GetReplica, ReplicaInfo
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.session.embedded import embed
 from map_reduce.session.local_cluster import LocalCluster
@@ -199,7 +199,7 @@ def test_master_rejects_forged_job_specification(wrong: dict[str, Any], why: str
     """A forged specification could exhaust each master's memory, or impersonate another job."""
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1))) as access:
         node = access.members()[0]
-        replica = access.peers.request(node.address, GetReplica(), ReplicaIs).replica
+        replica = access.peers.request(node.address, GetReplica(), ReplicaInfo).replica
         birth = Birth(b"about", bytes(16), (replica,))
         right = {"job_id": birth.name, "birth": birth.encode(), "partitions": 1, "plan": None}
         spec = msgspec.structs.replace(sample(JobSpec), **right | wrong)

@@ -21,7 +21,7 @@ from waiting import take_time
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.dht.transport.roles import Role
-from map_reduce.messages import GetPiece, NoBlock, Request
+from map_reduce.messages import GetChunk, NoBlock, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
@@ -80,7 +80,7 @@ def attackers(addresses: list[Address], marker: Path, certs: Path) -> Iterator[d
 def ports_of(address: Address) -> list[Address]:
     """Return the addresses of a node's control and bulk daemons, which a port scan would find."""
     with contextlib.closing(PyroTransport(credentials())) as transport:
-        reply = transport.call(address, Request("", None, GetPiece("x", 0, 1)), WAIT_S)
+        reply = transport.call(address, Request("", None, GetChunk("x", 0, 1)), WAIT_S)
         assert isinstance(reply, NoBlock)
         plane = transport._pool.bulk_plane(address)
     assert plane is not None

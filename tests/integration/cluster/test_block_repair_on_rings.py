@@ -14,19 +14,19 @@ from waiting import eventually
 from map_reduce.dht.blocks.disk_store import SET_ASIDE
 from map_reduce.dht.records.record import Birth
 from map_reduce.messages import (
-    Answers,
     AttemptId,
+    BlockChunk,
     BlockRef,
     CheckWork,
     Done,
     EndJob,
     Functions,
+    GetChunk,
     GetNode,
-    GetPiece,
-    No,
     NodeStatus,
-    OrderAttempts,
-    Piece,
+    OrderBatch,
+    Rejected,
+    ResponseBatch,
     StartAttempt,
     TaskRules,
 )
@@ -320,8 +320,8 @@ def test_node_with_full_disk_serves_reads_and_recovers_automatically(ring_with, 
     assert set(ring.holders(late)) == set(others)
     status = ring.access.peers.request(victim.address, GetNode(), NodeStatus)
     assert [problem.word for problem in status.problems] == ["disk"]
-    piece = GetPiece(before[0].name, 0, 10)
-    assert len(ring.access.peers.request(victim.address, piece, Piece).data) == 10
+    piece = GetChunk(before[0].name, 0, 10)
+    assert len(ring.access.peers.request(victim.address, piece, BlockChunk).data) == 10
     room._measure = measure
     # Trigger the repair now, instead of waiting a minute for the periodic check.
     for node in ring.nodes:
@@ -343,9 +343,11 @@ def test_node_with_full_disk_rejects_attempts(ring_with, tmp_path):
         careful=False,
     )
     (answer,) = (
-        ring.nodes[1].peers.request(ring.nodes[0].address, OrderAttempts((order,)), Answers).answers
+        ring.nodes[1]
+        .peers.request(ring.nodes[0].address, OrderBatch((order,)), ResponseBatch)
+        .answers
     )
-    assert isinstance(answer, No)
+    assert isinstance(answer, Rejected)
     assert "the disk of" in answer.reason
 
 

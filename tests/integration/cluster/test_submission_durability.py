@@ -22,7 +22,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.job import Job
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.records import ListRecords, RecordLines, Replica
+from map_reduce.messages.records import ListRecords, RecordSummaries, Replica
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
@@ -98,7 +98,7 @@ def test_accepted_job_has_record_on_majority_of_nodes(ring: MemoryRing) -> None:
     held = [
         line.name
         for node in ring.nodes
-        for line in ring.access.peers.request(node.address, ListRecords(""), RecordLines).lines
+        for line in ring.access.peers.request(node.address, ListRecords(""), RecordSummaries).lines
     ]
     assert held.count(submitted.job_id) >= 2
 

@@ -25,7 +25,7 @@ from map_reduce.dht.ring.census import SilentMember
 from map_reduce.dht.transport.connection_pool import _connect_socket
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import NoNodeError, NotTrusted, Unreachable
-from map_reduce.messages import GetNode, GetPiece, GetPlace, HealthProblem, MissingNode
+from map_reduce.messages import GetChunk, GetNode, GetRingView, HealthProblem, MissingNode
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.discovery import ClusterLocation
 from map_reduce.session import cluster
@@ -46,7 +46,11 @@ def test_all_health_views_show_same_problem_first(local_cluster, monkeypatch, ca
     assert main(["ring", "--wait", "60", "--address", address]) == 0
 
     def busy_and_full(transport, peer, request, timeout_s):
-        if str(peer) == address and isinstance(request.body, GetNode | GetPlace) and timeout_s < 2:
+        if (
+            str(peer) == address
+            and isinstance(request.body, GetNode | GetRingView)
+            and timeout_s < 2
+        ):
             raise Unreachable(f"{peer} needs 2 s")
         reply = call(transport, peer, request, 30)
         if str(peer) == address and isinstance(request.body, GetNode):
@@ -211,7 +215,7 @@ def test_blocked_bulk_ports_fail_only_doctor_and_only_if_jobs_cannot_run(
     call = PyroTransport.call
 
     def call_through_firewall(transport, peer, request, timeout_s):
-        if peer in addresses[:blocked] and isinstance(request.body, GetPiece):
+        if peer in addresses[:blocked] and isinstance(request.body, GetChunk):
             error = Unreachable(f"{peer}: timed out")
             error.is_overdue = is_slow
             raise error

@@ -20,9 +20,9 @@ from map_reduce.messages import (
     STAGES_MAX,
     BadRecord,
     Failure,
+    GetNewPastJobIds,
     GetPastJobs,
     ListPastJobs,
-    NewPastJobs,
     PastJob,
     Progress,
     StageProgress,
@@ -73,15 +73,15 @@ def history(
     return created
 
 
-def pages(store: History, beginning: str = "") -> list[list[int]]:
+def pages(store: History, id_prefix: str = "") -> list[list[int]]:
     """Return the job numbers on each page of the listing."""
-    result, message = [], ListPastJobs(math.inf, "", beginning)
+    result, message = [], ListPastJobs(math.inf, "", id_prefix)
     while True:
         reply = store.list_jobs(message)
         result.append([int(line.job_id, 16) for line in reply.lines])
         if not reply.more:
             return result
-        message = ListPastJobs(reply.lines[-1].ended_at_s, reply.lines[-1].job_id, beginning)
+        message = ListPastJobs(reply.lines[-1].ended_at_s, reply.lines[-1].job_id, id_prefix)
 
 
 def numbers(store: History) -> list[int]:
@@ -308,7 +308,7 @@ def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
     asked: list[int] = []
 
     def answer(ask: Ask) -> object:
-        if isinstance(ask.message, NewPastJobs):
+        if isinstance(ask.message, GetNewPastJobIds):
             return there.news(ask.message)
         assert isinstance(ask.message, GetPastJobs)
         asked.extend(int(job_id, 16) for job_id in ask.message.job_ids)
@@ -338,7 +338,7 @@ def test_gossip_polls_every_peer_and_backs_off_when_idle(tmp_path: Path) -> None
 
     def ask(ask: Ask) -> object:
         asked.append(ask.address)
-        if isinstance(ask.message, NewPastJobs):
+        if isinstance(ask.message, GetNewPastJobIds):
             return there.news(ask.message)
         assert isinstance(ask.message, GetPastJobs)
         return there.get_lines(ask.message)
@@ -413,10 +413,10 @@ def test_only_provisional_entry_can_be_replaced(tmp_path):
     for at_s in (5, 7, 6):
         store.record(end_at(at_s, SCRIPT_ABSENT))
     assert (read(store), store.has_final_outcome(job_id)) == ([end_at(7, SCRIPT_ABSENT)], False)
-    seen = store.news(NewPastJobs(0, 0))
+    seen = store.news(GetNewPastJobIds(0, 0))
     for later in (end_at(2), end_at(8, SCRIPT_ABSENT), end_at(9)):
         store.record(later)
-    assert store.news(NewPastJobs(seen.life, seen.upto)).job_ids == (job_id,)
+    assert store.news(GetNewPastJobIds(seen.incarnation, seen.upto)).job_ids == (job_id,)
     for reader in (store, history(tmp_path)):
         assert (read(reader), reader.has_final_outcome(job_id), pages(reader)) == (
             [end_at(2)],

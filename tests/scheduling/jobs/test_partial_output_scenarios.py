@@ -14,8 +14,8 @@ from map_reduce.messages import (
     KeptOutput,
     MapOutput,
     OutputPart,
+    PartialOutputsReady,
     PartSpan,
-    PiecesMade,
     Running,
 )
 from map_reduce.scheduling.jobs.effects import Allow
@@ -43,7 +43,7 @@ def piece(first, end=0):
 
 
 def report(cluster, attempt, *borders):
-    cluster.feed(PiecesMade(attempt, 1, NODE, tuple(map(piece, borders, borders[1:]))))
+    cluster.feed(PartialOutputsReady(attempt, 1, NODE, tuple(map(piece, borders, borders[1:]))))
 
 
 def listed(cluster):

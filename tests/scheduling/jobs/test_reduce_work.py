@@ -9,7 +9,7 @@ from map_reduce.dht.transport.wire import MESSAGE_BYTES_MAX, decode_request, enc
 from map_reduce.messages import (
     AttemptId,
     Functions,
-    OrderAttempts,
+    OrderBatch,
     ReduceWork,
     Request,
     Source,
@@ -59,8 +59,8 @@ def test_hundred_thousand_map_outputs_fit_in_one_message():
     order = StartAttempt(
         attempt, 1, nodes[0], Functions(b"", None, b""), work, TaskRules(timeout_s=60.0), False
     )
-    data = encode_request(Request("cluster", Member(nodes[0], 1), OrderAttempts((order,))))
+    data = encode_request(Request("cluster", Member(nodes[0], 1), OrderBatch((order,))))
     assert len(data) < 0.75 * MESSAGE_BYTES_MAX
     message = decode_request(data).body
-    assert isinstance(message, OrderAttempts)
+    assert isinstance(message, OrderBatch)
     assert message.orders == (order,)

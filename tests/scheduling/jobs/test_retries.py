@@ -20,9 +20,9 @@ from map_reduce.messages import (
     Counts,
     Failed,
     Failure,
-    GivenBack,
     MapOutput,
     OutputPart,
+    RecordsReturned,
     ReduceOutput,
     Rest,
     Skipping,
@@ -224,7 +224,7 @@ def test_remainder_of_divided_task_starts_with_zero_failures():
     cluster = cluster_of(splits=1, rules=ANY, nodes=(A,), attempts_max=2)
     fail(cluster, failed_at("map", 7, "WorkerDiedError"))
     attempt = cluster.all_starts[-1].attempt
-    cluster.feed(GivenBack(attempt, 1, A, Rest(9, 10, 90, 0.0001, 0.0)))
+    cluster.feed(RecordsReturned(attempt, 1, A, Rest(9, 10, 90, 0.0001, 0.0)))
     cluster.take_all()
     rest = cluster.all_starts[-1].attempt
     assert rest.first == 9

@@ -32,8 +32,8 @@ from map_reduce.messages import (
     AttemptsRunning,
     Checked,
     Counts,
-    GivenBack,
     MapOutput,
+    RecordsReturned,
     ReduceWork,
     Rest,
     Running,
@@ -223,7 +223,9 @@ class AnyStory(RuleBasedStateMachine):
         self.cluster.feed(AttemptEnded(attempt, attempt.epoch, stranger, raised()))
         self.cluster.feed(AttemptsRunning("job", stranger, (Running(attempt, 1, 1),)))
         self.cluster.feed(
-            GivenBack(attempt, attempt.epoch, stranger, Rest(first + 1, first + 1, 0, 1.0, 0.0))
+            RecordsReturned(
+                attempt, attempt.epoch, stranger, Rest(first + 1, first + 1, 0, 1.0, 0.0)
+            )
         )
 
     @precondition(lambda self: self.cluster.nodes)

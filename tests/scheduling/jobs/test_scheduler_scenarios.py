@@ -23,6 +23,7 @@ from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
     BlockRef,
+    CapacityAvailable,
     Counts,
     Failed,
     Failure,
@@ -31,7 +32,6 @@ from map_reduce.messages import (
     OutputPart,
     ReduceOutput,
     ReduceWork,
-    RoomAgain,
     Running,
     Tally,
     WholeWork,
@@ -283,7 +283,7 @@ def test_busy_node_is_retried_with_backoff_until_it_reports_capacity():
         cluster.tick(0.25)
     assert len(asked) < 12, "the job waits for half a minute and does not fail"
     assert not cluster.starts
-    cluster.feed(RoomAgain("job", A))
+    cluster.feed(CapacityAvailable("job", A))
     assert [start.node for start in cluster.starts] == [A]
 
 

@@ -18,9 +18,9 @@ from map_reduce.messages import (
     BlockRef,
     CallLimits,
     CallStatus,
-    GivenBack,
     PartItems,
     Progress,
+    RecordsReturned,
     Rest,
     Running,
     StageProgress,
@@ -232,7 +232,7 @@ def test_preempted_task_is_requeued_without_being_divided():
     scheduler, (first,) = begin(parts(1, 9000), CallLimits(50), 1)
     assert first.work.patience_s < math.inf
     rest = Rest(first=100, known=9000, kept_bytes=1, record_s=1.0, read_s=0.0)
-    scheduler.handle(GivenBack(first.attempt, 1, first.node, rest), 1.0)
+    scheduler.handle(RecordsReturned(first.attempt, 1, first.node, rest), 1.0)
     scheduler.handle(NodesKnown((NodeSlots(member(1), 2),)), 1.0)
     status = CallStatus(scheduler.handle(Tick(), 1.0)[0].allowance)
     running = (Running(first.attempt, 5, 1, calls=status),)

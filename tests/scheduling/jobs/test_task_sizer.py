@@ -25,10 +25,10 @@ from map_reduce.messages import (
     BlockText,
     Counts,
     FileText,
-    GivenBack,
     InlineItems,
     MapOutput,
     OutputPart,
+    RecordsReturned,
     ReduceOutput,
     ReduceWork,
     Rest,
@@ -186,8 +186,10 @@ class Cluster:
         known = min(at + left, read) if self.text else at + left
         expected = at + round(left * self.estimate)
         run.rest = Rest(at, known, begun, spent_s / begun, 0.0, expected, not is_slow)
-        given_back = GivenBack(run.start.attempt, run.start.attempt.epoch, run.start.node, run.rest)
-        self.later(LATENCY_S, self.feed, given_back)
+        returned = RecordsReturned(
+            run.start.attempt, run.start.attempt.epoch, run.start.node, run.rest
+        )
+        self.later(LATENCY_S, self.feed, returned)
         self.later(run.ends_s[-1] - self.now_s, self._finish, run)
 
     def _finish(self, run):

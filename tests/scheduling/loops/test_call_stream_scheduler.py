@@ -3,10 +3,15 @@
 import pytest
 from loop_story import A, B, LoopStory, failed_at
 
-from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
+from map_reduce.messages.call_streams import (
+    CallStreamResults,
+    FeedCallStream,
+    ItemResult,
+    RecoveredCallResult,
+)
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
-from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopCapacity
-from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, CallStreamStatus, LoopCapacity
+from map_reduce.messages.orders import SetCallQuota, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
 from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_RESPONSE_S, STREAM_COST_S
@@ -24,29 +29,33 @@ class Lane:
 
     @property
     def allowance(self):
-        orders = (order for _, order in self.story.orders if isinstance(order, AllowCalls))
+        orders = (order for _, order in self.story.orders if isinstance(order, SetCallQuota))
         later = [order.allowance for order in orders if order.attempt == self.id]
         return [self.order.work.calls.allowance, *later][-1]
 
     @property
     def feeds(self):
-        return [o for _, o in self.story.orders if isinstance(o, FeedLane) and o.lane == self.id]
+        return [
+            o
+            for _, o in self.story.orders
+            if isinstance(o, FeedCallStream) and o.attempt == self.id
+        ]
 
     @property
     def fed(self):
         return [item.split.first_index for feed in self.feeds for item in feed.items]
 
     def say(self, **fields):
-        return self.story.hear(self.node, LaneAnswers(self.id, **fields))
+        return self.story.hear(self.node, CallStreamResults(self.id, **fields))
 
     begin = say
 
     def answer(self, number, outcome=DONE):
         is_closing = isinstance(outcome, Failed)
-        return self.say(answers=(ItemAnswer(number, outcome),), is_closing=is_closing)
+        return self.say(results=(ItemResult(number, outcome),), is_closing=is_closing)
 
     def report(self, **numbers):
-        self.story.hear(self.node, LaneStatus(self.id, CallStatus(self.allowance, **numbers)))
+        self.story.hear(self.node, CallStreamStatus(self.id, CallStatus(self.allowance, **numbers)))
 
     def end(self, outcome=DONE):
         return self.story.hear(self.node, BatchEnded(self.id, outcome))
@@ -80,7 +89,7 @@ def test_more_streams_open_as_call_time_accumulates(concurrency, calls):
     story, first, _ = begin({A: 8}, 100, concurrency)
     for number, (costs, count) in enumerate([(0.1, 2), (3, 5), (100, 8)]):
         first.report(wanted=50, started=1)
-        first.say(answers=(ItemAnswer(first.fed[number], DONE),), called_s=costs * STREAM_COST_S)
+        first.say(results=(ItemResult(first.fed[number], DONE),), called_s=costs * STREAM_COST_S)
         story.tick(0.1)
         assert [lane.allowance.calls for lane in lanes_of(story)] == [calls] * count
 
@@ -96,7 +105,7 @@ def test_all_streams_are_opened_if_calls_are_slow():
 
 def test_no_more_streams_open_just_because_input_was_idle():
     story, first, _ = begin({A: 8}, 1, 8)
-    first.say(answers=(ItemAnswer(0, DONE),), called_s=0.0)
+    first.say(results=(ItemResult(0, DONE),), called_s=0.0)
     story.tick(SLOW_RESPONSE_S + 0.1)
     story.add(*[1] * 20)
     story.tick(0.1)
@@ -134,7 +143,7 @@ def test_items_queued_behind_slow_call_move_to_idle_stream():
     assert (first.fed, second.fed) == ([0, 1], [])
     story.tick(0.1)
     assert first.feeds[-1].recalls
-    first.say(given_back=(1,))
+    first.say(returned=(1,))
     assert second.fed == [1]
 
 
@@ -147,14 +156,14 @@ def test_new_stream_opens_for_item_queued_behind_slow_call():
     _, _, third = lanes_of(story)
     third.begin()
     story.tick(0.1)
-    first.say(given_back=(1,))
+    first.say(returned=(1,))
     assert third.fed == [1]
 
 
 def test_items_of_preempted_stream_move_to_replacement_stream():
     story, lane = begin({A: 1}, 3, 1)
-    lane.say(given_back=(1,), is_closing=True)
-    lane.say(answers=(ItemAnswer(0, DONE),), is_closing=True)
+    lane.say(returned=(1,), is_closing=True)
+    lane.say(results=(ItemResult(0, DONE),), is_closing=True)
     lane.end()
     successor = lanes_of(story)[1]
     successor.begin()
@@ -174,7 +183,7 @@ def test_error_is_deferred_until_earlier_items_finish():
     story, lane = begin({A: 1}, 9, 3)
     lane.answer(1, failed_at(1, retry=False))
     assert story.ledger.failure is None
-    lane.say(answers=(ItemAnswer(2, DONE), ItemAnswer(0, DONE)), is_closing=True)
+    lane.say(results=(ItemResult(2, DONE), ItemResult(0, DONE)), is_closing=True)
     assert (story.ledger.failure.message, story.answered) == ("at item 1", [0])
 
 
@@ -233,7 +242,7 @@ def test_call_limit_error_does_not_replace_item_error():
     story, lane = begin({A: 1}, 4, 3, calls_max=2)
     lane.answer(0)
     story.scheduler.handle_event(
-        A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),))
+        A, CallStreamResults(lane.id, (ItemResult(1, failed_at(1, retry=False)),))
     )
     lane.report(admitted=1, waiting=1, wanted=1, started=2)
     assert story.ledger.failure.message == "at item 1"
@@ -241,17 +250,17 @@ def test_call_limit_error_does_not_replace_item_error():
 
 def test_result_recovered_from_dead_worker_is_sent_to_replacement_stream():
     story, lane = begin({A: 1}, 2, 2)
-    lane.say(is_closing=True, rescued=(RescuedAnswer(1, b"row"),))
+    lane.say(is_closing=True, recovered=(RecoveredCallResult(1, b"row"),))
     lane.end(CRASH)
     (successor := lanes_of(story)[1]).begin()
-    assert [item.rescued for item in successor.feeds[0].items] == [b"", b"row"]
+    assert [item.recovered for item in successor.feeds[0].items] == [b"", b"row"]
 
 
 def test_closing_loop_waits_for_running_calls_and_starts_no_new_calls():
     story, lane = begin({A: 1}, 9, 1)
     story.scheduler.end_calls()
     assert [order.ends for _, order in story.act()] == [True]
-    lane.say(given_back=(1,), is_closing=True)
+    lane.say(returned=(1,), is_closing=True)
     assert story.scheduler.has_calls_to_await
     lane.answer(0)
     assert not story.scheduler.has_calls_to_await

@@ -11,29 +11,34 @@ from waiting import eventually
 from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes
 from map_reduce.client.loops.job_status import LoopIdentity, describe_loop
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter
-from map_reduce.messages.base import Busy, Done, No
-from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, LaneItem
+from map_reduce.messages.base import Busy, Done, Rejected
+from map_reduce.messages.call_streams import (
+    CallStreamItem,
+    CallStreamResults,
+    FeedCallStream,
+    ItemResult,
+)
 from map_reduce.messages.calls import Allowance, CallLimits, CallStatus, CallWork
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.loops import (
-    AttendLoop,
-    AwaitLoopAnswers,
+    AwaitLoopResultsCached,
     BatchEnded,
     BatchWithdrawn,
     DropData,
     EndLoop,
     GetLoopData,
     GetLoopEvents,
+    KeepLoopAlive,
     LinkCleared,
     LoopCapacity,
-    LoopOver,
-    OrderLoop,
+    LoopFinished,
     PutData,
-    TakeLoopData,
+    SendLoopOrders,
+    UseCachedLoopData,
     keep_alive_name,
 )
-from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.orders import SetCallQuota, StopAttempt
 from map_reduce.messages.splits import BlockRef, InlineItems
 from map_reduce.messages.work import (
     AttemptId,
@@ -121,7 +126,7 @@ class FakeNode:
         return self.lender.answers()[type(message)](message)
 
     def order(self, number, *orders, link=1):
-        return self.ask(OrderLoop(JOB, link, number, orders))
+        return self.ask(SendLoopOrders(JOB, link, number, orders))
 
     def events(self, received=0, link=1):
         return self.ask(GetLoopEvents(JOB, link, received, 1))
@@ -165,8 +170,8 @@ def test_duplicate_message_is_executed_once(node):
 
 
 def test_uploaded_file_can_be_claimed_twice_and_is_deleted_when_loop_ends(node):
-    take = TakeLoopData(JOB, 1, 0, CODE.name, "upload")
-    assert isinstance(node.ask(take), No)
+    take = UseCachedLoopData(JOB, 1, 0, CODE.name, "upload")
+    assert isinstance(node.ask(take), Rejected)
     (node.folder / "upload").write_bytes(b"code")
     assert node.ask(take) == node.ask(take) == Done()
     assert node.order(0, start(0)) == CAPACITY
@@ -212,16 +217,16 @@ def test_only_queued_attempt_can_be_withdrawn(node):
 
 
 def test_large_stream_results_are_deleted_after_acknowledgement(node):
-    feed = FeedLane(id_of(0), (LaneItem(ITEMS.in_block(CODE.make_reference(JOB))),))
-    node.order(0, PUT_CODE, start(0, LANE), AllowCalls(id_of(0), 1, Allowance(5)), feed)
+    feed = FeedCallStream(id_of(0), (CallStreamItem(ITEMS.in_block(CODE.make_reference(JOB))),))
+    node.order(0, PUT_CODE, start(0, LANE), SetCallQuota(id_of(0), 1, Allowance(5)), feed)
     [task] = node.pool.tasks
     [(fed, [path])] = task.calls.feeds
     assert (fed, path.read_bytes()) == (feed, b"code")
     task.made_entry("0", node.write_results())
-    task.calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
+    task.calls.on_results(CallStreamResults(id_of(0), (ItemResult(0, LARGE),)))
     confirmed, answers = node.events().events
     assert confirmed.status.allowance.version == 5
-    name = answers.answers[0].outcome.kept.part.ref.name
+    name = answers.results[0].outcome.kept.part.ref.name
     assert node.ask(GetLoopData(JOB, name, 0, 99)).data == b"results"
     node.events(2)
     node.order(1, DropData(CODE.name))
@@ -260,7 +265,7 @@ def test_finished_loop_leaves_only_history_entry(node, shown, noted):
     assert [line.job_id for line in node.lender.board.lines()] == [JOB]
     node.pool.tasks[0].ended(LARGE, node.write_results())
     assert node.order(1, show(shown), EndLoop()) == CAPACITY
-    assert isinstance(node.order(0, PUT_CODE, start(2), link=2), LoopOver)
+    assert isinstance(node.order(0, PUT_CODE, start(2), link=2), LoopFinished)
     assert (node.tasks, node.files, node.lender.board.lines()) == ([], [], ())
     assert [job.progress.phase for job in node.history] == [noted]
 
@@ -270,14 +275,14 @@ def test_script_receives_cancellation_reason(node):
     node.lender.end(JOB, "cancelled by Ann")
     assert node.lender.has_events(GetLoopEvents(JOB, 1, 0, 1))
     replies = node.events(), node.order(1, start(1)), node.ask(GetLoopData(JOB, CODE.name, 0, 9))
-    assert {*replies} == {LoopOver("cancelled by Ann")}
+    assert {*replies} == {LoopFinished("cancelled by Ann")}
     assert "cancelled by Ann" in node.lender.board.status(JOB, None).failure.message
 
 
 def test_cancellation_during_order_processing_takes_effect(node):
     node.order(0, PUT_CODE)
     node.refusal = lambda: node.lender.end(JOB, "cancelled by Ann")
-    assert node.order(1, PutData("items", b"items"), start(0)) == LoopOver("cancelled by Ann")
+    assert node.order(1, PutData("items", b"items"), start(0)) == LoopFinished("cancelled by Ann")
     assert (node.tasks, node.files) == ([], [])
 
 
@@ -330,9 +335,9 @@ def test_loop_of_absent_script_can_be_cancelled(node, leave):
     leave()
     assert node.lender.board.has(JOB)
     node.lender.end(JOB, "cancelled by Ann")
-    assert node.events() == node.order(0, link=2) == LoopOver("cancelled by Ann")
+    assert node.events() == node.order(0, link=2) == LoopFinished("cancelled by Ann")
     assert node.history[-1].failure.message == "cancelled by Ann"
-    assert node.lender.has_events(AttendLoop(JOB, 1))
+    assert node.lender.has_events(KeepLoopAlive(JOB, 1))
 
 
 def test_call_results_are_retained_while_script_is_disconnected(node, leave):
@@ -344,10 +349,10 @@ def test_call_results_are_retained_while_script_is_disconnected(node, leave):
         task.calls.connect(lambda: None)
         task.calls.record_status(CallStatus(allowance, started=3))
     node.pool.tasks[0].made_entry("0", node.write_results())
-    node.pool.tasks[0].calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
+    node.pool.tasks[0].calls.on_results(CallStreamResults(id_of(0), (ItemResult(0, LARGE),)))
     leave()
     assert (node.tasks, node.files) == ([], [])
-    name = node.events().events[2].answers[0].outcome.kept.part.ref.name
+    name = node.events().events[2].results[0].outcome.kept.part.ref.name
     assert node.ask(GetLoopData(JOB, name, 2, 3)).data == b"sul"
     assert node.events(3) == LinkCleared(((id_of(0), 3), (id_of(1), 0), (id_of(2), None)))
 
@@ -384,7 +389,7 @@ BAD_ORDERS = {
 @pytest.mark.parametrize("order", BAD_ORDERS.values(), ids=BAD_ORDERS)
 def test_invalid_order_is_rejected_and_clears_work_of_its_link(node, order):
     node.order(0, PUT_CODE, start(0))
-    assert isinstance(node.order(1, order), No)
+    assert isinstance(node.order(1, order), Rejected)
     assert (node.tasks, node.files) == ([], [])
 
 
@@ -415,7 +420,7 @@ def answer_item(node, task, number):
     journal = JournalWriter(node.folder / "journal", (), task.made_entry)
     journal.add(JournalRow(number, b"", b"", False, False, b"sent", {}, []))
     journal.flush()
-    task.calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(number, b"sent"),)))
+    task.calls.on_results(CallStreamResults(id_of(0), (ItemResult(number, b"sent"),)))
 
 
 def test_call_result_is_sent_to_script_only_after_being_stored(node):
@@ -447,11 +452,11 @@ def test_loop_completion_waits_until_all_call_results_are_stored(node, monkeypat
     node.writer.can_store.clear()
     with task.supervised():
         answer_item(node, task, 7)
-        assert node.ask(AwaitLoopAnswers(JOB)) == Busy()
+        assert node.ask(AwaitLoopResultsCached(JOB)) == Busy()
         leave_open_journal(node, task, 1, 2 * RESCUED_BYTES_MAX)
-    assert node.ask(AwaitLoopAnswers(JOB)) == Busy()
+    assert node.ask(AwaitLoopResultsCached(JOB)) == Busy()
     node.writer.can_store.set()
-    eventually(lambda: node.ask(AwaitLoopAnswers(JOB)) == Done())
+    eventually(lambda: node.ask(AwaitLoopResultsCached(JOB)) == Done())
     assert node.writer.stored == [7, 0, 1]
 
 
@@ -462,7 +467,7 @@ def test_results_recovered_from_dead_worker_are_stored_only_if_delivered(node):
         answer_item(node, task, 7)
         leave_open_journal(node, task, 2 * RESCUED_BYTES_MAX, 1)
     eventually(lambda: len(node.events().events) == 2)
-    assert [answer.number for answer in node.events().events[1].rescued] == [1]
+    assert [answer.number for answer in node.events().events[1].recovered] == [1]
     node.lender.stop_calls()
     assert (node.writer.stored, node.tasks) == ([7, 1], [])
     assert "closing" in node.order(0, PUT_CODE, start(1, CACHED_LANE), link=2).reason
@@ -471,9 +476,12 @@ def test_results_recovered_from_dead_worker_are_stored_only_if_delivered(node):
 def test_only_idle_call_stream_can_be_closed_for_another_job():
     id_ = AttemptId(JOB, "map", 0, 0)
     link = CallStreamLink(Allowance(), time.monotonic, print, print)
-    idle, busy = FeedLane(id_, (), is_idle=True), FeedLane(id_, (LaneItem(ITEMS),))
+    idle, busy = (
+        FeedCallStream(id_, (), is_idle=True),
+        FeedCallStream(id_, (CallStreamItem(ITEMS),)),
+    )
     for feeds in ([idle, busy], [idle], []):
         for feed in feeds:
             link.feed(feed, ())
         link.end_if_idle()
-    assert [feed for feed, _ in link.feeds] == [busy, FeedLane(id_, (), ends=True)]
+    assert [feed for feed, _ in link.feeds] == [busy, FeedCallStream(id_, (), ends=True)]

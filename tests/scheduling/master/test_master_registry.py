@@ -23,8 +23,8 @@ from map_reduce.messages import (
     GetJob,
     JobStatus,
     MarkFetched,
-    No,
     Queued,
+    Rejected,
     ReleaseJob,
     StopAttempt,
     TaskRules,
@@ -262,7 +262,10 @@ def test_stop_order_is_sent_only_if_start_order_was_sent(was_sent: bool) -> None
         (Done(), AttemptTaken(ATTEMPT, NODE)),
         (Queued(), AttemptTaken(ATTEMPT, NODE, behind_others=True)),
         (Busy(), AttemptRefused(ATTEMPT, NODE, busy=True)),
-        (No("ends"), AttemptRefused(ATTEMPT, NODE, busy=False, reason="n:1 refused it: ends")),
+        (
+            Rejected("ends"),
+            AttemptRefused(ATTEMPT, NODE, busy=False, reason="n:1 refused it: ends"),
+        ),
         (Unreachable("silent"), AttemptRefused(ATTEMPT, NODE, busy=False, reason="silent")),
     ],
 )

@@ -3,7 +3,7 @@
 import pytest
 
 from map_reduce.dht.blocks.disk_store import DiskBlockStore
-from map_reduce.messages import AttemptId, AttemptsBegun, BlockRef, JobOver, RestoredWork, names
+from map_reduce.messages import AttemptId, AttemptsBegun, BlockRef, JobFinished, RestoredWork, names
 from map_reduce.scheduling.effects import as_steps
 from map_reduce.scheduling.runner.reporter import MasterContact
 from map_reduce.scheduling.runner.restart_state import UNKNOWN_S_MAX, DiskAttemptLog, RestoredJobs
@@ -43,7 +43,7 @@ def test_outputs_found_after_restart_are_verified_before_reuse(tmp_path):
 @pytest.mark.parametrize(
     ("later_s", "answers", "is_deleted"),
     [
-        (0, {"known": JobOver(JOB)}, True),
+        (0, {"known": JobFinished(JOB)}, True),
         (0, {"is_over": True}, True),
         (UNKNOWN_S_MAX, {}, True),
         (UNKNOWN_S_MAX - 1, {}, False),

@@ -17,13 +17,13 @@ from map_reduce.dht.transport.peers import Peers
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
-    FilePlace,
-    FilePlaces,
+    FileLocation,
+    FileLocations,
     Functions,
     GetFiles,
     GetRanges,
-    No,
     ReduceWork,
+    Rejected,
     Request,
     Source,
     StartAttempt,
@@ -182,7 +182,7 @@ def a_link_to_it(nodes, place):
         lambda nodes, place: msgspec.structs.replace(place, device=place.device + 1),
         lambda nodes, place: msgspec.structs.replace(place, size_bytes=place.size_bytes + 1),
         lambda nodes, place: msgspec.structs.replace(place, size_bytes=LARGE),
-        lambda nodes, place: FilePlace("", 0, 0, 0),
+        lambda nodes, place: FileLocation("", 0, 0, 0),
     ],
 )
 def test_mismatched_file_is_not_read_in_place(nodes_at, wrong):
@@ -191,7 +191,9 @@ def test_mismatched_file_is_not_read_in_place(nodes_at, wrong):
 
     def twist(request, reply):
         return (
-            FilePlaces((wrong(nodes, reply.files[0]),)) if isinstance(reply, FilePlaces) else reply
+            FileLocations((wrong(nodes, reply.files[0]),))
+            if isinstance(reply, FileLocations)
+            else reply
         )
 
     nodes.twist = twist
@@ -209,7 +211,7 @@ def test_file_owned_by_another_user_is_not_read_in_place(nodes_at, monkeypatch):
     assert GetRanges in nodes.asked
 
 
-@pytest.mark.parametrize("reply", [FilePlaces(()), No("not here")])
+@pytest.mark.parametrize("reply", [FileLocations(()), Rejected("not here")])
 def test_outputs_are_fetched_if_node_provides_no_file_paths(nodes_at, reply):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE), nodes.keep(1, LARGE)]
@@ -221,8 +223,8 @@ def test_in_memory_output_has_no_file_path(nodes_at):
     nodes = nodes_at()
     source = nodes.keep(0, 10)
     names = GetFiles("job/map/", ("0", "1"))
-    assert locate_files(nodes.store, nodes.address, names) == FilePlaces(
-        (FilePlace("", 0, 0, 0),) * 2
+    assert locate_files(nodes.store, nodes.address, names) == FileLocations(
+        (FileLocation("", 0, 0, 0),) * 2
     )
     assert nodes.store.bytes_in_memory(source.name) is not None
 
@@ -232,7 +234,7 @@ def test_non_loopback_node_does_not_reveal_file_paths(nodes_at):
     nodes.keep(0, LARGE)
     names = GetFiles("job/map/", ("0",))
     assert locate_files(nodes.store, nodes.address, names).files[0].path
-    assert locate_files(nodes.store, Address("10.0.0.5", 1), names) == FilePlaces(())
+    assert locate_files(nodes.store, Address("10.0.0.5", 1), names) == FileLocations(())
 
 
 def test_reading_outputs_in_place_starts_no_threads(nodes_at):

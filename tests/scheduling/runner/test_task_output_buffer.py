@@ -20,7 +20,7 @@ def read_all(printed: PrintedLines, job_id: str) -> tuple[list[int], int]:
     while more:
         answer = printed.get_lines(message)
         places += [line.place for line in answer.lines]
-        cut += answer.cut
+        cut += answer.dropped
         message, more = GetOutput(job_id, answer.upto), answer.more
     return places, cut
 

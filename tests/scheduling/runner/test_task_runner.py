@@ -17,12 +17,12 @@ from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import Unreachable
 from map_reduce.messages import (
     AdoptJob,
-    Answers,
     AttemptEnded,
     AttemptId,
     AttemptsRunning,
     BlockRef,
     Busy,
+    CapacityAvailable,
     Checked,
     CheckFunctions,
     CheckVerdict,
@@ -33,24 +33,24 @@ from map_reduce.messages import (
     Failure,
     Functions,
     GetRanges,
-    GivenBack,
     InlineItems,
     JobAdopted,
-    JobOver,
+    JobFinished,
     JobStatus,
     MapOutput,
     MapWork,
-    No,
     NoBlock,
     NoJob,
     OutputKey,
     Progress,
     Queued,
+    RecordsReturned,
     ReduceWork,
-    ReportAttempts,
+    Rejected,
+    ReportBatch,
     Request,
+    ResponseBatch,
     Rest,
-    RoomAgain,
     Source,
     StartAttempt,
     StopAttempt,
@@ -136,14 +136,14 @@ class World:
             assert self.may_answer.wait(WAIT_S)
             return NoBlock(request.body.prefix + request.body.rows[0][0])
         body = wire.decode_request(wire.encode_request(request)).body
-        message = list(body.reports) if isinstance(body, ReportAttempts) else [body]
+        message = list(body.reports) if isinstance(body, ReportBatch) else [body]
         self.received += message
         self.requests.append(len(message))
         self.peers = {peer}
         self.arrived.release(len(message))
         if self.answer is None:
             raise Unreachable("no answer")
-        return Answers((self.answer,) * len(message)) if message != [body] else self.answer
+        return ResponseBatch((self.answer,) * len(message)) if message != [body] else self.answer
 
 
 @pytest.fixture
@@ -176,7 +176,7 @@ def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
         clock=world,
         outputs=OutputStore(store, blocks.choose),
         masters=MasterContact(
-            BatchSender(peers, ReportAttempts, "reports"), world.inquire, world.over.__contains__
+            BatchSender(peers, ReportBatch, "reports"), world.inquire, world.over.__contains__
         ),
         settings=TaskRunnerSettings(attempts_max, give_up_s=30),
     )
@@ -265,15 +265,15 @@ def test_rejected_job_is_notified_when_capacity_becomes_available(attempts, worl
         assert attempts.start(other) == answer
     attempts.end_job("job", blocks=False)
     assert world.arrived.acquire(timeout=WAIT_S)
-    assert world.received == [RoomAgain("refused", ME)]
+    assert world.received == [CapacityAvailable("refused", ME)]
 
 
 def test_only_queued_attempt_can_be_withdrawn(attempts, pool):
     attempts.start(order(0, epoch=2))
     withdrawal = StopAttempt(order(0).attempt, 2, if_waiting=True)
-    assert isinstance(attempts.stop(withdrawal), No)
+    assert isinstance(attempts.stop(withdrawal), Rejected)
     pool.waiting.add(order(0).attempt)
-    assert isinstance(attempts.stop(msgspec.structs.replace(withdrawal, epoch=1)), No)
+    assert isinstance(attempts.stop(msgspec.structs.replace(withdrawal, epoch=1)), Rejected)
     assert not pool.stopped
     assert attempts.stop(withdrawal) == Done()
     assert pool.stopped
@@ -290,7 +290,7 @@ def test_long_running_jobs_do_not_block_admission_of_new_jobs(attempts, pool):
 def test_start_order_from_older_epoch_is_rejected(attempts):
     assert attempts.start(order(0, epoch=5)) == Done()
     refusal = attempts.start(order(1, epoch=4))
-    assert isinstance(refusal, No)
+    assert isinstance(refusal, Rejected)
     assert "5" in refusal.reason
 
 
@@ -359,7 +359,7 @@ def test_report_to_local_master_is_sent_in_calling_thread(world, pool, store, tm
 
     def master(request):
         received.extend((threading.get_ident(), report) for report in request.body.reports)
-        return Answers((Done(),))
+        return ResponseBatch((Done(),))
 
     (tmp_path / "fetched").mkdir()
     attempts = attempts_of(world, pool, store, tmp_path / "fetched", master)
@@ -446,7 +446,7 @@ def test_released_records_are_reported_until_acknowledged(attempts, pool, world)
     world.answer = None
     pool.give_back[order().attempt](rest)
     assert world.arrived.acquire(timeout=WAIT_S)
-    report = GivenBack(order().attempt, 1, ME, rest)
+    report = RecordsReturned(order().attempt, 1, ME, rest)
     assert world.received == [report]
     eventually(lambda: not attempts._reporter._sender.has(MASTER, report))
     world.received.clear()
@@ -483,7 +483,7 @@ def test_heartbeat_lists_current_attempts(attempts, pool, world):
 
 def test_job_is_stopped_when_master_responds_with_job_over(attempts, pool, world):
     attempts.start(order())
-    world.answer = JobOver("job")
+    world.answer = JobFinished("job")
     send_heartbeats(attempts)
     assert ("job",) in pool.stopped
     world.received.clear()
@@ -512,7 +512,7 @@ def test_job_known_to_another_node_is_not_abandoned(attempts, pool, world, answe
     for world.seconds in range(0, 300, 5):
         send_heartbeats(attempts)
     assert pool.stopped == []
-    world.known = JobOver("job")
+    world.known = JobFinished("job")
     world.seconds = 303
     send_heartbeats(attempts)
     assert ("job",) in pool.stopped
@@ -586,15 +586,15 @@ def test_orders_from_old_master_are_rejected_after_takeover(attempts, pool, worl
         attempts.stop(StopAttempt(order().attempt, 1)),
         attempts.adopt(adoption(epoch=1)),
     ):
-        assert isinstance(refused, No)
+        assert isinstance(refused, Rejected)
         assert "other:3" in refused.reason
     assert pool.stopped == []
 
 
 def test_finished_job_cannot_be_started_or_adopted(attempts, world):
     world.over.add("job")
-    assert isinstance(attempts.start(order()), No)
-    assert isinstance(attempts.adopt(adoption()), No)
+    assert isinstance(attempts.start(order()), Rejected)
+    assert isinstance(attempts.adopt(adoption()), Rejected)
 
 
 def test_stopping_attempt_cancels_its_fetches(attempts, monkeypatch):
@@ -649,7 +649,7 @@ def test_slow_shuffle_fetches_do_not_delay_reports_of_other_attempts(world, pool
 
 
 def test_function_check_result_can_be_polled(attempts, pool):
-    assert isinstance(attempts.verdict("c"), No)
+    assert isinstance(attempts.verdict("c"), Rejected)
     attempts.check(CheckFunctions("c", Functions(b"f", None, b"d")))
     assert pool.arrived.acquire(timeout=WAIT_S)
     assert attempts.verdict("c") == CheckVerdict(False, None)
@@ -711,7 +711,7 @@ def test_pool_submit_error_is_reported_as_failure(attempts, pool, world, monkeyp
 
 def test_node_rejects_attempts_while_disk_is_full(attempts, pool):
     attempts._outputs.check_capacity = lambda: "the disk is full"
-    assert attempts.start(order()) == No("the disk is full")
+    assert attempts.start(order()) == Rejected("the disk is full")
     attempts._outputs.check_capacity = lambda: ""
     assert attempts.start(order()) == Done()
     assert pool.arrived.acquire(timeout=WAIT_S)
@@ -760,7 +760,7 @@ def test_function_checks_are_bounded_in_number_and_size(attempts, pool):
     assert attempts.verdict("c7") == CheckVerdict(True, None)
     assert attempts.check(CheckFunctions("more", functions)) == Done()
     assert attempts.verdict("c0") == CheckVerdict(False, None)
-    assert isinstance(attempts.verdict("c7"), No)
+    assert isinstance(attempts.verdict("c7"), Rejected)
 
 
 def test_output_stored_just_after_job_deletion_is_removed(attempts, pool, store, monkeypatch):

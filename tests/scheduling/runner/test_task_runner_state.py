@@ -8,14 +8,14 @@ from map_reduce.messages import (
     AdoptJob,
     AttemptId,
     Busy,
+    CapacityAvailable,
     CheckWork,
     Counts,
     Done,
     Functions,
     JobAdopted,
     MapOutput,
-    No,
-    RoomAgain,
+    Rejected,
     StartAttempt,
     TaskRules,
 )
@@ -104,7 +104,7 @@ def test_order_from_older_epoch_is_rejected():
     assert here.take(order(epoch=3, master=SECOND)) == (Done(), True)
     assert here.take(order(epoch=3, master=SECOND)) == (Done(), False)
     refusal, begun = here.take(order(1, epoch=2))
-    assert isinstance(refusal, No)
+    assert isinstance(refusal, Rejected)
     assert not begun
     assert here.masters() == {"job": SECOND}
 
@@ -135,7 +135,7 @@ def test_rejected_jobs_are_notified_of_capacity_by_priority_then_arrival():
     assert invited() == ["urgent"]
     assert invited() == [], "its order is under way"
     here.end_job(taken.pop().attempt.job_id)
-    assert here.invitations(ME) == [(FIRST, RoomAgain("late", ME))]
+    assert here.invitations(ME) == [(FIRST, CapacityAvailable("late", ME))]
     assert invited(again=True) == ["later"], "nothing came of the others"
 
 
