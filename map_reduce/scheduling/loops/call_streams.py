@@ -220,9 +220,8 @@ class CallStreamScheduler(LoopScheduler):
 
     def handle_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, CallStreamResults | CallStreamStatus | BatchEnded | BatchWithdrawn)
-        id_ = event.attempt
         # Ignore events from call streams that were stopped or have finished.
-        if (lane := self._streams.get(id_)) is None:
+        if (lane := self._streams.get(event.attempt)) is None:
             return
         if isinstance(event, CallStreamResults):
             self._on_results(lane, event)

@@ -345,7 +345,7 @@ def test_node_with_full_disk_rejects_attempts(ring_with, tmp_path):
     (answer,) = (
         ring.nodes[1]
         .peers.request(ring.nodes[0].address, OrderBatch((order,)), ResponseBatch)
-        .answers
+        .responses
     )
     assert isinstance(answer, Rejected)
     assert "the disk of" in answer.reason
