@@ -3,7 +3,7 @@
 A saved column has the type that best suits other programs (``column_types.py``). Its *own type*, or
 original type, is the one that its values need, such as ``decimal(4, 2)`` for 12.99 or ``int64`` for
 any int. If the two differ, the original type is stored in the field's metadata, in an entry called
-the *note*. See ``docs/decisions/0059-files-note-the-types-of-their-values.md``.
+the *note*. See ``docs/decisions/0059-saved-files-record-types.md``.
 
 This module is imported only when tables are read or written.
 """

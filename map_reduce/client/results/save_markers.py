@@ -9,7 +9,7 @@ the file is stored:
 
 A file is marked before the save is committed, so an interrupted save leaves no unmarked files. The
 marker file is not inside the output folder, because other programs read every file in there.
-See ``docs/decisions/0028-files-of-results-appear-together.md`` for the reasons.
+See ``docs/decisions/0028-result-files-appear-together.md`` for the reasons.
 """
 
 from __future__ import annotations

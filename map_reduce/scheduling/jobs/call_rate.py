@@ -8,7 +8,7 @@ The calls of all attempts are counted in *rounds*. A *rejection* is a response w
 - If lowering the rate does not stop the rejections, they have another cause, and throttling is
   suspended for a while.
 
-See ``docs/decisions/0071-a-busy-service-sets-the-pace.md`` for the rationale.
+See ``docs/decisions/0071-adaptive-request-rate.md`` for the rationale.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 This applies to batches only with ``per_item``. A limit on bad records counts such a record once. If
 its other items failed in a later stage, they would be counted again, and abort a run that is within
 the limit. With a limit, they therefore continue only if no later step can reject them
-(``docs/decisions/0072-a-limit-counts-a-row-once.md``).
+(``docs/decisions/0072-bad-record-limits.md``).
 """
 
 from __future__ import annotations
