@@ -1,7 +1,5 @@
 """Record messages round-trip through the wire format."""
 
-import re
-
 import pytest
 from register_cluster import member, replica
 
@@ -45,7 +43,7 @@ SAMPLES = [
 
 def test_samples_cover_every_record_message_type():
     assert {type(sample) for sample in SAMPLES} == {
-        kind for kind in MESSAGES if re.search("Record|Replica", kind.__name__)
+        kind for kind in MESSAGES if kind.__module__ == "map_reduce.messages.records"
     }
 
 
