@@ -96,18 +96,23 @@ class RecordRange(NamedTuple):
         """The number of the range's first record within the split."""
         return self.read.number + self.start
 
+    @property
+    def stop(self) -> int:
+        """The index into the input batch at which ``batch`` ends."""
+        return self.start + len(self.batch.values)
+
 
 class RemainingRecords:
     """The unmapped records of a range, including those that were released to other workers."""
 
-    __slots__ = ("given_back", "values")
+    __slots__ = ("released", "values")
 
     def __init__(self, values: Iterator[Any]) -> None:
         self.values = values
-        self.given_back = 0
+        self.released = 0
 
     def __length_hint__(self) -> int:
-        return self.given_back + length_hint(self.values)
+        return self.released + length_hint(self.values)
 
     def drain(self) -> None:
         """Atomically release all remaining records.
@@ -116,7 +121,7 @@ class RemainingRecords:
         cannot trigger a garbage collection.
         """
         drain = getattr(self.values, "drain", None)
-        self.given_back += len(list(self.values)) if drain is None else drain()
+        self.released += len(list(self.values)) if drain is None else drain()
 
 
 NOTHING_LEFT = RemainingRecords(iter([]))
@@ -206,8 +211,8 @@ class RecordWindow:
         # The byte offset of the window's first record in the split.
         self._first_bytes = 0
         # The range that is being mapped, and its remaining records.
-        self._part: RecordRange | None = None
-        self._left = NOTHING_LEFT
+        self._range: RecordRange | None = None
+        self._remaining = NOTHING_LEFT
         # The time at which the first record of this pass started.
         self._start_s = 0.0
         # The time at which mapping last resumed, or None while input is being read.
@@ -218,7 +223,8 @@ class RecordWindow:
         self._reading_s = 0.0
         # The number of records that had been started at the last check, and the time at which that
         # number was first observed.
-        self._last_check = 0, 0.0
+        self._checked_records = 0
+        self._checked_s = 0.0
         self._partial_output_s = math.inf
         # The input bytes that the attempt's earlier partial outputs have consumed.
         self._bytes_before = 0
@@ -230,13 +236,13 @@ class RecordWindow:
         """The window's current exclusive end, or None if it extends to the end of the split."""
         return self._last
 
-    def limit_to_partial_output(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
-        """Limit this window to one partial output, with a time limit of ``piece_s`` seconds.
+    def limit_to_partial_output(self, limit_s: float, rest: Rest | None, bytes_before: int) -> None:
+        """Limit this window to one partial output, with a time limit of ``limit_s`` seconds.
 
         ``rest`` and ``bytes_before`` are the released records and the input bytes of the attempt's
         earlier partial outputs. See ``cache/attempt.py``.
         """
-        self._partial_output_s = piece_s
+        self._partial_output_s = limit_s
         self.rest = rest
         self._bytes_before = bytes_before
 
@@ -268,9 +274,7 @@ class RecordWindow:
             number += read.records
             bytes_in = batch.bytes_in
             start = max(0, self._first - read.number)
-            end = (
-                read.records if self._last is None else min(read.records, self._last - read.number)
-            )
+            end = self._clip(read, read.records)
             if 0 < start <= end:
                 self._first_bytes = read.bytes_at(start)
             while start < end:
@@ -279,9 +283,12 @@ class RecordWindow:
                 if self._is_truncated:
                     # The next partial output resumes within this batch.
                     return
-                start = stop - self._left.given_back
-                if self._last is not None:
-                    end = min(end, self._last - read.number)
+                start = stop - self._remaining.released
+                end = self._clip(read, end)
+
+    def _clip(self, read: _BatchPosition, index: int) -> int:
+        """Limit an index into an input batch to the end of the window."""
+        return index if self._last is None else min(index, self._last - read.number)
 
     def _iter_timed_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         self._reading_s = 0.0
@@ -295,12 +302,12 @@ class RecordWindow:
         if (start, end) == (0, read.records) and not self._first_bytes:
             return batch
         wanted = slice(start, end)
-        positions = batch.positions[wanted]
-        keys = batch.keys[wanted]
-        values = batch.values[wanted]
-        bytes_in = read.bytes_at(end) - self._first_bytes
-        source = batch.path, batch.number, batch.unit
-        return Batch(positions, keys, values, bytes_in, *source)
+        return batch._replace(
+            positions=batch.positions[wanted],
+            keys=batch.keys[wanted],
+            values=batch.values[wanted],
+            bytes_in=read.bytes_at(end) - self._first_bytes,
+        )
 
     def enter(self, part: RecordRange, left: RemainingRecords) -> bool:
         """Start mapping a range. Return False if the window has ended before it in the meantime."""
@@ -308,46 +315,49 @@ class RecordWindow:
             if self._last is not None and part.number >= self._last:
                 return False
             now_s = time.monotonic()
-            if self._part is not None and now_s - self._start_s >= self._partial_output_s:
+            if self._range is not None and now_s - self._start_s >= self._partial_output_s:
                 self._last = part.number
                 return False
             self._since_s = now_s
-            if self._part is None:
-                self._start_s = self._since_s
+            if self._range is None:
+                self._start_s = now_s
                 self._spent_s = 0.0
                 self.seek_s = self._reading_s
-            self._part = part
-            self._left = left
-            self._last_check = -1, 0.0
+            self._range = part
+            self._remaining = left
+            self._checked_records = -1
             return True
 
     def position(self) -> int:
         """Return the position of the last record taken, within the current range."""
         with self._lock:
-            part = self._part
-            return 0 if part is None else len(part.batch.values) - length_hint(self._left) - 1
+            part = self._range
+            return 0 if part is None else len(part.batch.values) - length_hint(self._remaining) - 1
 
     @property
     def is_mapping(self) -> bool:
         """Whether a range of records is being mapped right now."""
-        return self._part is not None and self._since_s is not None
+        return self._range is not None and self._since_s is not None
 
     def record_number(self) -> int:
         """Return the number of the last record taken, within the split."""
-        assert self._part is not None
-        return self._part.number + self.position()
+        assert self._range is not None
+        return self._range.number + self.position()
 
     def leave(self) -> tuple[int, int]:
         """Finish the current range. Return the counts of released records and consumed bytes."""
         with self._lock:
-            part = self._part
-            given_back = self._left.given_back
+            part = self._range
+            released = self._remaining.released
             assert part is not None
-            assert self._since_s is not None
-            self._spent_s += time.monotonic() - self._since_s
-            self._since_s = None
-            end = part.start + len(part.batch.values) - given_back
-            return given_back, part.read.bytes_at(end) - self._first_bytes
+            self._stop_clock()
+            return released, part.read.bytes_at(part.stop - released) - self._first_bytes
+
+    def _stop_clock(self) -> None:
+        """Stop measuring the mapping time. The caller must hold the lock."""
+        assert self._since_s is not None
+        self._spent_s += time.monotonic() - self._since_s
+        self._since_s = None
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -358,9 +368,8 @@ class RecordWindow:
         with self._lock:
             was_mapping = self._since_s is not None
             self.paused_until_s = math.inf
-            if self._since_s is not None:
-                self._spent_s += time.monotonic() - self._since_s
-                self._since_s = None
+            if was_mapping:
+                self._stop_clock()
         try:
             yield
         finally:
@@ -368,7 +377,7 @@ class RecordWindow:
                 self.paused_until_s = time.monotonic()
                 if was_mapping:
                     self._since_s = time.monotonic()
-                    self._last_check = -1, 0.0
+                    self._checked_records = -1
 
     def reserve_records_before(self, number: float) -> bool:
         """Prevent the records before ``number`` from being released.
@@ -384,7 +393,7 @@ class RecordWindow:
         """Stop after the current record, without releasing the rest to other workers."""
         with self._lock:
             self.has_ended_early = True
-            self._left.drain()
+            self._remaining.drain()
 
     def end_partial_output(self) -> None:
         """End the current partial output after the current record.
@@ -392,8 +401,8 @@ class RecordWindow:
         The remaining records go into the next partial output.
         """
         with self._lock:
-            if self._part is not None and self._since_s is not None:
-                self._take_unstarted(self._part)
+            if self._range is not None and self._since_s is not None:
+                self._take_unstarted(self._range)
                 self._is_truncated = True
 
     def end_partial_output_if_due(self, now_s: float) -> None:
@@ -417,15 +426,15 @@ class RecordWindow:
 
         The caller must hold the lock.
         """
-        self._left.drain()
-        taken = part.start + len(part.batch.values) - self._left.given_back
+        self._remaining.drain()
+        taken = part.stop - self._remaining.released
         self._last = part.read.number + taken
         return taken
 
     def close(self) -> None:
         """Record that no range is being mapped, so that no records can be released."""
         with self._lock:
-            self._part = self._since_s = None
+            self._range = self._since_s = None
 
     def release(
         self,
@@ -446,63 +455,93 @@ class RecordWindow:
             has_idle_slots: also release fast records if they take a long time in total.
         """
         with self._lock:
-            part = self._part
-            if part is None or self._since_s is None:
+            part = self._range
+            if part is None or self._since_s is None or not math.isfinite(self._slow_record_s):
                 return None
-            read = part.read
-            taken = part.start + len(part.batch.values) - length_hint(self._left)
-            if read.number + taken < self._kept_before:
+
+            # Measure the progress.
+            index = part.stop - length_hint(self._remaining)
+            number = part.read.number + index
+            if number < self._kept_before:
                 return None
-            started = read.number + taken - self._first
-            end = part.end if self._last is None else min(part.end, self._last - read.number)
-            left = end - taken + self._estimate_unread(read)
-            expected = read.number + taken + round(left)
-            if self._last_check[0] != started:
-                self._last_check = started, now_s
+            started = number - self._first
+            left = self._clip(part.read, part.end) - index + self._estimate_unread(part.read)
+            expected = number + round(left)
             spent_s = self._spent_s + now_s - self._since_s
-            current_record_s = now_s - self._last_check[1]
-            patience_s = self._slow_record_s
-            if self.has_frames or _is_record_batch(part.batch):
-                patience_s = max(patience_s, HEAVY_RECORD_BATCH_S)
-            is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
-            if is_preempted and is_cheap and math.isfinite(patience_s):
-                patience_s = 0.0
+            current_record_s = self._time_current_record(started, now_s)
+            if not started:
+                return None
+            record_s = spent_s / started
+
             # Keep the records that complete the current batch, unless they are too slow.
             filling = -started % self.batch_records
-            granularity = self.batch_records
-            if filling and spent_s / started * min(filling, left) > FILLING_S_MAX:
+            splits_batch = record_s * min(filling, left) > FILLING_S_MAX
+            if not splits_batch:
+                left = max(0, left - filling)
+            elif spent_s < FILLING_S_MAX:
                 # Do not judge too early, because the first record may have loaded a model.
-                if spent_s < FILLING_S_MAX:
-                    return None
-                filling = 0
-                granularity = 1
-            left = max(0, left - filling)
-            is_due = is_full and started and left and math.isfinite(patience_s)
-            is_due = is_due or should_release(spent_s, started, left, patience_s, current_record_s)
-            preserves_results = granularity == self.batch_records and not self.shows_borders
-            may_share = has_idle_slots and math.isfinite(patience_s) and preserves_results
-            if not (
-                is_due or (may_share and is_worth_sharing(spent_s, started, left, self._reading_s))
-            ):
                 return None
-            last = self._last
-            taken = self._take_unstarted(part)
-            taken += (self._first - read.number - taken) % granularity
-            self._last = first = read.number + taken
-            # The last batch has started since the check above, so there is nothing to release.
-            if last is not None and first > last:
-                self._last = last
+
+            # Decide. Idle slots alone never justify a release that could change the results.
+            slow_s = self._slow_threshold(part, spent_s, is_preempted=is_preempted)
+            is_slow = should_release(spent_s, started, left, slow_s, current_record_s)
+            is_due = is_slow or (is_full and left)
+            can_share = has_idle_slots and not splits_batch and not self.shows_borders
+            is_shared = can_share and is_worth_sharing(spent_s, started, left, self._reading_s)
+            if not (is_due or is_shared):
                 return None
-            self.rest = Rest(
-                first=first,
-                known=first + max(0, part.end - taken) // granularity * granularity,
-                kept_bytes=self._bytes_before + read.bytes_at(taken) - self._first_bytes,
-                record_s=spent_s / started,
-                read_s=max(0.0, self._start_s - self._created_s),
-                expected=expected,
-                is_for_idle_slots=not is_due,
+            granularity = 1 if splits_batch else self.batch_records
+            return self._release_unstarted(
+                part, granularity, record_s, expected, is_for_idle_slots=not is_due
             )
-            return self.rest
+
+    def _time_current_record(self, started: int, now_s: float) -> float:
+        """Return the time since a check first saw that ``started`` records had started."""
+        if self._checked_records != started:
+            self._checked_records = started
+            self._checked_s = now_s
+        return now_s - self._checked_s
+
+    def _slow_threshold(self, part: RecordRange, spent_s: float, *, is_preempted: bool) -> float:
+        """Return the time per record above which the remaining records are released."""
+        if is_preempted and self._reading_s <= max(CHEAP_READING_S, spent_s):
+            return 0.0
+        if self.has_frames or _is_record_batch(part.batch):
+            return max(self._slow_record_s, HEAVY_RECORD_BATCH_S)
+        return self._slow_record_s
+
+    def _release_unstarted(
+        self,
+        part: RecordRange,
+        granularity: int,
+        record_s: float,
+        expected: int,
+        *,
+        is_for_idle_slots: bool,
+    ) -> Rest | None:
+        """End the window at its next multiple of ``granularity`` records, and return the rest.
+
+        The caller must hold the lock. :class:`Rest` describes the other arguments.
+        """
+        read = part.read
+        last = self._last
+        index = self._take_unstarted(part)
+        index += (self._first - read.number - index) % granularity
+        self._last = first = read.number + index
+        # The last batch has started since the decision, so there is nothing to release.
+        if last is not None and first > last:
+            self._last = last
+            return None
+        self.rest = Rest(
+            first=first,
+            known=first + max(0, part.end - index) // granularity * granularity,
+            kept_bytes=self._bytes_before + read.bytes_at(index) - self._first_bytes,
+            record_s=record_s,
+            read_s=max(0.0, self._start_s - self._created_s),
+            expected=expected,
+            is_for_idle_slots=is_for_idle_slots,
+        )
+        return self.rest
 
     def can_release_from(self, number: int) -> bool:
         """Return whether the task can be divided before record ``number``."""
@@ -515,12 +554,12 @@ class RecordWindow:
         Return False if the task cannot be divided there.
         """
         with self._lock:
-            part = self._part
+            part = self._range
             if part is None or not self.can_release_from(number):
                 return False
             index = number - part.read.number
             started = self._take_unstarted(part) - index
-            self._left.given_back += started
+            self._remaining.released += started
             self._last = number
             kept_bytes = self._bytes_before + max(0, part.read.bytes_at(index) - self._first_bytes)
             self.rest = Rest(number, number, kept_bytes, record_s=0.0, read_s=0.0)
