@@ -46,7 +46,7 @@ class Labelling(NamedTuple):
         labelled = server.read([*range(RECORDS)]).map(lambda n: (os.urandom(1), n), **limits)
         return cls(labelled.group_by(lambda pair: pair[0]))
 
-    def wrong(self, items, counters):
+    def find_mismatch(self, items, counters):
         numbers = sorted(number for _, pairs in items for _, number in pairs)
         return None if numbers == [*range(RECORDS)] else f"the result has the records {numbers}"
 
@@ -118,7 +118,7 @@ def test_call_limits_are_respected_under_simulated_faults(server, runs, seeds):
 class StreamedLabels(NamedTuple):
     pipeline: object
 
-    def wrong(self, items, counters):
+    def find_mismatch(self, items, counters):
         numbers = [number for _, number in items]
         return None if numbers == [*range(RECORDS)] else f"the result has the records {numbers}"
 
