@@ -107,7 +107,18 @@ def draw_plan(seed: int) -> LossPlan:
     moment = MOMENTS[(seed + seed // len(SHAPES)) % len(MOMENTS)]
     stage = RandomStream(seed, "stages").within(1, len(STAGES) - 1)
     quiet_us = (20 + REPAIR_S * len(losses)) * SECOND_US
-    plan = LossPlan(seed, nodes, REPLICAS, frozenset(), True, (), quiet_us, stage, moment, losses)
+    plan = LossPlan(
+        seed,
+        nodes,
+        REPLICAS,
+        frozenset(),
+        heedless=True,
+        acts=(),
+        quiet_from_us=quiet_us,
+        stage=stage,
+        moment=moment,
+        losses=losses,
+    )
     saves = stage == 2 and moment == "during" and RandomStream(seed, "saves").within(0, 1) == 1
     return dataclasses.replace(plan, saves=saves)
 
@@ -127,7 +138,7 @@ class StagedWork(SimulatedFetcher):
         self._shuffled: dict[str, list[int]] = {}
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
-        splits = [InlineItems(_part([n]).inline, 1, n, False) for n in range(SPLITS)]
+        splits = [InlineItems(_part([n]).inline, 1, n, keyed=False) for n in range(SPLITS)]
         stages = StagePlan(STAGES, (SPLITS,), plan.nodes * SLOTS, begins_small=True)
         spec = make_job_spec(birth, plan, splits)
         return replace(spec, partitions=1, plan=stages, rules=replace(spec.rules, backups=False))

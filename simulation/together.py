@@ -116,7 +116,9 @@ def draw_plan(seed: int) -> BlockPlan:
                 PlanEvent(at_us + duration_us + SECOND_US, RingActKind.JOIN, (node, *others))
             )
         at_us += draws.within(25 * SECOND_US, 35 * SECOND_US)
-    return BlockPlan(seed, nodes, REPLICAS, persistent, False, tuple(acts), at_us)
+    return BlockPlan(
+        seed, nodes, REPLICAS, persistent, heedless=False, acts=tuple(acts), quiet_from_us=at_us
+    )
 
 
 class WholeNode(BlockProcess):
@@ -266,7 +268,17 @@ class WholeRun(BlockRun):
         heavy = draws.chance(0.5)
         mixed = draws.chance(0.25)
         self._job = JobPlan(
-            plan.seed, False, plan.nodes, SLOTS, splits, True, 0.0, 0.0, (), mixed, heavy
+            plan.seed,
+            calm=False,
+            nodes=plan.nodes,
+            slots=SLOTS,
+            splits=splits,
+            submitted=True,
+            loss=0.0,
+            doubling=0.0,
+            acts=(),
+            mixed=mixed,
+            heavy=heavy,
         )
         self._work = work or SyntheticWork()
         self._cluster = CheckedCluster(cast("Any", None), self._work, heavy=heavy, backups=True)
@@ -331,9 +343,9 @@ class WholeRun(BlockRun):
         world.run(world.now_us + 30 * SECOND_US, lambda: bool(endings))
         ending = endings[0] if endings else None
         if not isinstance(ending, JobEnd):
-            self._require(False, f"J3: the job has not ended: {ending}")
+            self._require(condition=False, text=f"J3: the job has not ended: {ending}")
         elif ending.failure is not None:
-            self._require(False, f"J2: the job has failed: {ending.failure.message}")
+            self._require(condition=False, text=f"J2: the job has failed: {ending.failure.message}")
         else:
             wrong = self._work.wrong(ending)
             self._require(wrong is None, f"J2: {wrong}")

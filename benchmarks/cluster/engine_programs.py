@@ -87,7 +87,7 @@ class Ray:
 
         memory = {"object_store_memory": 1 << 30}
         head = {"num_cpus": 0, "include_dashboard": False, **memory}
-        cluster: Any = Cluster(True, head_node_args=head)
+        cluster: Any = Cluster(initialize_head=True, head_node_args=head)
         stack.callback(cluster.shutdown)
         for _ in range(WORKERS):
             cluster.add_node(num_cpus=1, wait=False, **memory)

@@ -113,7 +113,7 @@ def nodes_of(count: int) -> list[Member]:
 
 def spec_of(tasks: int, nodes: int) -> JobSpec:
     """A job of so many map tasks."""
-    splits = tuple(InlineItems(b"", 10, index, False) for index in range(tasks))
+    splits = tuple(InlineItems(b"", 10, index, keyed=False) for index in range(tasks))
     return JobSpec(
         job_id=JOB_ID,
         birth=b"",

@@ -51,7 +51,7 @@ def main() -> None:
             lines = [f"w{number % 7} x" for number in range(LINES_PER_TASK)]
             many = files(Path(folder), lines, TASKS_PER_SLOT * options.nodes)
             few = lines * (4 * 2 * options.nodes)  # twice the fewest items in a task
-            server.startup(few, sleeper(0.01, False), total).result()  # starts the workers
+            server.startup(few, sleeper(0.01, slow=False), total).result()  # starts the workers
             print(f"{options.nodes} nodes, one of them {FACTOR} times slower")
             measure(server, f"{TASKS_PER_SLOT} tasks a slot", many, options.task_s, options.rounds)
             measure(server, "4 tasks a slot", few, options.task_s / 2, options.rounds)
@@ -108,9 +108,9 @@ def measure(server: ServerInterface, name: str, data: Any, task_s: float, rounds
     """Run the three jobs in turn, and print the medians and their ratios."""
     record_s = task_s / LINES_PER_TASK
     jobs = {
-        "nobody slow": (sleeper(record_s, False), Options()),
-        "one slow, backups": (sleeper(record_s, True), Options(backups=True)),
-        "one slow, no backups": (sleeper(record_s, True), Options(backups=False)),
+        "nobody slow": (sleeper(record_s, slow=False), Options()),
+        "one slow, backups": (sleeper(record_s, slow=True), Options(backups=True)),
+        "one slow, no backups": (sleeper(record_s, slow=True), Options(backups=False)),
     }
     took_s: dict[str, list[float]] = {job: [] for job in jobs}
     answers = []

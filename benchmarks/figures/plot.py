@@ -50,7 +50,7 @@ class Plot:
         every = [point for _, points, _ in self.lines for point in points]
         x_of = self._scale([x for x, _ in every], LEFT, WIDTH - RIGHT, self.log_x)
         top = max(y for _, y in every) * 1.05 or 1.0
-        y_of = self._scale([0.0, top], HEIGHT - BOTTOM, TOP, False)
+        y_of = self._scale([0.0, top], HEIGHT - BOTTOM, TOP, logarithmic=False)
         height = HEIGHT + LEGEND * len(self.lines) + LEGEND // 2
         parts = [
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" '

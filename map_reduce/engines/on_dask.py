@@ -180,7 +180,7 @@ class DaskEngine(DaskCluster):
             # A new worker gets copies of many parts, which together can exceed its memory.
             with self._receiving.setdefault(other, threading.Lock()):
                 copies[other] = self._copy(DaskOutputRef((copies[holder],), kept.size_bytes), other)
-        return DaskOutputRef((*copies.values(),), kept.size_bytes, True)
+        return DaskOutputRef((*copies.values(),), kept.size_bytes, is_replicated=True)
 
     def _copy(self, kept: DaskOutputRef, worker: str) -> Any:
         """Copy data to a worker. Dask deletes the copy once the returned future is released."""

@@ -233,7 +233,7 @@ class EnginePool:
             return min(replies, key=msgspec.structs.astuple)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
-            return FileVisibility(False)
+            return FileVisibility(all_seen=False)
 
     def _run(self) -> None:
         pause_s = getattr(self._engine, "batch_pause_s", BATCH_PAUSE_S)

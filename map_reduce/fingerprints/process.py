@@ -165,9 +165,9 @@ def digest_variables(walk: Walk) -> dict[str, bytes]:
     if not _ENCODING_USERS.isdisjoint(walk.words) and _flags_change_encoding():
         parts["the UTF-8 mode of Python"] = digest_literal(sys.flags.utf8_mode)
     if sys.flags.optimize and not _ASSERTION_USERS.isdisjoint(walk.words):
-        parts["the flag -O of Python"] = digest_literal(True)
+        parts["the flag -O of Python"] = digest_literal(value=True)
     if sys.flags.optimize > 1 and walk.reads_docstrings:
-        parts["the flag -OO of Python"] = digest_literal(True)
+        parts["the flag -OO of Python"] = digest_literal(value=True)
     return parts
 
 

@@ -127,7 +127,7 @@ def _parse(text: bytes, code: bytes, with_docstrings: bool) -> tuple[_Statement,
         if not code:
             return ()
         digest = ValueDigester().digest(marshal.loads(zlib.decompress(code)))
-        return (_Statement(digest, "", frozenset(), (), False),)
+        return (_Statement(digest, "", frozenset(), (), has_computed_import=False),)
     tree = ast.parse(zlib.decompress(text).decode().removeprefix("\ufeff"))
     for node in () if with_docstrings else ast.walk(tree):
         if isinstance(node, _SCOPES) and ast.get_docstring(node, clean=False) is not None:

@@ -135,7 +135,10 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
                 continue
             single = ast.Module([statement], [])
             try:
-                exec(compile(single, code.co_filename, "exec", flags, True), vars(module))
+                exec(
+                    compile(single, code.co_filename, "exec", flags, dont_inherit=True),
+                    vars(module),
+                )
             except (Exception, SystemExit) as failure:  # noqa: BLE001  see the module's docstring
                 self._record_failure(statement.lineno, failure)
 

@@ -102,7 +102,9 @@ def read_text_streams(
         elif split.start:
             # The format was already detected when the file was split.
             chunks = _read_chunks(source, source, size)
-            yield Text(split.path, split.format, split.start, split.first_line, chunks, False)
+            yield Text(
+                split.path, split.format, split.start, split.first_line, chunks, packed=False
+            )
         else:
             for text in _extract_text_streams(source, split.path, split.format, source, size):
                 # Apply the split's line offset only to the file itself. Archive members number
@@ -170,7 +172,7 @@ def _read_table_stream(
 ) -> Text:
     kind: Any = get_record_kind(split.format)
     chunks = kind.read_frames(file, split, chunk_bytes, needed, may_grow)
-    return Text(split.path, split.format, split.start, split.first_line, chunks, False)
+    return Text(split.path, split.format, split.start, split.first_line, chunks, packed=False)
 
 
 def _read_piped_table(
@@ -243,7 +245,7 @@ def _extract_text_streams(
         for own_name, member in choose_members(packed, packing, path, format, pattern):
             name = f"{path}/{own_name}"
             texts = _extract_text_streams(
-                member, name, format, source, chunk_bytes, depth + 1, True
+                member, name, format, source, chunk_bytes, depth + 1, is_member=True
             )
             yield from _iter_member_streams(texts, name, format)
 
@@ -259,7 +261,7 @@ def _iter_member_streams(texts: Iterator[Text], path: str, format: TextFormat) -
     except InputUnreadableError as error:
         if "members=" not in str(error) and not blames_no_file(error):
             error.args = (f"{error}. To skip it, choose files with members= or --members",)
-        yield Text(path, format, 0, 0, _raise_on_read(error), True)
+        yield Text(path, format, 0, 0, _raise_on_read(error), packed=True)
 
 
 def _raise_on_read(error: InputUnreadableError) -> Iterator[ChunkWithProgress]:

@@ -363,14 +363,21 @@ def _build_cache(
         limit_mb=config.cache_mb_max,
         data_folder=config.data_folder,
     )
-    ring_access = requests, local.peers, ring.service.locate, ring.blocks
     replicas = base.cluster.replicas
     limit_mb = config.cache_mb_max
     if folder := base.cluster.shared_cache_folder:
         cache = LazyCache(partial(open_folder_cache, config, folder))
     else:
         cache = LazyCache(
-            lambda: open_ring_cache(*ring_access, replicas=replicas, limit_mb=limit_mb)
+            partial(
+                open_ring_cache,
+                requests,
+                local.peers,
+                ring.service.locate,
+                ring.blocks,
+                replicas=replicas,
+                limit_mb=limit_mb,
+            )
         )
     journals = lazy_journals(ring.blocks, requests.find_journals, cache, scratch)
     return CacheParts(cache, journals, service)

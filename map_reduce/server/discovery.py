@@ -170,14 +170,14 @@ def find_cluster(
     """
     if address is not None:
         return _add_credentials(
-            ClusterLocation((Address.parse(address),), "the address given", True), environ
+            ClusterLocation((Address.parse(address),), "the address given", binding=True), environ
         )
     if environ.get(ADDRESS_VARIABLE) in (EMBEDDED, INLINE):
         return None
     if configured := environ.get(ADDRESS_VARIABLE):
         addresses = tuple(Address.parse(part.strip()) for part in configured.split(","))
         where = f"the environment variable {ADDRESS_VARIABLE}"
-        return _add_credentials(ClusterLocation(addresses, where, True), environ)
+        return _add_credentials(ClusterLocation(addresses, where, binding=True), environ)
     return _from_cluster_file(environ)
 
 
@@ -232,4 +232,11 @@ def _from_cluster_file(environ: Mapping[str, str]) -> ClusterLocation | None:
     token_file = Path(content.token_file) if content.token_file else None
     certs_folder = Path(content.certs_folder) if content.certs_folder else None
     source = f"the cluster file {path}"
-    return ClusterLocation(addresses, source, False, token_file, certs_folder, content.route)
+    return ClusterLocation(
+        addresses,
+        source,
+        binding=False,
+        token_file=token_file,
+        certs_folder=certs_folder,
+        route=content.route,
+    )

@@ -322,10 +322,11 @@ class Node:
         records = self._parts.repair.standalone_records
         assert records is not None
         forget = records.step, lambda: FORGET_INTERVAL_S
-        tasks = *self._job_tasks().values(), forget
         # Without other nodes, none of these tasks can block, so one thread runs them all. It starts
         # after a delay, because a busy thread would slow down the script.
-        rounds = PeriodicThread("map-reduce-rounds", *tasks, after_s=HEARTBEAT_INTERVAL_S)
+        rounds = PeriodicThread(
+            "map-reduce-rounds", *self._job_tasks().values(), forget, after_s=HEARTBEAT_INTERVAL_S
+        )
         rounds.start()
         self._closers.callback(rounds.close)
 

@@ -20,8 +20,11 @@ def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FileVisi
         stamp for stamp in stamps if not is_same_file_visible(stamp, on_any_device=on_any_device)
     ]
     if not unseen:
-        return FileVisibility(True)
-    return FileVisibility(False, all(has_file(stamp.path, stamp.fingerprint) for stamp in unseen))
+        return FileVisibility(all_seen=True)
+    return FileVisibility(
+        all_seen=False,
+        on_other_device=all(has_file(stamp.path, stamp.fingerprint) for stamp in unseen),
+    )
 
 
 def is_same_file_visible(stamp: FileStamp, *, on_any_device: bool = False) -> bool:

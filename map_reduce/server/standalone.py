@@ -59,7 +59,7 @@ class StandaloneRing:
     def handle(self, message: Message, sender: Member | None) -> Message | None:
         """Handle a ring message and return the reply. Return None for any other message."""
         if isinstance(message, FindSuccessor):
-            return Route(True, (self._me,))
+            return Route(owns=True, members=(self._me,))
         return self._full_ring.handle(message, sender)
 
     def view(self) -> tuple[Member, tuple[Member, ...]]:

@@ -134,7 +134,7 @@ class ModuleSources:
                 b"",
                 b"",
                 contents.get(name, {}),
-                True,
+                is_loaded=True,
             )
             for name, module in self.sourceless.items()
         ]

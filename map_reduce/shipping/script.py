@@ -124,7 +124,7 @@ def _parse_statements(
         defined = [getattr(target, "id", getattr(target, "name", None)) for target in targets]
         if not isinstance(node, ast.ClassDef | ast.Assign | ast.AnnAssign) or defined == [None]:
             continue
-        compiled = compile(ast.Module([node], []), file, "exec", flags, True)
+        compiled = compile(ast.Module([node], []), file, "exec", flags, dont_inherit=True)
         immediate: set[str] = set()
         deferred: set[str] = set()
         for part in inner_code(compiled):

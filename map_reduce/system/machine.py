@@ -291,8 +291,12 @@ def _read_macos_boot_id() -> str:
             import ctypes
 
             value, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
-            arguments = value, ctypes.byref(size), None, ctypes.c_size_t(0)
-            if ctypes.CDLL(None).sysctlbyname(b"kern.bootsessionuuid", *arguments) == 0:
+            if (
+                ctypes.CDLL(None).sysctlbyname(
+                    b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)
+                )
+                == 0
+            ):
                 return value.value.decode()
     return ""
 

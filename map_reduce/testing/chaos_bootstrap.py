@@ -70,7 +70,7 @@ def run_seed_failure_test(
     if any("map-reduce: " not in line for line in refusals):
         raise ClusterError("a node ended without saying why:\n" + "\n".join(refusals))
     if not added:
-        return BootstrapResult(0, refusals, False)
+        return BootstrapResult(0, refusals, ideal=False)
     report = cluster.await_report(
         lambda report: (
             cluster.is_whole(report) or is_expected_partition(report.census, successors_max)

@@ -146,7 +146,7 @@ class _SimulatedJob:
 
     def _split(self, size: int, start: int) -> InlineItems:
         items = self._records[start : start + size]
-        return InlineItems(pickle_items(items, start), len(items), start, True, picked=True)
+        return InlineItems(pickle_items(items, start), len(items), start, keyed=True, picked=True)
 
     def _check_result(self, parts: list[bytes], counters: dict[str, int]) -> str | None:
         result: dict[Any, Any] = {}

@@ -712,7 +712,7 @@ def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
                 )
             is_target = at in targets and not number
             operations.append(_Operation(name, value, operands, is_target, tuple(moves)))
-    return [*operations, *[_Operation("", None, None, True)] * 2]
+    return [*operations, *[_Operation("", None, None, is_jump_target=True)] * 2]
 
 
 def _split_instruction(step: dis.Instruction) -> list[tuple[str, Any]]:

@@ -65,7 +65,7 @@ class Column(msgspec.Struct, frozen=True):
         import pyarrow as pa
 
         field = pa.ipc.read_schema(pa.py_buffer(serialized)).field(0)
-        return field.with_name(str(self.name)).with_nullable(True)
+        return field.with_name(str(self.name)).with_nullable(True)  # noqa: FBT003
 
 
 class Schema(msgspec.Struct, frozen=True):

@@ -255,12 +255,20 @@ class InlinePool:
         output = output_path(folder, task.number)
         link = task.calls
         answer = link.on_results if isinstance(link, CallStreamLink) else lambda answers: None
-        arguments = order, task.local, output, tracker, lent.loaded, self._node
         if lent.guard is not None:
             self._guards[order.attempt.job_id] = lent.guard
             lent.guard.check()
         with _run_watcher_thread(task, tracker):
-            outcome, data = run_order(*arguments, inline.create_gauge(), answer)
+            outcome, data = run_order(
+                order,
+                task.local,
+                output,
+                tracker,
+                lent.loaded,
+                self._node,
+                inline.create_gauge(),
+                answer,
+            )
         if isinstance(data, Path):
             replace_file(output, data := task.delivery_path(self._scratch))
         return outcome, data

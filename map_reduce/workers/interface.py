@@ -173,8 +173,13 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
         if isinstance(self.order.work, CheckWork | SampleWork | CountWork):
             self.is_check, job_id = True, names.get_checked_job_id(job_id)
         functions = self.order.functions
-        limits = self.order.rules.workers_per_node, self.order.rules.gpus_per_worker
-        self.job = JobKey(job_id, functions.digest, functions.imports, *limits)
+        self.job = JobKey(
+            job_id,
+            functions.digest,
+            functions.imports,
+            self.order.rules.workers_per_node,
+            self.order.rules.gpus_per_worker,
+        )
 
     @property
     def is_last(self) -> bool:

@@ -173,7 +173,7 @@ class PrestartedInterpreter:
             self.requests, child_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             undo.callback(self.requests.close)
             child_ends.callback(child_end.close)
-            self.requests.setblocking(False)
+            self.requests.setblocking(False)  # noqa: FBT003
             lifeline, ours = os.pipe()
             child_ends.callback(os.close, lifeline)
             undo.callback(os.close, ours)

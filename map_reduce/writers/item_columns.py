@@ -157,7 +157,7 @@ def _find_shape(value: Any, is_item: bool = True) -> Shape:
         return None if value is None else _CELL
     # Recurse only into pairs, because no other tuple can contain rows.
     if kind is tuple and len(value) == 2:
-        return tuple, _find_shape(value[0], False), _find_shape(value[1], False)
+        return tuple, _find_shape(value[0], is_item=False), _find_shape(value[1], is_item=False)
     if kind is tuple or (kind is list and is_item):
         return (kind,) + (_CELL,) * len(value)
     return _shape_of_class(kind)

@@ -42,7 +42,7 @@ class _Encoding(NamedTuple):
 
 
 _ENCODINGS: dict[type, _Encoding] = {
-    bool: _Encoding("bool", "B", False),
+    bool: _Encoding("bool", "B", zero=False),
     int: _Encoding("int64", "q", 0),
     float: _Encoding("float64", "d", 0.0),
     str: _Encoding("string", "i", ""),

@@ -245,8 +245,8 @@ class BlockJudge:
     def _check_survival(self, history: BlockHistory) -> None:
         if not history.sound and self._must_survive(history):
             self.require(
-                False,
-                f"D2: nobody has {history.ref.name} any more, after {history.losses} losses "
+                condition=False,
+                text=f"D2: nobody has {history.ref.name} any more, after {history.losses} losses "
                 f"of {history.floor} that may take it",
             )
 

@@ -61,7 +61,15 @@ def plan_deaths(
         at_us += apart_s * SECOND_US
     acts.sort(key=lambda act: act.at_us)
     persistent = frozenset(range(NODES)) if data_folders else frozenset[int]()
-    return BlockPlan(seed, NODES, REPLICAS, persistent, True, tuple(acts), at_us + SECOND_US)
+    return BlockPlan(
+        seed,
+        NODES,
+        REPLICAS,
+        persistent,
+        heedless=True,
+        acts=tuple(acts),
+        quiet_from_us=at_us + SECOND_US,
+    )
 
 
 def blocks_lost(outcome: Verdict) -> int:

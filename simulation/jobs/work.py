@@ -76,7 +76,7 @@ class SyntheticWork:
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         self._mixed = plan.mixed
-        items = tuple(InlineItems(b"", RECORDS, index, False) for index in range(plan.splits))
+        items = tuple(InlineItems(b"", RECORDS, index, keyed=False) for index in range(plan.splits))
         texts = tuple(_text_split(index) for index in range(plan.splits))
         spec = make_job_spec(birth, plan, texts if plan.heavy and plan.seed % 2 else items)
         self._splits, self._partitions = plan.splits, spec.partitions
@@ -101,7 +101,7 @@ class SyntheticWork:
         segments = [[0, 0, RECORDS, partition] for partition in range(work.partitions)]
         if isinstance(work, ReduceWork):
             if useless := self._unusable_sources(work):
-                return Failed(Failure("ClusterError", "useless"), True, useless)
+                return Failed(Failure("ClusterError", "useless"), retry=True, lost_sources=useless)
             self._check_offsets(work)
             segments = [
                 [_split_of(source.name), records.start, records.stop, partition]

@@ -106,8 +106,8 @@ class LendingPool:
         for number in range(tasks):
             id_ = AttemptId(job_id, "map", number, 0)
             functions = Functions(b"", None, b"")
-            work = MapWork(InlineItems(b"", 1, 0, False), 1)
-            order = StartAttempt(id_, 1, NO_MASTER, functions, work, TaskRules(), False)
+            work = MapWork(InlineItems(b"", 1, 0, keyed=False), 1)
+            order = StartAttempt(id_, 1, NO_MASTER, functions, work, TaskRules(), careful=False)
             self.submit(Assignment(order, LocalInput(), _ignore))
 
     def kill_crowded_worker(self) -> None:

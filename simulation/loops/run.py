@@ -114,7 +114,7 @@ class _LoopPlanRun:
             node.die()
             time.at(act.duration_us, None, self._start_node, number, node.pool.slots)
         else:
-            time.at(act.duration_us, None, setattr, node, "is_reachable", True)
+            time.at(act.duration_us, None, setattr, node, "is_reachable", True)  # noqa: FBT003
         for script in self._scripts:
             if (noticed_us := world.draw.below(act.duration_us * 3 // 2)) < act.duration_us:
                 time.at(noticed_us, script, self._notice, script, number)

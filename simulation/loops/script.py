@@ -148,7 +148,7 @@ class SimulatedLoop:
         while self._added < plan.items and len(ledger.batches) < scheduler.batches_wanted:
             size = 1 if plan.limits else self.world.draw.within(1, BATCH_ITEMS_MAX)
             data = _LARGE_ITEM if self._added in plan.large_items else b""
-            split = InlineItems(data, min(size, plan.items - self._added), self._added, False)
+            split = InlineItems(data, min(size, plan.items - self._added), self._added, keyed=False)
             scheduler.add(LoopBatch(split, functions, item_s=QUICK_S))
             self._added += split.count
         self._send_orders()

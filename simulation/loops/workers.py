@@ -99,13 +99,19 @@ class LoopWorker(SimulatedWorker):
     def crash(self, *, is_killed: bool = False, was_crowded: bool = False) -> None:
         failure = Failure(WorkerDiedError.__name__, f"item {self.current} ")
         if not self.order.careful or self.current is None:
-            self.pool.end(self, Failed(failure, True, was_crowded=was_crowded))
+            self.pool.end(self, Failed(failure, retry=True, was_crowded=was_crowded))
             return
         suspect = _suspect(self.current, failure.kind, sure=not is_killed)
         is_local = self.order.skipping is not None
         record = self.current - self.first_index
         failed = Failed(
-            failure, True, (), suspect, is_local, record=record, was_crowded=was_crowded
+            failure,
+            retry=True,
+            lost_sources=(),
+            suspect=suspect,
+            is_local=is_local,
+            record=record,
+            was_crowded=was_crowded,
         )
         self.pool.end(self, failed)
 
@@ -167,7 +173,7 @@ class SimulatedBatch(LoopWorker):
             record = number - self.first_index
             failed = Failed(
                 _failure(MapError, number),
-                True,
+                retry=True,
                 suspect=_suspect(number, ""),
                 is_local=True,
                 record=record,
@@ -186,7 +192,7 @@ class SimulatedBatch(LoopWorker):
             self.judge.record_failure(number)
             suspect = _suspect(number, _CAUSES[flaw])
             record = number - self.first_index
-            failed = Failed(_failure(MapError, number), True, suspect=suspect, record=record)
+            failed = Failed(_failure(MapError, number), retry=True, suspect=suspect, record=record)
             self.pool.end(self, failed)
         else:
             self._map(number + 1)
@@ -200,7 +206,7 @@ class SimulatedBatch(LoopWorker):
         else:
             suspect = _suspect(culprit, "RuntimeError", sure=True)
             failure = _failure(MapError, number)
-            self.pool.end(self, Failed(failure, True, suspect=suspect, is_worker_broken=True))
+            self.pool.end(self, Failed(failure, retry=True, suspect=suspect, is_worker_broken=True))
 
     def _finish(self) -> None:
         numbers = range(self._first, self._end)
@@ -211,7 +217,7 @@ class SimulatedBatch(LoopWorker):
             # A batch's results are pickled together, so an unpicklable one fails only at the end.
             self.judge.record_failure(left_out[0])
             failure = _failure(BadPairError, left_out[0])
-            self.pool.end(self, Failed(failure, False, record=numbers[-1] - self.first_index))
+            self.pool.end(self, Failed(failure, retry=False, record=numbers[-1] - self.first_index))
         else:
             self.judge.record_ready(self._first)
             self.pool.end(self, self._output(numbers, left_out, self._taken_s, self._rest))
@@ -296,7 +302,7 @@ class SimulatedCallStream(LoopWorker):
         self._is_closing = True
         for number in verdict.numbers:
             self.in_flight.remove(number)
-            failed = Failed(_failure(MapError, number), False, is_moved=verdict.moves)
+            failed = Failed(_failure(MapError, number), retry=False, is_moved=verdict.moves)
             self._send_results((ItemResult(number, failed),))
 
     def _take_feeds(self) -> bool:
@@ -352,7 +358,7 @@ class SimulatedCallStream(LoopWorker):
         if flaw == BREAKS:
             self.culprit = number
         if is_inconclusive:
-            outcome = Failed(_failure(MapError, number), True, is_worker_broken=True)
+            outcome = Failed(_failure(MapError, number), retry=True, is_worker_broken=True)
             self._is_closing = True
         elif flaw and self.order.skipping is None:
             failure = _failure(BadPairError if flaw == UNPICKLABLE else MapError, number)

@@ -153,7 +153,7 @@ def tuned_by_hand(ask: Ask, items: list[object]) -> Iterator[str]:
             yield from (answers[key] for key in keys)
 
 
-def with_map_reduce(is_pipeline: bool, ask: Ask, items: list[object]) -> Iterator[str]:
+def with_map_reduce(ask: Ask, items: list[object], *, is_pipeline: bool) -> Iterator[str]:
     # Imported here, so that it does not count for the programs by hand.
     from map_reduce import Options, ServerInterface
 
@@ -173,8 +173,8 @@ def with_map_reduce(is_pipeline: bool, ask: Ask, items: list[object]) -> Iterato
 PROGRAMS: dict[str, Callable[[Ask, list[object]], Iterator[str]]] = {
     "tuned": tuned_by_hand,
     "usual": usual_by_hand,
-    "map": partial(with_map_reduce, False),
-    "pipeline": partial(with_map_reduce, True),
+    "map": partial(with_map_reduce, is_pipeline=False),
+    "pipeline": partial(with_map_reduce, is_pipeline=True),
 }
 
 

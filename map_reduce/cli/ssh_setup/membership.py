@@ -82,7 +82,7 @@ def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
     """Connect to the first host's node, tunnelling through any of the hosts if necessary."""
     address = Address(hosts[0].address, deployment.port)
     route = build_ssh_route(deployment, hosts)
-    location = ClusterLocation((address,), "the hosts of map-reduce up", True, route=route)
+    location = ClusterLocation((address,), "the hosts of map-reduce up", binding=True, route=route)
     return connect_to_location(location, str(address), node_certs_folder(hosts[0]))
 
 

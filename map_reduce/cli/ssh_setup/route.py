@@ -44,7 +44,9 @@ def find_listening_hosts(
 
 def check_forwarding(deployment: Deployment, hosts: Sequence[SshHost]) -> str:
     """Return the reason why none of the hosts can forward a tunnel, or "" if one can."""
-    route = SshRoute(tuple(h.name for h in hosts), deployment.ssh, deployment.ssh_config, True)
+    route = SshRoute(
+        tuple(h.name for h in hosts), deployment.ssh, deployment.ssh_config, is_required=True
+    )
     with contextlib.closing(Tunnel(route, [Address(hosts[0].address, deployment.port)])) as tunnel:
         try:
             tunnel.open()

@@ -166,13 +166,13 @@ class NameResolver:
 
         for other in list_reuse_candidates() if self._accepted else ():
             if _derive_takeover_code(name, other) in self._accepted:
-                return _Choice(name, other.digest, True, own)
+                return _Choice(name, other.digest, is_taken_over=True, member=own)
         if own is not None and own.is_taken_over:
-            return _Choice(name, own.digest, True, own)
+            return _Choice(name, own.digest, is_taken_over=True, member=own)
         if self._store.find(set(keys)) or self._has_results(own):
-            return _Choice(name, name.exact, False, own)
+            return _Choice(name, name.exact, is_taken_over=False, member=own)
         others = [other for other in list_reuse_candidates() if other.digest != name.exact]
-        return _Choice(name, name.exact, False, own, others)
+        return _Choice(name, name.exact, is_taken_over=False, member=own, others=others)
 
     def _has_results(self, member: Namesake | None) -> bool:
         return member is not None and bool(self._store.find(member.keys))

@@ -135,7 +135,7 @@ class ResponseCache:
             finally:
                 entry.refresh_lock.release()
         return entry.response or _encode_response(
-            None, "the cluster has not answered yet; this page will retry", False
+            None, "the cluster has not answered yet; this page will retry", gone=False
         )
 
     def age_s(self, response: CachedResponse) -> float:

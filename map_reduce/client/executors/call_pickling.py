@@ -150,8 +150,9 @@ class CallSerializer:
         Raises:
             InputTypeError, FunctionError, ConfigError: the call cannot be sent to the workers.
         """
-        values = call[0], *_split_arguments(*call[1:])
-        (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._call_pickler)
+        (head, *tail), pickler = _dump_or_explain(
+            call, call[0], *_split_arguments(*call[1:]), kind=self._call_pickler
+        )
         self._warnings.check(pickler.imported_names)
         shared: dict[SharedBytes, None] = {}
         with self._lock:

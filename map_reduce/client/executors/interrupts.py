@@ -33,7 +33,7 @@ class _SignalCounter:
         if not self._sockets:
             sockets = socket.socketpair()
             for end in sockets:
-                end.setblocking(False)
+                end.setblocking(False)  # noqa: FBT003
             # Assign last, so that Ctrl-C cannot leave count() with a blocking socket.
             self._sockets = sockets
         _replace_descriptor(-1, self._sockets[1].fileno())

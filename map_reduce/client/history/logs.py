@@ -138,7 +138,7 @@ class JobLog:
 
 def _omission_notice(before: WrittenLine, count: int) -> WrittenLine:
     text = f"… {count:,} lines from this node were omitted here …"
-    return WrittenLine("cut", 0, 0, 0, COMPARED_LINES_MAX, before.at_s, text, False)
+    return WrittenLine("cut", 0, 0, 0, COMPARED_LINES_MAX, before.at_s, text, is_output=False)
 
 
 def print_logs(address: str | None, certs: str | Path | None, prefix: str, *, follow: bool) -> None:

@@ -66,7 +66,7 @@ class ClusterHistory:
                 reply = self._session.peers.request(address, message, PastJobSummaries)
             except ProtocolError:
                 # The node runs an old version that has no history.
-                reply = PastJobSummaries((), False)
+                reply = PastJobSummaries((), more=False)
             except ClusterError as error:
                 problems.append(str(error))
                 continue

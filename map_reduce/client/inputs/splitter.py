@@ -390,7 +390,7 @@ class InputSplitter:
 
     def _query_files(self, stamps: tuple[FileStamp, ...], member: Member) -> FileVisibility | None:
         """Ask a node whether it sees all of these files. Return None if it does not respond."""
-        worst = FileVisibility(True)
+        worst = FileVisibility(all_seen=True)
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
             message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
             try:

@@ -287,8 +287,12 @@ def submit(
                 submission.await_equal_jobs(code, split_input, list_keys, stages.stages)
             cache = None
             if stages.plan_cache is not None:
-                puts = submission.put_input, submission.put_dataset_block
-                cache = stages.plan_cache(split_input, submission.job_id, *puts)
+                cache = stages.plan_cache(
+                    split_input,
+                    submission.job_id,
+                    submission.put_input,
+                    submission.put_dataset_block,
+                )
             return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:

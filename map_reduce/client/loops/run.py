@@ -213,7 +213,7 @@ class LoopRun:
         Raises:
             InputTypeError: an item cannot be pickled. No items were sent.
         """
-        chunks = [*pickle_chunks(items, self.items_added, False)]
+        chunks = [*pickle_chunks(items, self.items_added, keyed=False)]
         self._send(chunks, [b""] * len(chunks), needs, item_s)
         return sum(len(chunk.data) for chunk in chunks)
 
@@ -232,7 +232,8 @@ class LoopRun:
             InputTypeError: an item cannot be pickled. No items were sent.
         """
         chunks = [
-            InlineItems(pickle_items([item], number), 1, number, False) for number, item, _ in calls
+            InlineItems(pickle_items([item], number), 1, number, keyed=False)
+            for number, item, _ in calls
         ]
         self._send(chunks, [call.digest for call in calls], needs, tokens=tokens)
         return sum(len(chunk.data) for chunk in chunks)

@@ -297,7 +297,7 @@ def _check_aggregate(name: str, given: Any, sources: list[ValueSource]) -> Figur
     reducer = check_reducer(f"the reducer of the aggregate {name!r}", reducers.as_reducer(reducer))
     check_function("aggregate", reducer)
     if source is None and reducer is reducers.count:
-        return Figure(name, reducer, None, False, "")
+        return Figure(name, reducer, None, skips_none=False, column="")
     if source not in sources:
         sources.append(source)
     column = source if isinstance(source, str) else ""

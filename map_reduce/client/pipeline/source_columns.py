@@ -81,7 +81,10 @@ def has_uniform_schema(data: Files[Any, Any]) -> bool:
         files = describe_input(data, skip_unreadable=True)
         assert isinstance(files, FileInput)
         if not files.pipes and len(files.paths) <= COMPARED_FILES_MAX:
-            return len({_read_file(files, path, True) for path in files.paths} - {UNKNOWN}) <= 1
+            return (
+                len({_read_file(files, path, with_types=True) for path in files.paths} - {UNKNOWN})
+                <= 1
+            )
     return False
 
 

@@ -222,8 +222,9 @@ def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDi
             break
         part = todo.pop()
         digest = inventory.digest(part)
-        ends = (identifier_bytes(part.after), identifier_bytes(part.upto))
-        reply = yield Ask(peer, CompareArc(*ends, digest))
+        reply = yield Ask(
+            peer, CompareArc(identifier_bytes(part.after), identifier_bytes(part.upto), digest)
+        )
         if isinstance(reply, ArcBlocks):
             local += inventory.refs(part)
             remote += [ref for ref in reply.refs if _is_valid_block_ref(part, ref)]

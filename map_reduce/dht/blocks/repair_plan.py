@@ -186,7 +186,9 @@ class RepairPlanner:
     ) -> BlockProcedure[RepairPass]:
         """Synchronise this member's arc with its replica group, and hand over misplaced blocks."""
         if predecessor is None or not successors:
-            return RepairPass(False, ("this node's place in the ring is not known yet",))
+            return RepairPass(
+                busy=False, problems=("this node's place in the ring is not known yet",)
+            )
         plan = yield from self._plan_arc(predecessor, successors)
         fetched_refs = {transfer.ref for transfer in plan.fetches}
         sent_refs = {transfer.ref for transfer in plan.sends}

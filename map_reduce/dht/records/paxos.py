@@ -541,7 +541,7 @@ class Proposer:
             return None
         new = sent_writes[ballot] = _with_next_version(read, new, ballot)
         accepted = yield from self._accept(record, ballot, read, new)
-        return ChangeOutcome(new, True) if accepted else None
+        return ChangeOutcome(new, changed=True) if accepted else None
 
     def _can_skip_first_prepare(self, record: Record) -> bool:
         unused = record.name not in self._begun and len(self._begun) < FAST_FIRST_WRITES_MAX
@@ -571,7 +571,7 @@ class Proposer:
                 return read, read, ChangeOutcome(own or read, own is not None)
             new = _with_next_version(read, new, ballot)
             if self._is_quorum(answers, self._quorum_configs(new)):
-                return read, new, ChangeOutcome(new, True)
+                return read, new, ChangeOutcome(new, changed=True)
             extra_configs = self._quorum_configs(new)
         return None
 

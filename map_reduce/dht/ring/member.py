@@ -481,7 +481,7 @@ class RingState:
                 # successor responds, so a frozen successor would keep it short.
                 near = self.detector.filter_live_members(view[: self._successors_max])
                 listed = sorted({*listed, *near}, key=lambda m: distance(here, m.identifier))
-            return Route(True, (self.me, *listed[: self._successors_max]))
+            return Route(owns=True, members=(self.me, *listed[: self._successors_max]))
         seen: list[Member] = []
         if self._view_is_complete:
             seen = self.detector.filter_live_members(
@@ -502,7 +502,7 @@ class RingState:
             members = [member for _, member in nearest[:NEXT_HOPS_MAX]]
             if before is not None and before != self.me and not self.is_believed_dead(before):
                 members.append(before)
-        return Route(False, tuple(dict.fromkeys(members)))
+        return Route(owns=False, members=tuple(dict.fromkeys(members)))
 
     def _add_known_peers(self, members: Iterable[Member]) -> None:
         self.acquaintances.learn(self.detector.filter_live_members(members))

@@ -306,7 +306,7 @@ class MembershipView:
 
     def sighting(self, address: Address, now_s: float) -> Sighting | None:
         if address == self._me.address:
-            return Sighting(self._me, self.version, False, 0.0)
+            return Sighting(self._me, self.version, gone=False, silent_s=0.0)
         if (tombstone := self._tombstones.get(address)) is not None:
             return _make_tombstone_sighting(tombstone, now_s)
         return self._by_address.get(address)
@@ -317,7 +317,9 @@ class MembershipView:
         Tombstones are added only if there are fewer than ``RESPONSE_SIGHTINGS_MAX`` live sightings.
         """
         mine = _sector_index(self._me)
-        sightings = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
+        sightings = (
+            [Sighting(self._me, self.version, gone=False, silent_s=0.0)] if wanted[mine] else []
+        )
         begin = 0
         # The list starts in the middle of this member's own sector, so the first part of that
         # sector is handled after the loop.
@@ -398,12 +400,14 @@ class MembershipView:
 @lru_cache(maxsize=1 << 17)
 def _make_live_member_sighting(member: Member, version: int) -> Sighting:
     """Return an interned sighting of a live member, so that views can compare it by identity."""
-    return Sighting(member, version, False, 0.0)
+    return Sighting(member, version, gone=False, silent_s=0.0)
 
 
 def _make_tombstone_sighting(tombstone: _Tombstone, now_s: float) -> Sighting:
     silent_s = max(0.0, now_s - tombstone.since_s)
-    return Sighting(tombstone.member, tombstone.version, True, silent_s, tombstone.left)
+    return Sighting(
+        tombstone.member, tombstone.version, gone=True, silent_s=silent_s, left=tombstone.left
+    )
 
 
 def _rank(sighting: Sighting) -> tuple[int, int, bool]:

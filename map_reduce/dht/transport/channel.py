@@ -254,7 +254,7 @@ class Channel:
         if isinstance(self.sock, ssl.SSLSocket) and self.sock.pending():
             return False
         self._deadline = 0.0
-        self.sock.setblocking(False)
+        self.sock.setblocking(False)  # noqa: FBT003
         try:
             socket.socket.recv(self.sock, 1, socket.MSG_PEEK)
         except BlockingIOError:

@@ -177,7 +177,7 @@ class ConnectionServer:
         self._refused = 0
         self._warned_at = -WARN_INTERVAL_S
         self._wake_receiver, self._wake_sender = socket.socketpair()
-        listener.setblocking(False)
+        listener.setblocking(False)  # noqa: FBT003
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
 

@@ -209,8 +209,12 @@ class CachedAttempt:
         adopt_tokens(summary.tokens, tokens)
         is_current = 0 < summary.partitions == self._usual_partitions and summary.tokens == tokens
         as_ones = isinstance(self._functions.map, CountingMap) and not name.combiner
-        bad = summary.size_bytes, summary.tally.records_skipped
-        self._bad_file.restore(entry, *bad, has_other_tokens=summary.tokens != tokens)
+        self._bad_file.restore(
+            entry,
+            summary.size_bytes,
+            summary.tally.records_skipped,
+            has_other_tokens=summary.tokens != tokens,
+        )
         with self._uncached_warnings():
             self._joiner.add(PartialOutput(entry, summary.size_bytes, is_current, as_ones))
         self._tallies.append(summary.tally)
@@ -295,11 +299,13 @@ class CachedAttempt:
         place = split.place if has_skipped or self._tracker.was_origin_queried else None
         partitions = self._work.partitions
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
-        sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_partial_output_to(path, tally.records_skipped)
         boundary = self._functions.border
         summary = OutputSummary(
-            *sizes,
+            counts.bytes_out,
+            self._usual_partitions,
+            records,
+            counts.bytes_in,
             tally.without_frames(),
             self._cache.tokens,
             bad_bytes,

@@ -242,8 +242,17 @@ class AttemptCalls:
             can_move=self._calls.can_move,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
-        parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
-        return Dispatcher(self._managed, rules, self._tracker, *parts, self._culprits)
+        return Dispatcher(
+            self._managed,
+            rules,
+            self._tracker,
+            invoker,
+            _state.pacer,
+            self._journal,
+            self._buffer,
+            _state.search,
+            self._culprits,
+        )
 
     def _restore_groups(self, earlier: CallOutcomeRestorer) -> RecordGroups:
         """Yield the attempt's records in groups, with any earlier outcomes restored."""

@@ -125,10 +125,20 @@ class RecordCall:
         if not pickled:
             return []
         pickled = conceal(pickled, known_secrets())
-        identity = self.number, self.digest, self.origin_digest, self.needs_origin
-        outcome = self.error is not None, pickled, self.counters, printed
         self.answer_id = make_result_id(os.urandom(16))
-        return [JournalRow(*identity, *outcome, self.answer_id)]
+        return [
+            JournalRow(
+                self.number,
+                self.digest,
+                self.origin_digest,
+                self.needs_origin,
+                self.error is not None,
+                pickled,
+                self.counters,
+                printed,
+                self.answer_id,
+            )
+        ]
 
     def restore(self, row: JournalRow) -> bool:
         """Restore the outcome from a journal row. Return False if it cannot be unpickled."""

@@ -112,14 +112,14 @@ class CallOutcomeRestorer:
         row = self._journals and self._journals.find_by_number(call.number)
         if self._has_cache and isinstance(call, BatchCall) and not (row and row.has_failed):
             missing = self._search_journals_by_item(call, questions)
-            return _RecordSearch(call, values, self._occurrences, missing, True)
+            return _RecordSearch(call, values, self._occurrences, missing, by_item=True)
         occurrence = _count_occurrence(self._occurrences, call.digest)
         if (row and call.restore(row)) or self._lookup is None:
-            return _RecordSearch(call, values, self._occurrences, [], False)
+            return _RecordSearch(call, values, self._occurrences, [], by_item=False)
         questions.append(
             CacheQuery(CallResultKey(call.digest, call.origin_digest, occurrence), values)
         )
-        return _RecordSearch(call, values, self._occurrences, [call], False)
+        return _RecordSearch(call, values, self._occurrences, [call], by_item=False)
 
     def _search_journals_by_item(
         self, call: BatchCall, questions: list[CacheQuery]

@@ -105,9 +105,10 @@ class SplitCursor:
             self._located = _NOT_LOCATED
             self._consecutive = len(batch.values) if type(batch.keys) is range else 0
             name = partial(describe_record, self._split, batch, without_reading=True)
-            sizes = self.bytes_in, batch.bytes_in
             self._tracker.enter(
-                BatchProgress(self.records, len(batch.values), remainder, name, *sizes)
+                BatchProgress(
+                    self.records, len(batch.values), remainder, name, self.bytes_in, batch.bytes_in
+                )
             )
             yield keys, values
             self._clear_trace()

@@ -86,8 +86,9 @@ class ResponseBuilder:
         try:
             return self._store(fed, call.result)
         except UserCodeFailure as unpicklable:
-            cause = unpicklable.headline, unpicklable.original
-            failure = self._create_cursor(fed).failure(BadPairError, *cause)
+            failure = self._create_cursor(fed).failure(
+                BadPairError, unpicklable.headline, unpicklable.original
+            )
             failure.is_final = True
             return self._fail(fed, failure)
 

@@ -68,8 +68,17 @@ class LinkedCall(RecordCall):
             return rows
         # The link is valid for any origin, because the result itself records whether it depends on
         # the origin.
-        identity = self.number, self.script_digest, self.origin_digest, False
-        link = JournalRow(*identity, False, self.digest, {}, [], make_result_id(os.urandom(16)))
+        link = JournalRow(
+            self.number,
+            self.script_digest,
+            self.origin_digest,
+            needs_origin=False,
+            has_failed=False,
+            pickled=self.digest,
+            counters={},
+            printed=[],
+            answer_id=make_result_id(os.urandom(16)),
+        )
         return [link, *rows]
 
 

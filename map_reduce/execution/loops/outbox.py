@@ -105,8 +105,12 @@ class CallStreamOutbox:
             if self._journal_tokens != self.tokens:
                 self._flush_journal()
             if self._journal is None:
-                files = self._tracker.on_entry, self._tracker.open_journal
-                self._journal = JournalWriter(self._journal_path, self.tokens, *files)
+                self._journal = JournalWriter(
+                    self._journal_path,
+                    self.tokens,
+                    self._tracker.on_entry,
+                    self._tracker.open_journal,
+                )
                 self._journal_tokens = self.tokens
             self._journal.add(row)
 
@@ -151,7 +155,8 @@ class CallStreamOutbox:
         while self._thread_counters:
             self._counters.update(dict([self._thread_counters.popitem()]))
         tally = Tally(tuple(sorted(self._counters.items())), warnings=get_collected_warnings())
-        updates = tuple(self._answers), tuple(self._returned)
+        results = tuple(self._answers)
+        returned = tuple(self._returned)
         self._answers = []
         self._returned = []
         self._counters = Counter()
@@ -161,7 +166,13 @@ class CallStreamOutbox:
         counts = self._take_counts()
         self._send(
             CallStreamResults(
-                self._lane, *updates, tally, self.is_closing, counts, called_s=self.called_s
+                self._lane,
+                results,
+                returned,
+                tally,
+                self.is_closing,
+                counts,
+                called_s=self.called_s,
             )
         )
         self.called_s = 0.0

@@ -35,7 +35,7 @@ class AggregateGrouper(column_groups.ColumnGrouper):
         groups = self._groups
         columns = []
         for position in range(len(self._fields.values) or 1):
-            groups.choose(position, False)
+            groups.choose(position, False)  # noqa: FBT003
             own_keys, values = groups.rows(keys, start, column_groups.ROWS_AT_A_TIME)
             columns.append(values)
         rows = zip(*columns, strict=True) if self._fields.values else repeat(())

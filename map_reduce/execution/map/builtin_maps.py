@@ -111,8 +111,9 @@ class TextCounter:
             return f"lines {chunk.first_line + 1} to {last} of {chunk.place}"
 
         rest = iter(lines)
-        progress = self.records, chunk.lines, rest, name, self.bytes_in, chunk.bytes_in
-        self._tracker.enter(BatchProgress(*progress))
+        self._tracker.enter(
+            BatchProgress(self.records, chunk.lines, rest, name, self.bytes_in, chunk.bytes_in)
+        )
         return rest
 
 
@@ -140,9 +141,9 @@ def choose_text_adder(function: Any, table: SumTable) -> Callable[[bytes], bool]
     add_words = compiled.add_words
     native_table = table.table
     if function is maps.words:
-        return lambda data: add_words(native_table, data, False)
+        return lambda data: add_words(native_table, data, False)  # noqa: FBT003
     if function is maps.lower_words:
-        return lambda data: add_words(native_table, data.lower(), True)
+        return lambda data: add_words(native_table, data.lower(), True)  # noqa: FBT003
     return partial(compiled.add_whole_lines, native_table)
 
 

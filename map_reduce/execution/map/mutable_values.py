@@ -57,13 +57,13 @@ def take_from_groups(groups: Groups) -> UnfinishedPairs:
     taken = Pairs()
     values = list(chain.from_iterable(groups.values()))
     if not has_mutable_values(values):
-        return UnfinishedPairs(taken, True)
+        return UnfinishedPairs(taken, can_stay=True)
     total = len(values)
     # Delete the list, or its references would be mistaken for references from user code.
     del values
     in_use = objects_in_use(chain.from_iterable(groups.values()))
     if not in_use:
-        return UnfinishedPairs(taken, True)
+        return UnfinishedPairs(taken, can_stay=True)
     positions = find_indices_containing(in_use, list(chain.from_iterable(groups.values())))
     emptied = []
     end = 0

@@ -113,7 +113,14 @@ def encode_unsorted_pairs(pairs: Pairs, partitions: int) -> Iterator[tuple[int, 
     """Encode ungrouped pairs like :func:`encode_groups`, repeating a key for each of its values."""
     keys: list[list[Any]] = [[] for _ in range(partitions)]
     values: list[list[Any]] = [[] for _ in range(partitions)]
-    _distribute(pairs.keys, pairs.values, True, 0, keys, values)
+    _distribute(
+        pairs.keys,
+        pairs.values,
+        plain=True,
+        level=0,
+        keys_by_partition=keys,
+        payloads_by_partition=values,
+    )
     pairs.clear()
     for partition in range(partitions):
         yield from encode_chunks(partition, _chunk_pairs(keys[partition], values[partition]))

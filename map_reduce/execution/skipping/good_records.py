@@ -358,8 +358,9 @@ class GoodRecords:
             "map", record, failure, cursor.number
         )
         bad_records.expect(failure)
-        details = record, failure, given, is_confirmed, cursor.number
-        self._report(partial(bad_records.failed, "map", *details))
+        self._report(
+            partial(bad_records.failed, "map", record, failure, given, is_confirmed, cursor.number)
+        )
         return True
 
 

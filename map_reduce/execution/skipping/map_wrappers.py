@@ -50,7 +50,7 @@ def start_steps(function: MapCallable, has_batches: bool) -> MapSections:
         for pair in chain.from_iterable(call_each(inputs)):
             yield tuple(pair) if isinstance(pair, list) and len(pair) == 2 else pair
 
-    return MapSections(head, True, end)
+    return MapSections(head, is_keyed=True, end=end)
 
 
 def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:

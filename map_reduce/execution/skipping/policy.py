@@ -302,11 +302,12 @@ class BadRecordFilter:
         self.counters.update(before)
 
     def tally(self, counters: tuple[tuple[str, int], ...]) -> Tally:
-        skipped = self._skipped["map"], self._skipped["reduce"], tuple(self._reported)
         is_uncertain = self.settled is not None or self.doubts.has_bad_file
         return Tally(
             counters,
-            *skipped,
+            self._skipped["map"],
+            self._skipped["reduce"],
+            tuple(self._reported),
             uncertain=int(is_uncertain),
             errors=rank_errors(self._errors),
             left_out=tuple(self._positions),

@@ -250,7 +250,9 @@ class _BatchedMapper(_UnbatchedMapper):
         context = self._context._replace(is_narrow=False)
         self._ends_groups = True
         source = (
-            _BatchedMapper(self._steps, context, True) if has_several else self._unbatched_mapper
+            _BatchedMapper(self._steps, context, ends_groups=True)
+            if has_several
+            else self._unbatched_mapper
         )
         stop = int(min(group.stop, self._bad_records.released_from))
         cursor, batches = self._create_rereader.read(group.start, stop)

@@ -64,7 +64,7 @@ class UnconfirmedRecords(Exception):
             failure = to_failure(self.first, attempt, node)
         return Failed(
             failure,
-            True,
+            retry=True,
             is_local=self.is_local,
             doubtful=self.doubtful,
             rest=rest,

@@ -101,10 +101,19 @@ def _choose_csv_scanner(lines: Lines, wanted: CellSelection) -> TextScanner | No
     is_usual = separator.isascii() and separator[0] not in '"\r\n\0' + " " * skips_spaces
     if not (positions and is_usual):
         return None
-    dialect = separator[0].encode(), rows.quoted, skips_spaces, len(rows.columns)
     headers = tuple(tuple(map(_encode, names)) for names in (rows.columns, rows.header))
     keys, numbers = wanted.roles
-    scan_csv = partial(compiled.scan_csv, positions, keys, numbers, *dialect, headers)
+    scan_csv = partial(
+        compiled.scan_csv,
+        positions,
+        keys,
+        numbers,
+        separator[0].encode(),
+        rows.quoted,
+        skips_spaces,
+        len(rows.columns),
+        headers,
+    )
     reader, quotes = CsvReader(lines), QuotedFields(lines.format)
     if (types := _encode_types(rows, reader.get_types(), wanted, positions[-1])) is None:
         return None
@@ -118,7 +127,7 @@ def _choose_csv_scanner(lines: Lines, wanted: CellSelection) -> TextScanner | No
 
     def find_end(data: bytes, start: int, size: int) -> int:
         while (end := _end_of_line(data, start, size)) < len(data) and rows.quoted:
-            if cut := quotes.last_row_end(data[start:end], False)[0]:
+            if cut := quotes.last_row_end(data[start:end], was_open=False)[0]:
                 return start + cut
             size = 2 * (end - start)
         return end

@@ -315,8 +315,16 @@ def _parse_datetime(text: str, form: str) -> datetime:
     zone = timezone.utc if utc else None
     if sign:
         zone = timezone(timedelta(hours=int(sign + hours), minutes=int(sign + (minutes or "0"))))
-    clock = int(hour or 0), int(minute or 0), int(second or 0), int(fraction[:6].ljust(6, "0"))
-    return datetime(int(year), int(month), int(day), *clock, zone)
+    return datetime(
+        int(year),
+        int(month),
+        int(day),
+        int(hour or 0),
+        int(minute or 0),
+        int(second or 0),
+        int(fraction[:6].ljust(6, "0")),
+        zone,
+    )
 
 
 _OTHER_FORMS = "; for other formats, pass a parsing function as the type"

@@ -100,7 +100,7 @@ class WorkbookParts:
         with self._archive.open(part) as file:
             # The parser rescans an unfinished tag with each chunk, so long tags get larger chunks.
             while chunk := file.read(_CHUNK_BYTES + bytes_in_element // 32):
-                parser.Parse(chunk, False)
+                parser.Parse(chunk, False)  # noqa: FBT003
                 bytes_in_element = 0 if completed else bytes_in_element + len(chunk)
                 if bytes_in_element > TEXT_BYTES_MAX:
                     raise self.make_size_error(
@@ -108,7 +108,7 @@ class WorkbookParts:
                     )
                 yield from completed
                 completed.clear()
-        parser.Parse(b"", True)
+        parser.Parse(b"", True)  # noqa: FBT003
         yield from completed
 
     def _check_tags(self, part: zipfile.ZipInfo) -> None:

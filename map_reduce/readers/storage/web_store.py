@@ -252,7 +252,14 @@ class WebStore(RemoteStore):
             mark = version_checksum(response.headers)
             version = strong_version(response.headers)
             result = _RangeResponse(
-                b"", size, mark, True, encodings, redirect, version, modified_ns
+                b"",
+                size,
+                mark,
+                in_ranges=True,
+                encodings=encodings,
+                redirect=redirect,
+                version=version,
+                modified_ns=modified_ns,
             )
             if response.status == 416:
                 # The range starts at or beyond the end of the file.

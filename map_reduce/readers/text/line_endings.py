@@ -128,7 +128,7 @@ def has_unambiguous_line_end(format: TextFormat) -> bool:
 def _line_ends(encoding: str, end: str) -> LineEnds:
     name = codecs.lookup(encoding).name
     if name in WIDE_ENCODINGS:
-        return LineEnds(end.encode(name), name, False)
+        return LineEnds(end.encode(name), name, is_stateful=False)
     is_stateful = name.replace("-", "_").startswith(_STATEFUL)
     if is_stateful or all(
         character.encode(name) == character.encode("ascii") for character in "\na"
@@ -137,5 +137,5 @@ def _line_ends(encoding: str, end: str) -> LineEnds:
     mark = end.encode(name)
     # Check for a single-byte encoding, such as EBCDIC.
     if len(mark) == 1 and len(bytes(range(256)).decode(name, "replace")) == 256:
-        return LineEnds(mark, name, False)
-    return LineEnds(end.encode("ascii"), name, True)
+        return LineEnds(mark, name, is_stateful=False)
+    return LineEnds(end.encode("ascii"), name, is_stateful=True)

@@ -287,12 +287,12 @@ class History:
                 if not job_id.startswith(message.id_prefix):
                     continue
                 if len(entries) == PAST_JOBS_MAX or stages >= LISTED_STAGES_MAX:
-                    return PastJobSummaries(tuple(entries), True, len(self._order))
+                    return PastJobSummaries(tuple(entries), more=True, known=len(self._order))
                 line = self._read_line(job_id, files)
                 if line is not None and (entry := _decode(line, SkimmedPastJob)) is not None:
                     entries.append(entry.line())
                     stages += len(entry.progress.stages)
-            return PastJobSummaries(tuple(entries), False, len(self._order))
+            return PastJobSummaries(tuple(entries), more=False, known=len(self._order))
 
     def get_lines(self, message: GetPastJobs) -> PastJobs:
         """Return the complete history lines of the requested jobs."""

@@ -84,7 +84,7 @@ class CallStage:
     @property
     def _can_move(self) -> bool:
         """Whether records that cannot connect can move to another node."""
-        return self._can_change and len([*self._nodes.list_eligible_nodes(False)]) > 1
+        return self._can_change and len([*self._nodes.list_eligible_nodes(readers_only=False)]) > 1
 
     @property
     def _is_limited_and_streaming(self) -> bool:

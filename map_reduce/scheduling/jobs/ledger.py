@@ -282,11 +282,20 @@ class Ledger:
         input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
         if self.is_single_task:
             return WholeWork(split, patience_s, self.partitions, input_)
-        part = task.first, task.last, patience_s, task.settled
         # The cache treats all inputs of a plain job as a single feed.
         feed = input_ if self.stage.input_ends else 0
         cache = None if self._cache is None else self._cache.work(task, feed)
-        return MapWork(split, self.partitions, self.bounds, *part, input_, cache)
+        return MapWork(
+            split,
+            self.partitions,
+            self.bounds,
+            task.first,
+            task.last,
+            patience_s,
+            task.settled,
+            input_,
+            cache,
+        )
 
     def _sources(self, first: int, last: int) -> Iterable[Source]:
         for task in self.map_tasks():

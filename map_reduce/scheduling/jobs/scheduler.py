@@ -433,8 +433,14 @@ class JobScheduler:
         tasks = ledger.maps_total + len(ledger.finals) - ledger.replaced - missing
         busy_nodes = [attempt.node for attempt in self.attempts.values() if not attempt.is_queued]
         memory_bytes = sum(node.memory_bytes for node in set(busy_nodes))
-        done = (progress.records, progress.input_bytes, tasks)
-        self.timeline.mark(self._now_s, *done, len(busy_nodes), memory_bytes)
+        self.timeline.mark(
+            self._now_s,
+            progress.records,
+            progress.input_bytes,
+            tasks,
+            len(busy_nodes),
+            memory_bytes,
+        )
 
     def awake_time_s(self, now_s: float) -> float:
         """Convert a time to the scheduler's own clock, which excludes process pauses (rule 10)."""

@@ -201,10 +201,11 @@ class JobTally:
         kept = chain.from_iterable(self._kept[task] for task in sorted(self._kept))
         counters = tuple(sorted(self.counters.items()))
         stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
-        skips = self.records_skipped, self.keys_skipped, tuple(kept)
         return Tally(
             counters,
-            *skips,
+            self.records_skipped,
+            self.keys_skipped,
+            tuple(kept),
             tuple(stacks),
             self._uncertain,
             warnings=self.warnings,

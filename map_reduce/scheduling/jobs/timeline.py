@@ -115,8 +115,16 @@ class TimelineRecorder:
         """Add a progress sample. The caller should do so once ``next_mark_s`` has passed."""
         at_ms = _to_milliseconds(now_s - self.began_s)
         earlier = self._earlier
-        done = earlier.records + records, earlier.input_bytes + input_bytes, earlier.tasks + tasks
-        self._marks.append(PaceMark(at_ms, *done, busy, memory_bytes))
+        self._marks.append(
+            PaceMark(
+                at_ms,
+                earlier.records + records,
+                earlier.input_bytes + input_bytes,
+                earlier.tasks + tasks,
+                busy,
+                memory_bytes,
+            )
+        )
         if len(self._marks) >= self._marks_max:
             del self._marks[1:-1:2]
             self._mark_s *= 2

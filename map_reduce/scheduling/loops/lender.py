@@ -265,7 +265,7 @@ class Lender:
                     loop.results, loop.kept_bytes = loaded
             self._clear(loop)
         if (job := self.board.hide(loop.job_id)) is not None:
-            self._hooks.loop_ended(job, False)
+            self._hooks.loop_ended(job, False)  # noqa: FBT003
 
     def _evict_suspended_loops(self) -> None:
         """Evict the oldest loops of disconnected scripts, because most scripts never return."""

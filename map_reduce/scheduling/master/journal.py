@@ -240,9 +240,13 @@ class Journal:
             finals += shard.finals
             histories += shard.troubles
             begun += shard.begun
-        wins = tuple(maps), tuple(finals)
         return LedgerContents(
-            cuts, *wins, tuple(histories), tuple(begun), self.state.calls_reserved
+            cuts,
+            tuple(maps),
+            tuple(finals),
+            tuple(histories),
+            tuple(begun),
+            self.state.calls_reserved,
         )
 
     @with_journal_lock

@@ -59,7 +59,7 @@ class _Check(msgspec.Struct):
     """The state of a function check. ``delivered`` is set once the client has the verdict."""
 
     begun_s: float
-    verdict: CheckVerdict = CheckVerdict(False, None)
+    verdict: CheckVerdict = CheckVerdict(ready=False, failure=None)
     delivered: bool = False
 
     def is_obsolete(self, now_s: float) -> bool:
@@ -151,7 +151,7 @@ class FunctionChecker:
             failure = outcome.failure if isinstance(outcome, Failed) else None
             sampled = outcome if isinstance(outcome, Sampled) else None
             counted = outcome.parts if isinstance(outcome, Counted) else ()
-            verdict = CheckVerdict(True, failure, sampled, counted)
+            verdict = CheckVerdict(ready=True, failure=failure, sampled=sampled, counted=counted)
             with self._lock:
                 self._checks[order.attempt.job_id].verdict = verdict
             self._on_verdict(order.attempt.job_id)

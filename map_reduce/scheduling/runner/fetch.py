@@ -423,4 +423,6 @@ def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Faile
     lost = (error.source,) if isinstance(error, LostSource) else ()
     kind = "BlockMissingError" if isinstance(error, MapReduceError) else "ClusterError"
     message = f"node {node} could not fetch what {order.display_attempt_id} needs: {error}"
-    return Failed(Failure(kind, message), True, lost, is_local=isinstance(error, OSError))
+    return Failed(
+        Failure(kind, message), retry=True, lost_sources=lost, is_local=isinstance(error, OSError)
+    )

@@ -103,8 +103,11 @@ class Lifeline:
     def __init__(self) -> None:
         self._job: Any = wintypes.HANDLE(_check_win32_result(_kernel.CreateJobObjectW(None, None)))
         limits = _JobLimits(flags=_KILL_ON_JOB_CLOSE)
-        arguments = _EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits)
-        _check_win32_result(_kernel.SetInformationJobObject(self._job, *arguments))
+        _check_win32_result(
+            _kernel.SetInformationJobObject(
+                self._job, _EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits)
+            )
+        )
 
     def add(self, process: int) -> None:
         _check_win32_result(_kernel.AssignProcessToJobObject(self._job, wintypes.HANDLE(process)))
@@ -323,8 +326,8 @@ class Wakeup:
 
     def __init__(self) -> None:
         self._read_end, self._write_end = socket_pair()
-        self._read_end.setblocking(False)
-        self._write_end.setblocking(False)
+        self._read_end.setblocking(False)  # noqa: FBT003
+        self._write_end.setblocking(False)  # noqa: FBT003
 
     def fileno(self) -> int:
         return self._read_end.fileno()
@@ -359,10 +362,13 @@ def library_folders() -> list[str]:
     """
     path = ctypes.c_wchar_p()
     unused = ctypes.c_void_p()
-    results = ctypes.byref(path), ctypes.byref(unused)
     # LdrGetDllPath is undocumented, so it may be missing.
     find_path = getattr(_loader, "LdrGetDllPath", None)
-    if find_path is None or find_path("python.dll", _SEARCH_USER_FOLDERS, *results) != 0:
+    if (
+        find_path is None
+        or find_path("python.dll", _SEARCH_USER_FOLDERS, ctypes.byref(path), ctypes.byref(unused))
+        != 0
+    ):
         return []
     folders = (path.value or "").split(";")
     _loader.RtlReleasePath(path)

@@ -213,7 +213,7 @@ class ForkServerLoop:
         if len(os.listdir("/proc/self/task")) > 1:
             _exit_unless_fork_safe()
         handle = socket.socket(fileno=descriptors[0])
-        handle.setblocking(False)
+        handle.setblocking(False)  # noqa: FBT003
         if not _is_request_live(handle) or not self._fork(handle, *descriptors[1:]):
             handle.close()
         for descriptor in descriptors[1:]:
@@ -320,7 +320,7 @@ def main() -> None:
     exit_with_parent(lifeline)
     sock = socket.socket(fileno=requests)
     # gevent or a default socket timeout can make the socket non-blocking.
-    sock.setblocking(True)
+    sock.setblocking(True)  # noqa: FBT003
     setup = sock.recv(OPTIONS_BYTES_MAX).decode()
     if not setup:
         # The node has disconnected.

@@ -301,9 +301,17 @@ class WorkerProcess:
                         self._connection.send(Imported(*arrival.imported_packages(known)))
                 gauge = MemoryGauge(bound, self._measure_own_memory)
                 output = output_path(run.folder, run.number)
-                arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 watch.start(time.monotonic())
-                outcome, data = run_order(*arguments, partial(self._send_results, run))
+                outcome, data = run_order(
+                    order,
+                    run.local,
+                    output,
+                    tracker,
+                    self._functions,
+                    self._node,
+                    gauge,
+                    partial(self._send_results, run),
+                )
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome = describe_exception(error, run.order.display_attempt_id, self._node, mb_max)
             data = None
@@ -332,7 +340,11 @@ class WorkerProcess:
             self._connection.send(ended)
         except ProtocolError as error:
             failed = describe_exception(error, run.order.display_attempt_id, self._node)
-            self._connection.send(Ended(run.number, failed, False, recycle, None, written))
+            self._connection.send(
+                Ended(
+                    run.number, failed, output=False, recycle=recycle, small=None, written=written
+                )
+            )
         return recycle
 
     def _handle_interrupt(self, *_: object) -> None:
@@ -624,7 +636,7 @@ def run_worker(sock: socket.socket, options: LaunchOptions, preloaded_bytes: int
     confine(options.limits)
     PROCESS.file_limits = describe_file_limits(options.limits)
     # gevent or a default socket timeout can make the socket non-blocking.
-    sock.setblocking(True)
+    sock.setblocking(True)  # noqa: FBT003
     worker = WorkerProcess(NodeConnection(sock), options.node, options.limits, preloaded_bytes)
     # Imported modules live forever and share pages with other workers, so exclude them from garbage
     # collection.

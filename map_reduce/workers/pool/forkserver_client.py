@@ -214,7 +214,7 @@ class ForkedProcess:
         self.modules = fork_server.modules
         """The modules that are preloaded in this worker."""
         self._handle = handle
-        handle.setblocking(False)
+        handle.setblocking(False)  # noqa: FBT003
         self._requested_s = time.monotonic()
         self._pid = 0
         self._status: int | None = None

@@ -109,7 +109,7 @@ class WorkerHandle:
             undo.callback(lifeline.close)
             self._process = spawner.start(child_end, lifeline, errors, imports, is_spare=is_spare)
             undo.pop_all()
-        self.socket.setblocking(False)
+        self.socket.setblocking(False)  # noqa: FBT003
         self.output = OutputReader(self._output_file)
 
     @property

@@ -244,8 +244,17 @@ class Slot:
         if task.calls is not None:
             task.calls.connect(self._wake_unless_closing)
             self._send_quota(task)
-        share = self._worker.threads, self._worker.gpus, self._worker.number
-        self._worker.send(Run(task.number, task.order, task.local, folder, *share))
+        self._worker.send(
+            Run(
+                task.number,
+                task.order,
+                task.local,
+                folder,
+                self._worker.threads,
+                self._worker.gpus,
+                self._worker.number,
+            )
+        )
 
     def _send_quota(self, task: Assignment) -> None:
         """Send the attempt's quota to the worker, if it was changed or renewed."""

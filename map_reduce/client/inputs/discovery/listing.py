@@ -149,8 +149,16 @@ def list_files(
         if texts := find_mixed_type_partitions(absolute_paths):
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
-    other_fields = skip_unreadable, tuple(unread), tuple(pipes), stored, size_bytes
-    listed = FileInput(tuple(absolute_paths), format, *other_fields, remote_files.versions)
+    listed = FileInput(
+        tuple(absolute_paths),
+        format,
+        skip_unreadable,
+        tuple(unread),
+        tuple(pipes),
+        stored,
+        size_bytes,
+        remote_files.versions,
+    )
     return replace(listed, given_paths=tuple(user_paths))
 
 

@@ -98,9 +98,9 @@ def find_files(address: str, storage: Storage, table: Rows | None = None) -> Fou
         except FolderError as error:
             search = StoreSearch(store, is_folder=True)
             if files := search.table(table) if table else search.saved_parts():
-                return FoundFiles(files, True, search.warnings)
+                return FoundFiles(files, is_listed=True, warnings=search.warnings)
             raise InputUnreadableError(str(error)) from None
         if not store.is_pattern():
             raise InputMissingError(f"no file {redact_url(address)!r}")
         search = StoreSearch(store)
-    return FoundFiles(search.matches(table), True, search.warnings)
+    return FoundFiles(search.matches(table), is_listed=True, warnings=search.warnings)

@@ -59,7 +59,9 @@ class _LinkParser(HTMLParser):
         if self._text is not None:
             self._text.append(data)
         else:
-            self.links += [_Link(address, False, []) for address in _URL_IN_TEXT.findall(data)]
+            self.links += [
+                _Link(address, is_next=False, text=[]) for address in _URL_IN_TEXT.findall(data)
+            ]
 
 
 def parse_links(page: str, address: str) -> PageLinks:

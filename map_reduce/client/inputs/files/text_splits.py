@@ -630,7 +630,10 @@ def sample_blocks(
                 parts = _divide_file(whole, file, [1] * part_count) if whole.end else []
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
-        if _needs_count(parts, False) and not get_record_kind(parts[0].format).follows_lines:
+        if (
+            _needs_count(parts, numbered=False)
+            and not get_record_kind(parts[0].format).follows_lines
+        ):
             parts = _align_to_records(parts, count(parts[:-1]))
         for part in parts:
             if block := next(read_split_blocks(part, bytes_max), None):

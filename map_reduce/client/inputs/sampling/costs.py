@@ -191,7 +191,9 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
         pairs: Sequence[Any] = run
         if not source.keyed:
             pairs = run.sample() if isinstance(run, DataFrameRows) else [*enumerate(run, first)]
-        pieces.append(InlineItems(pickle_items(pairs, first, True), len(pairs), first, True))
+        pieces.append(
+            InlineItems(pickle_items(pairs, first, keyed=True), len(pairs), first, keyed=True)
+        )
     count = sum(piece.count for piece in pieces)
     total_bytes = round(taken_bytes * total / max(1, count))
     chunks = max(1, min(slots * TASKS_PER_SLOT, total // items_per_chunk))

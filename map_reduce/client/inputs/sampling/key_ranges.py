@@ -133,4 +133,6 @@ def _downsample_records(records: list[SampledRecord]) -> list[SampledRecord]:
 
 def _to_split(records: list[SampledRecord]) -> tuple[InlineItems]:
     random.Random(_SEED).shuffle(records)
-    return (InlineItems(pickle_items(records, 0, keyed=True), len(records), 0, True, picked=True),)
+    return (
+        InlineItems(pickle_items(records, 0, keyed=True), len(records), 0, keyed=True, picked=True),
+    )

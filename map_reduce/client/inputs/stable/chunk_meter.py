@@ -48,7 +48,7 @@ class ChunkMeter:
             for items, in_full in zip(inputs, self._counts_in_full, strict=True)
         ]
         rows = counted[0] if len(counted) == 1 else [*zip(*counted, strict=True)]
-        return len(pickle_items(rows, 0, False))
+        return len(pickle_items(rows, 0, keyed=False))
 
 
 def _unzip(batch: list[Any]) -> list[list[Any]]:

@@ -264,8 +264,9 @@ class _Scanner:
             and stamp == _make_file_stamp(path, after)
         )
         changed_ns = changed_at_ns(before) if is_trusted else 0
-        found = stamp, changed_ns, is_archive, *title
-        return FileScan(whole.end, tuple(parts), tuple(digests), *found)
+        return FileScan(
+            whole.end, tuple(parts), tuple(digests), stamp, changed_ns, is_archive, *title
+        )
 
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]

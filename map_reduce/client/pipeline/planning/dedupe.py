@@ -27,7 +27,7 @@ def plan_deduplicated_calls(
     builder: StageBuilder, sort: PlanSort, step: steps.Step, call: plan.CallItems, flow: Flow
 ) -> Flow:
     """Add the stages for a step with ``dedupe``, and return the flow of its output."""
-    helper = steps.SortStep(steps.DEDUPE, step.place, (), 0, False)
+    helper = steps.SortStep(steps.DEDUPE, step.place, (), 0, reverse=False)
 
     def in_order(items: Flow, to_record: Callable[..., object]) -> Flow:
         records = builder.add(sort(helper, items, 0), helper, plan.MapItems(to_record))

@@ -336,7 +336,7 @@ class _Planner(StageBuilder):
         """Plan a sort as two stages: store and sample the keys, then shuffle by key range."""
         flow = self.add(flow, step, plan.KeyItems(key, "sort"))
         flow = self.finish_stage(flow, step, plan.StorePairs(), f"keys of {step.name}")
-        self.pack_last_stage(True)
+        self.pack_last_stage(packs=True)
         sample = len(self.stages)
         flow = self.add(flow, step, plan.NumberTies(step.reverse))
         return self.finish_stage(flow, step, plan.SortGroups(sample, step.reverse))

@@ -75,7 +75,7 @@ def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
         if type(output) is not plan.WriteFiles or not output.format.startswith(_TABLE_FORMATS):
             return False
         format = output.format
-        uses += (_Use(last, name, True) for name in find_columns(last) or [None])
+        uses += (_Use(last, name, must_be_simple=True) for name in find_columns(last) or [None])
     return all(type(use.source) is str for use in uses) and _all_rows_have_used_columns(
         uses, ordered, format
     )
@@ -113,8 +113,11 @@ def _list_uses(step: Step) -> Iterator[_Use]:
     ):
         values = (None,)
     for side, key in zip(step.inputs, keys, strict=False):
-        yield from (_Use(side, part, True) for part in (key if isinstance(key, tuple) else [key]))
-    yield from (_Use(earlier, value, False) for value in values)
+        yield from (
+            _Use(side, part, must_be_simple=True)
+            for part in (key if isinstance(key, tuple) else [key])
+        )
+    yield from (_Use(earlier, value, must_be_simple=False) for value in values)
 
 
 def _all_rows_have_used_columns(uses: list[_Use], ordered: list[Step], format: str) -> bool:

@@ -211,7 +211,7 @@ class _Rewriter:
         """Return a step's items, sorted or stripped of seed paths as their consumer requires."""
         items = self._items[step]
         if is_ordered and not items.is_ordered:
-            by_place = steps.SortStep(steps.HELPER, step.place, (items.step,), 0, False)
+            by_place = steps.SortStep(steps.HELPER, step.place, (items.step,), 0, reverse=False)
             items = items._replace(step=by_place, is_ordered=True)
         if items.is_placed and not is_placed:
             items = items._replace(step=_map(items.step, without_place), is_placed=False)
@@ -237,7 +237,12 @@ class _Rewriter:
         seeder = self._make_seeder(step)
         new = replace(step, inputs=tuple(items.step for items in inputs))
         if _batch_size(step) and seeder is not None:
-            return _Items(self._rewrite_with_fixed_batches(new, seeder), True, is_ordered, concats)
+            return _Items(
+                self._rewrite_with_fixed_batches(new, seeder),
+                is_placed=True,
+                is_ordered=is_ordered,
+                concats=concats,
+            )
         if is_placed:
             new = _adapt_to_seed_paths(new, seeder, concats, placed)
         elif isinstance(new, steps.ReduceStep) and seeder is not None:
@@ -268,7 +273,12 @@ class _Rewriter:
 
     def _read(self, step: steps.ReadStep) -> _Items:
         if step not in self._with_seed_paths:
-            return _Items(step, False, not _has_nondeterministic_order(step), len(step.sources) - 1)
+            return _Items(
+                step,
+                is_placed=False,
+                is_ordered=not _has_nondeterministic_order(step),
+                concats=len(step.sources) - 1,
+            )
         parts = [
             _apply(
                 replace(step, sources=(source,)),
@@ -279,13 +289,18 @@ class _Rewriter:
         needs_order = step in self._with_fixed_order
         for number, source in enumerate(step.sources):
             if needs_order and source.is_unordered:
-                parts[number] = steps.SortStep(steps.HELPER, step.place, (parts[number],), 0, False)
+                parts[number] = steps.SortStep(
+                    steps.HELPER, step.place, (parts[number],), 0, reverse=False
+                )
         whole = parts[0]
         for number, part in enumerate(parts[1:], 1):
             marked = _map(part, placed_items.MarkPlace(number))
             whole = steps.ConcatStep(steps.HELPER, step.place, (whole, marked))
         return _Items(
-            whole, True, needs_order or not _has_nondeterministic_order(step), len(parts) - 1
+            whole,
+            is_placed=True,
+            is_ordered=needs_order or not _has_nondeterministic_order(step),
+            concats=len(parts) - 1,
         )
 
     def _rewrite_with_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
@@ -294,7 +309,7 @@ class _Rewriter:
         numbered = _apply(step.inputs[0], plan.NumberBatches(_batch_size(step)))
         groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), 0)
         batches: Step = _map(groups, placed_items.make_batch)
-        batches = steps.SortStep(steps.HELPER, step.place, (batches,), 0, False)
+        batches = steps.SortStep(steps.HELPER, step.place, (batches,), 0, reverse=False)
         if isinstance(operation, plan.CallItems):
             calls = plan.CallPlaced(
                 operation.function, operation.policy, "flat_map", 0, operation.rule, seeder
@@ -326,7 +341,9 @@ def _adapt_to_seed_paths(step: Any, seeder: Seeder | None, concats: int, sides: 
             return replace(step, inputs=(first, _map(second, placed_items.MarkPlace(concats))))
         case steps.JoinStep():
             keys = tuple(
-                PlacedKey(key, seeder and replace(seeder, step=f"{seeder.step} {side}"), True)
+                PlacedKey(
+                    key, seeder and replace(seeder, step=f"{seeder.step} {side}"), is_for_join=True
+                )
                 for side, key in enumerate(step.keys[:sides])
             )
             joined = replace(step, keys=keys + step.keys[sides:])
