@@ -10,14 +10,14 @@
 static PyObject *
 keep_freed(PyObject *Py_UNUSED(module), PyObject *bytes_max)
 {
-    Py_ssize_t most = PyLong_AsSsize_t(bytes_max);
-    if (most == -1 && PyErr_Occurred()) {
+    Py_ssize_t limit = PyLong_AsSsize_t(bytes_max);
+    if (limit == -1 && PyErr_Occurred()) {
         return NULL;
     }
 #ifdef __GLIBC__
     /* glibc rejects an mmap threshold above 32 MiB. */
-    mallopt(M_MMAP_THRESHOLD, (int)(most < 32 << 20 ? most : 32 << 20));
-    mallopt(M_TRIM_THRESHOLD, (int)(most < INT_MAX ? most : INT_MAX));
+    mallopt(M_MMAP_THRESHOLD, (int)(limit < 32 << 20 ? limit : 32 << 20));
+    mallopt(M_TRIM_THRESHOLD, (int)(limit < INT_MAX ? limit : INT_MAX));
 #endif
     Py_RETURN_NONE;
 }

@@ -16,8 +16,18 @@
 #define EXACT_INT_MAX ((int64_t)1 << 53)
 
 typedef enum {
-    OF_NULLS, OF_BOOLS, OF_INTS, OF_FLOATS, OF_DATES, OF_NAIVE_TIMES, OF_UTC_TIMES, OF_STRINGS, OF_BYTES, OF_LISTS,
-    OF_DICTS, OF_OTHERS,
+    OF_NULLS,
+    OF_BOOLS,
+    OF_INTS,
+    OF_FLOATS,
+    OF_DATES,
+    OF_NAIVE_TIMES,
+    OF_UTC_TIMES,
+    OF_STRINGS,
+    OF_BYTES,
+    OF_LISTS,
+    OF_DICTS,
+    OF_OTHERS,
 } ColumnKind;
 
 static const char *const TYPE_NAMES[] = {
@@ -30,16 +40,17 @@ static ColumnKind
 classify_value(PyObject *value)
 {
     PyTypeObject *type = Py_TYPE(value);
-    return type == &PyLong_Type      ? OF_INTS
-           : type == &PyUnicode_Type ? OF_STRINGS
-           : type == &PyFloat_Type   ? OF_FLOATS
-           : type == &PyBool_Type    ? OF_BOOLS
-           : type == &PyBytes_Type   ? OF_BYTES
-           : type == &PyList_Type    ? OF_LISTS
-           : type == &PyDict_Type    ? OF_DICTS
-           : is_utc_datetime(value)  ? OF_UTC_TIMES
-           : !is_plain_date(value)   ? OF_OTHERS
-           : classify_temporal(value) == TEMPORAL_DATE ? OF_DATES : OF_NAIVE_TIMES;
+    return type == &PyLong_Type                        ? OF_INTS
+           : type == &PyUnicode_Type                   ? OF_STRINGS
+           : type == &PyFloat_Type                     ? OF_FLOATS
+           : type == &PyBool_Type                      ? OF_BOOLS
+           : type == &PyBytes_Type                     ? OF_BYTES
+           : type == &PyList_Type                      ? OF_LISTS
+           : type == &PyDict_Type                      ? OF_DICTS
+           : is_utc_datetime(value)                    ? OF_UTC_TIMES
+           : !is_plain_date(value)                     ? OF_OTHERS
+           : classify_temporal(value) == TEMPORAL_DATE ? OF_DATES
+                                                       : OF_NAIVE_TIMES;
 }
 
 static ColumnKind
@@ -93,8 +104,8 @@ store_fixed_width(char *to, PyObject *value, ColumnKind kind)
         memcpy(to, &days, sizeof days);
     }
     else if (kind != OF_FLOATS) {
-        int64_t number = kind == OF_INTS ? PyLong_AsLongLongAndOverflow(value, &overflow)
-                                         : microseconds_since_epoch(value);
+        int64_t number =
+            kind == OF_INTS ? PyLong_AsLongLongAndOverflow(value, &overflow) : microseconds_since_epoch(value);
         memcpy(to, &number, sizeof number);
     }
     else {

@@ -4,8 +4,8 @@
 #include "text_cache.h"
 
 #define NUMBER_BITS 12
-#define DECIMAL_MISSES_MAX 256    /* like CACHE_MISSES_MAX, but for the decimal cache */
-#define FIRST_DAY (-719162) /* range of Python's dates, in days since 1970-01-01 */
+#define DECIMAL_MISSES_MAX 256 /* like CACHE_MISSES_MAX, but for the decimal cache */
+#define FIRST_DAY (-719162)    /* range of Python's dates, in days since 1970-01-01 */
 #define LAST_DAY 2932896
 #define DAY_US INT64_C(86400000000)
 #define VIEW_BYTES 16
@@ -23,9 +23,9 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     int kind;
-    Py_ssize_t width;       /* size in bytes of a number, a string view or a string offset */
-    int scale;              /* decimal places of a decimal, or of a timestamp's seconds */
-    PyObject *type;         /* Python class of the decimals, dates or timestamps */
+    Py_ssize_t width; /* size in bytes of a number, a string view or a string offset */
+    int scale;        /* decimal places of a decimal, or of a timestamp's seconds */
+    PyObject *type;   /* Python class of the decimals, dates or timestamps */
     Py_ssize_t offset, rows;
     Py_buffer valid, items; /* validity bitmap (empty if there are no nulls) and data */
     Py_buffer *texts;
@@ -44,8 +44,10 @@ static TextCache text_cache;
 static inline int64_t
 signed_at(const char *at, Py_ssize_t width)
 {
-    return width == 8 ? READ(int64_t, at) : width == 4 ? READ(int32_t, at) : width == 2 ? READ(int16_t, at)
-                                                                                        : READ(int8_t, at);
+    return width == 8   ? READ(int64_t, at)
+           : width == 4 ? READ(int32_t, at)
+           : width == 2 ? READ(int16_t, at)
+                        : READ(int8_t, at);
 }
 
 /* Write a number's sign and digits so that they end at ``end``, and return a pointer to the first character. */
@@ -111,7 +113,8 @@ new_datetime(const Array *array, int64_t units)
     int64_t per_day = DAY_US / unit_us(array), rest = units % per_day;
     int64_t of_day_us = (rest < 0 ? rest + per_day : rest) * unit_us(array);
     int seconds = (int)(of_day_us / 1000000), us = (int)(of_day_us % 1000000);
-    unsigned char state[10] = {[4] = seconds / 3600, seconds / 60 % 60, seconds % 60, us >> 16, us >> 8 & 255, us & 255};
+    unsigned char state[10] = {[4] = seconds / 3600, seconds / 60 % 60, seconds % 60, us >> 16,
+                               us >> 8 & 255,        us & 255};
     put_day((char *)state, units / per_day - (rest < 0));
     return PyObject_CallFunction(array->type, "y#", state, (Py_ssize_t)sizeof state);
 }
@@ -123,18 +126,18 @@ cached_number(Array *array, int64_t number)
         return new_decimal(array, number);
     }
     int is_date = array->kind == DATE;
-    CachedNumber *place = is_date ? &dates[(uint64_t)number % Py_ARRAY_LENGTH(dates)]
-                                  : &decimals[(uint64_t)number * 0x9e3779b97f4a7c15u >> (64 - NUMBER_BITS)];
-    if (place->value != NULL && place->number == number && place->scale == array->scale) {
+    CachedNumber *slot = is_date ? &dates[(uint64_t)number % Py_ARRAY_LENGTH(dates)]
+                                 : &decimals[(uint64_t)number * 0x9e3779b97f4a7c15u >> (64 - NUMBER_BITS)];
+    if (slot->value != NULL && slot->number == number && slot->scale == array->scale) {
         array->misses -= array->misses > 0;
-        return Py_NewRef(place->value);
+        return Py_NewRef(slot->value);
     }
     array->misses += !is_date;
     PyObject *value = is_date ? new_date(array, number) : new_decimal(array, number);
     if (value != NULL) {
-        place->number = number;
-        place->scale = array->scale;
-        Py_XSETREF(place->value, Py_NewRef(value));
+        slot->number = number;
+        slot->scale = array->scale;
+        Py_XSETREF(slot->value, Py_NewRef(value));
     }
     return value;
 }
@@ -234,11 +237,11 @@ has_plain_numbers(const Array *array)
         return 1;
     }
     int64_t per_day = array->kind == TIMESTAMP ? DAY_US / unit_us(array) : 1;
-    int64_t least = FIRST_DAY * per_day, end = (LAST_DAY + 1) * per_day;
+    int64_t minimum = FIRST_DAY * per_day, end = (LAST_DAY + 1) * per_day;
     for (Py_ssize_t row = array->offset; row < array->offset + array->rows; row++) {
         const char *at = (const char *)array->items.buf + row * array->width;
         int64_t number = is_wide ? 0 : signed_at(at, array->width);
-        if (!(is_wide ? fits_int64(read_wide(at)) : least <= number && number < end) && !is_null(array, row)) {
+        if (!(is_wide ? fits_int64(read_wide(at)) : minimum <= number && number < end) && !is_null(array, row)) {
             return 0;
         }
     }

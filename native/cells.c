@@ -10,34 +10,34 @@
 #define POWER_OF_5_MAX 27  /* exponent of the largest power of 5 that fits in 63 bits */
 
 int
-grow_array(void *array, size_t *room, size_t count, size_t item_bytes)
+grow_array(void *array, size_t *capacity, size_t count, size_t item_bytes)
 {
     void *items;
     memcpy(&items, array, sizeof items);
-    size_t wanted = Py_MAX(Py_MAX(count, 2 * *room), 64);
+    size_t wanted = Py_MAX(Py_MAX(count, 2 * *capacity), 64);
     if ((items = PyMem_RawRealloc(items, wanted * item_bytes)) == NULL) {
         PyErr_NoMemory();
         return -1;
     }
     memcpy(array, &items, sizeof items);
-    *room = wanted;
+    *capacity = wanted;
     return 0;
 }
 
-/* Return the double nearest to digits / 10 ** places. The quotient has at least 64 bits, and its lowest bit is set
+/* Return the double nearest to digits / 10 ** scale. The quotient has at least 64 bits, and its lowest bit is set
  * if there is a remainder, so the result is rounded only once. */
 static double
-divide_exactly(uint64_t digits, int places)
+divide_exactly(uint64_t digits, int scale)
 {
     uint64_t divisor = 1;
-    for (int place = 0; place < places; place++) {
+    for (int i = 0; i < scale; i++) {
         divisor *= 5;
     }
     int shift = leading_zeros(digits);
     Wide quotient = wide_quotient(digits << shift, divisor);
     /* The dividend's low 64 bits are zero, so a nonzero product means that there is a remainder. */
     quotient.low |= quotient.low * divisor != 0;
-    return ldexp(float_of_wide(quotient), -64 - shift - places);
+    return ldexp(float_of_wide(quotient), -64 - shift - scale);
 }
 
 static RowEnd
@@ -80,7 +80,7 @@ parse_marked_number(const char *start, const char *end, int numbers, Cell *numbe
     }
     const char *at = start;
     uint64_t digits = 0, exponent = 0;
-    int is_negative = read_sign(&at, end), count = read_digits(&at, end, &digits), places = 0;
+    int is_negative = read_sign(&at, end), count = read_digits(&at, end, &digits), scale = 0;
     if (at == end) {
         *number = (Cell){.kind = CELL_INT, .bits = is_negative ? 0 - digits : digits};
         return count && count <= DIGITS_MAX && digits <= INT64_MAX ? ROW_ADDED : ROW_NOT_PLAIN;
@@ -90,7 +90,7 @@ parse_marked_number(const char *start, const char *end, int numbers, Cell *numbe
     }
     if (*at == (numbers == NUMBERS_WITH_COMMA ? ',' : '.')) {
         at++;
-        count += places = read_digits(&at, end, &digits);
+        count += scale = read_digits(&at, end, &digits);
     }
     if (at < end && (*at | 0x20) == 'e') {
         at++;
@@ -98,17 +98,17 @@ parse_marked_number(const char *start, const char *end, int numbers, Cell *numbe
         if (length == 0 || length > 4) {
             return ROW_NOT_PLAIN;
         }
-        places += is_small ? (int)exponent : -(int)exponent;
+        scale += is_small ? (int)exponent : -(int)exponent;
     }
     if (count == 0 || at < end) {
         return ROW_NOT_PLAIN;
     }
     double value;
-    if (count <= DIGITS_MAX && digits <= (uint64_t)1 << 53 && abs(places) <= EXACT_POWER_MAX) {
-        value = places < 0 ? (double)digits * powers[-places] : (double)digits / powers[places];
+    if (count <= DIGITS_MAX && digits <= (uint64_t)1 << 53 && abs(scale) <= EXACT_POWER_MAX) {
+        value = scale < 0 ? (double)digits * powers[-scale] : (double)digits / powers[scale];
     }
-    else if (count <= DIGITS_MAX && digits && 0 <= places && places <= POWER_OF_5_MAX) {
-        value = divide_exactly(digits, places);
+    else if (count <= DIGITS_MAX && digits && 0 <= scale && scale <= POWER_OF_5_MAX) {
+        value = divide_exactly(digits, scale);
     }
     else {
         return numbers == NUMBERS_WITH_COMMA ? ROW_NOT_PLAIN : parse_with_python(start, end, number);
@@ -127,11 +127,11 @@ parse_number(const char *start, const char *end, Cell *number)
 static inline RowEnd
 encode(Cells *cells, const Cell *cell)
 {
-    size_t most = cells->word_count + 2 + (cell->kind == CELL_TEXT ? (size_t)cell->length / 8 : 0);
-    if (most > UINT32_MAX) {
+    size_t words_needed = cells->word_count + 2 + (cell->kind == CELL_TEXT ? (size_t)cell->length / 8 : 0);
+    if (words_needed > UINT32_MAX) {
         return ROW_NOT_PLAIN;
     }
-    if (reserve(&cells->words, &cells->word_room, most, sizeof(uint64_t)) < 0) {
+    if (reserve(&cells->words, &cells->word_capacity, words_needed, sizeof(uint64_t)) < 0) {
         return ROW_FAILED;
     }
     uint64_t *words = cells->words + cells->word_count;
@@ -162,7 +162,7 @@ encode(Cells *cells, const Cell *cell)
 static inline Row *
 next_rows(Cells *cells)
 {
-    int failed = reserve(&cells->rows, &cells->row_room, cells->row_count + (size_t)cells->width, sizeof(Row)) < 0;
+    int failed = reserve(&cells->rows, &cells->row_capacity, cells->row_count + (size_t)cells->width, sizeof(Row)) < 0;
     return failed ? NULL : cells->rows + cells->row_count;
 }
 

@@ -26,7 +26,7 @@ enum {
     CELL_CODED = 8,
     CELL_DATE = CELL_CODED, /* days since 1970 */
     CELL_SECONDS,           /* a datetime, in seconds since 1970 */
-    CELL_DECIMAL = 128, /* add the number of decimal places; the cell holds the unscaled integer */
+    CELL_DECIMAL = 128,     /* add the number of decimal places; the cell holds the unscaled integer */
     CELL_KINDS = 256,
 };
 
@@ -63,7 +63,7 @@ typedef struct {
     PyObject_HEAD
     Row *rows;
     uint64_t *words;
-    size_t row_count, row_room, word_count, word_room;
+    size_t row_count, row_capacity, word_count, word_capacity;
     int fields, keys; /* number of selected cells per row, and how many of them form the key */
     int width;        /* values per row; row_count counts values, not rows */
     int is_number;    /* accepted number format (NUMBERS_*), or 0 if values need not be numbers */
@@ -103,12 +103,12 @@ encoded_words(uint64_t head)
 
 /* Grow an array to hold at least ``count`` items. On failure, return -1 with an exception set and leave the array
  * unchanged. */
-int grow_array(void *array, size_t *room, size_t count, size_t item_bytes);
+int grow_array(void *array, size_t *capacity, size_t count, size_t item_bytes);
 
 static inline int
-reserve(void *array, size_t *room, size_t count, size_t item_bytes)
+reserve(void *array, size_t *capacity, size_t count, size_t item_bytes)
 {
-    return count <= *room ? 0 : grow_array(array, room, count, item_bytes);
+    return count <= *capacity ? 0 : grow_array(array, capacity, count, item_bytes);
 }
 
 /* Create an empty Cells object for the tuple ``fields``. The first ``keys`` fields form the key, and the rest are

@@ -11,7 +11,7 @@ is_pair(PyObject *pair)
 
 /* Callback that collects one pair. It returns 1 on success, 0 without any change if the pair must be handled in
  * Python, or -1 with an exception set. */
-typedef int (*Take)(PyObject *into, PyObject *also, PyObject *pair);
+typedef int (*Take)(PyObject *target, PyObject *second_target, PyObject *pair);
 
 /* Equivalent to sums[key] = sums.get(key, 0) + value. If ``each`` is not NULL, it replaces the value. */
 static int
@@ -62,7 +62,7 @@ set_list(PyObject *groups, PyObject *key, PyObject *const *values, Py_ssize_t co
 
 /* Equivalent to groups.setdefault(key, []).append(value). */
 static int
-take_group(PyObject *groups, PyObject *Py_UNUSED(also), PyObject *pair)
+take_group(PyObject *groups, PyObject *Py_UNUSED(second_target), PyObject *pair)
 {
     /* Accepting more keys would change float sums: rejected pairs are counted only approximately, and the count
      * determines when a combiner runs. */
@@ -96,7 +96,7 @@ take_key_and_value(PyObject *keys, PyObject *values, PyObject *pair)
 
 /* Collect pairs from an iterator. Return the number of pairs, or a 1-tuple with the first unsupported pair. */
 static PyObject *
-take_iterator(PyObject *into, PyObject *also, PyObject *pairs, Take take)
+take_iterator(PyObject *target, PyObject *second_target, PyObject *pairs, Take take)
 {
     if (!PyIter_Check(pairs)) {
         PyErr_SetString(PyExc_TypeError, "pairs must be an iterator");
@@ -105,11 +105,11 @@ take_iterator(PyObject *into, PyObject *also, PyObject *pairs, Take take)
     Py_ssize_t done = 0;
     PyObject *pair;
     while ((pair = PyIter_Next(pairs)) != NULL) {
-        int taken = take(into, also, pair);
+        int taken = take(target, second_target, pair);
         if (taken == 0) {
-            PyObject *odd = PyTuple_Pack(1, pair);
+            PyObject *rejected = PyTuple_Pack(1, pair);
             Py_DECREF(pair);
-            return odd;
+            return rejected;
         }
         Py_DECREF(pair);
         if (taken < 0 || yield_periodically(++done) < 0) {
@@ -122,7 +122,7 @@ take_iterator(PyObject *into, PyObject *also, PyObject *pairs, Take take)
 /* Collect pairs from a list. Return None if all were collected, and otherwise the number collected. Return 0 if
  * ``pairs`` is not a list. */
 static PyObject *
-take_list(PyObject *into, PyObject *also, PyObject *pairs, Take take)
+take_list(PyObject *target, PyObject *second_target, PyObject *pairs, Take take)
 {
     if (!PyList_CheckExact(pairs)) {
         return PyLong_FromLong(0);
@@ -131,7 +131,7 @@ take_list(PyObject *into, PyObject *also, PyObject *pairs, Take take)
     while (done < PyList_GET_SIZE(pairs)) {
         PyObject *pair = PyList_GET_ITEM(pairs, done);
         Py_INCREF(pair);
-        int taken = take(into, also, pair);
+        int taken = take(target, second_target, pair);
         Py_DECREF(pair);
         if (taken == 0) {
             return PyLong_FromSsize_t(done);
@@ -143,7 +143,7 @@ take_list(PyObject *into, PyObject *also, PyObject *pairs, Take take)
     Py_RETURN_NONE;
 }
 
-typedef PyObject *(*TakeAll)(PyObject *into, PyObject *also, PyObject *pairs, Take take);
+typedef PyObject *(*TakeAll)(PyObject *target, PyObject *second_target, PyObject *pairs, Take take);
 
 static PyObject *
 add(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
@@ -173,19 +173,18 @@ part(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
     return take_all(args[0], args[1], args[2], take_key_and_value);
 }
 
-#define TAKING(name, how, take_all) \
-    static PyObject * \
-    name(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs) \
-    { \
-        return how(args, nargs, take_all); \
+#define DEFINE_COLLECTOR(name, collect, take_all)                                               \
+    static PyObject *name(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs) \
+    {                                                                                           \
+        return collect(args, nargs, take_all);                                                  \
     }
 
-TAKING(add_pairs, add, take_list)
-TAKING(add_from, add, take_iterator)
-TAKING(append_pairs, append, take_list)
-TAKING(append_from, append, take_iterator)
-TAKING(part_pairs, part, take_list)
-TAKING(part_from, part, take_iterator)
+DEFINE_COLLECTOR(add_pairs, add, take_list)
+DEFINE_COLLECTOR(add_from, add, take_iterator)
+DEFINE_COLLECTOR(append_pairs, append, take_list)
+DEFINE_COLLECTOR(append_from, append, take_iterator)
+DEFINE_COLLECTOR(part_pairs, part, take_list)
+DEFINE_COLLECTOR(part_from, part, take_iterator)
 
 static PyObject *
 deal_out(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
@@ -236,8 +235,7 @@ deal_out(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 static PyObject *
 extend_lists(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
-    if (!has_arguments(nargs, 4, 4) || !is_dict(args[0]) || !are_lists(args + 1, 1) ||
-        !are_lists(args + 3, 1)) {
+    if (!has_arguments(nargs, 4, 4) || !is_dict(args[0]) || !are_lists(args + 1, 1) || !are_lists(args + 3, 1)) {
         return NULL;
     }
     PyObject *groups = args[0], *keys = args[1], *values = args[3];
@@ -249,8 +247,7 @@ extend_lists(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t narg
     for (; at < PyList_GET_SIZE(keys); at++) {
         Py_ssize_t count = 1;
         if (counts != NULL) {
-            count = at < PyList_GET_SIZE(counts)
-                        ? PyLong_AsSsize_t(PyList_GET_ITEM(counts, at)) : -1;
+            count = at < PyList_GET_SIZE(counts) ? PyLong_AsSsize_t(PyList_GET_ITEM(counts, at)) : -1;
             if (count == -1 && PyErr_Occurred()) {
                 return NULL;
             }

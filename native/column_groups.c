@@ -15,13 +15,13 @@
 
 #include "numbering.h"
 
-#define HASHED_AT_A_TIME 32
+#define HASH_BATCH_SIZE 32
 /* Rows can share an encoded key. Keys at word offsets below this limit are looked up only once per add(). */
 #define KEYS_REMEMBERED 8192
-#define PARTIALS_MAX 3   /* doubles needed to represent a 127-bit sum exactly */
-#define SPREAD_MAX 49    /* maximum exponent range: 126 bits, minus 53 for the significand and 24 for the row count */
+#define PARTIALS_MAX 3    /* doubles needed to represent a 127-bit sum exactly */
+#define SPREAD_MAX 49     /* maximum exponent range: 126 bits, minus 53 for the significand and 24 for the row count */
 #define EXPONENT_MAX 2000 /* maximum biased exponent; sums of larger floats can overflow */
-#define BEST_MAX 128     /* if more top values are requested, all values are returned */
+#define BEST_MAX 128      /* if more top values are requested, all values are returned */
 #define EXACT_INT_MAX ((int64_t)1 << 53)
 
 #pragma pack(push, 4)
@@ -36,20 +36,20 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     uint64_t seeds[2];
-    PyObject *decode;    /* callable that converts a coded cell's kind and integer to a Python value */
-    int tuple_length;    /* length of tuple keys; 0 if the key is a single cell */
-    int counts;          /* whether every value is replaced by 1 */
-    int is_busy;         /* set while a method that can run Python code is using the arrays */
+    PyObject *decode; /* callable that converts a coded cell's kind and integer to a Python value */
+    int tuple_length; /* length of tuple keys; 0 if the key is a single cell */
+    int counts;       /* whether every value is replaced by 1 */
+    int is_busy;      /* set while a method that can run Python code is using the arrays */
     Numbering keys, texts;
-    int width;           /* values per row */
-    int chosen;          /* index of the value that is sorted and aggregated */
-    int skips_nulls;     /* whether sorting omits nulls */
-    int has_nulls;       /* whether the log contains any null */
-    Value *log;          /* all values, in row-major order */
-    size_t rows, room;
-    Value *sorted;       /* the chosen values, ordered by key; NULL until needed */
-    uint32_t *ends;      /* key id -> end offset of its values in ``sorted`` */
-    PyObject **strings;  /* string id -> str object; NULL until needed */
+    int width;       /* values per row */
+    int chosen;      /* index of the value that is sorted and aggregated */
+    int skips_nulls; /* whether sorting omits nulls */
+    int has_nulls;   /* whether the log contains any null */
+    Value *log;      /* all values, in row-major order */
+    size_t rows, capacity;
+    Value *sorted;      /* the chosen values, ordered by key; NULL until needed */
+    uint32_t *ends;     /* key id -> end offset of its values in ``sorted`` */
+    PyObject **strings; /* string id -> str object; NULL until needed */
     size_t string_count;
 } ColumnGroups;
 
@@ -58,7 +58,7 @@ typedef struct {
     ColumnGroups *groups;
     const Value *values;
     size_t count;
-    Py_ssize_t most;
+    Py_ssize_t count_max;
     int from_end;
 } Group;
 
@@ -149,20 +149,20 @@ groups_add(ColumnGroups *groups, PyObject *args)
     }
     Py_ssize_t width = groups->width;
     if (start < 0 || end < start || cells->width != width || end > (Py_ssize_t)cells->row_count / width ||
-        Py_MAX(1, cells->keys) != Py_MAX(1, groups->tuple_length) ||
-        groups->rows + (size_t)(end - start) > ROWS_MAX) {
+        Py_MAX(1, cells->keys) != Py_MAX(1, groups->tuple_length) || groups->rows + (size_t)(end - start) > ROWS_MAX) {
         PyErr_SetString(PyExc_ValueError, "the rows do not fit these groups");
         return NULL;
     }
     forget_results(groups);
-    if (reserve(&groups->log, &groups->room, groups->rows + (size_t)(end - start), (size_t)width * sizeof(Value)) < 0) {
+    if (reserve(&groups->log, &groups->capacity, groups->rows + (size_t)(end - start), (size_t)width * sizeof(Value)) <
+        0) {
         return NULL;
     }
     uint32_t known[KEYS_REMEMBERED] = {0};
-    for (; start < end; start += HASHED_AT_A_TIME) {
+    for (; start < end; start += HASH_BATCH_SIZE) {
         const Row *rows = cells->rows + start * width;
-        Py_ssize_t count = Py_MIN(HASHED_AT_A_TIME, end - start);
-        uint32_t hashes[HASHED_AT_A_TIME];
+        Py_ssize_t count = Py_MIN(HASH_BATCH_SIZE, end - start);
+        uint32_t hashes[HASH_BATCH_SIZE];
         for (Py_ssize_t at = 0; at < count; at++) {
             const Row *row = &rows[at * width];
             int is_new = row->key_words && known_number(known, row) < 0;
@@ -434,12 +434,12 @@ is_exact_float(Value value)
 static int
 are_ordered(const Group *group)
 {
-    int kind = group->values->kind, are_alike = kind != CELL_NULL && kind != CELL_FLOAT, are_floats = 1;
+    int kind = group->values->kind, have_same_kind = kind != CELL_NULL && kind != CELL_FLOAT, are_floats = 1;
     for (size_t at = 0; at < group->count; at++) {
-        are_alike &= group->values[at].kind == kind;
+        have_same_kind &= group->values[at].kind == kind;
         are_floats &= is_exact_float(group->values[at]);
     }
-    return are_alike || are_floats;
+    return have_same_kind || are_floats;
 }
 
 static inline double
@@ -473,7 +473,7 @@ is_better(const Group *group, Value one, Value other)
 static PyObject *
 best_of(const Group *group)
 {
-    if (group->most < 1 || group->most > BEST_MAX || !are_ordered(group)) {
+    if (group->count_max < 1 || group->count_max > BEST_MAX || !are_ordered(group)) {
         return all_of(group);
     }
     Value best[BEST_MAX + 1];
@@ -484,7 +484,7 @@ best_of(const Group *group)
             best[at] = best[at - 1];
         }
         best[at] = *value;
-        count += count < (size_t)group->most;
+        count += count < (size_t)group->count_max;
     }
     return new_values(group->groups, best, count);
 }
@@ -562,10 +562,10 @@ for_each_key(Group group, PyObject *(*make)(const Group *))
     return list;
 }
 
-#define FOR_EACH_KEY(name, make) \
+#define FOR_EACH_KEY(name, make)                                                    \
     static PyObject *groups_##name(ColumnGroups *groups, PyObject *Py_UNUSED(none)) \
-    { \
-        return for_each_key((Group){.groups = groups}, make); \
+    {                                                                               \
+        return for_each_key((Group){.groups = groups}, make);                       \
     }
 
 FOR_EACH_KEY(counts, count_of)
@@ -577,7 +577,7 @@ static PyObject *
 groups_best(ColumnGroups *groups, PyObject *args)
 {
     Group group = {.groups = groups};
-    return PyArg_ParseTuple(args, "np", &group.most, &group.from_end) ? for_each_key(group, best_of) : NULL;
+    return PyArg_ParseTuple(args, "np", &group.count_max, &group.from_end) ? for_each_key(group, best_of) : NULL;
 }
 
 static PyObject *
@@ -606,15 +606,15 @@ static PyObject *
 groups_rows(ColumnGroups *groups, PyObject *args)
 {
     PyObject *keys;
-    Py_ssize_t start, most;
-    if (!PyArg_ParseTuple(args, "O!nn", &PyList_Type, &keys, &start, &most) || !is_idle(groups)) {
+    Py_ssize_t start, count_max;
+    if (!PyArg_ParseTuple(args, "O!nn", &PyList_Type, &keys, &start, &count_max) || !is_idle(groups)) {
         return NULL;
     }
-    if (start < 0 || most < 0 || (size_t)start > groups->rows) {
+    if (start < 0 || count_max < 0 || (size_t)start > groups->rows) {
         PyErr_SetString(PyExc_ValueError, "there are no such rows");
         return NULL;
     }
-    size_t count = Py_MIN((size_t)most, groups->rows - (size_t)start);
+    size_t count = Py_MIN((size_t)count_max, groups->rows - (size_t)start);
     groups->is_busy = 1;
     PyObject *own_keys = PyList_New((Py_ssize_t)count);
     for (size_t at = 0; own_keys != NULL && at < count; at++) {
@@ -694,7 +694,8 @@ groups_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
         return NULL;
     }
     if (seed_bytes != 2 * sizeof(uint64_t) || tuple_length < 0 || width < 1) {
-        PyErr_SetString(PyExc_ValueError, "the seeds have 16 bytes, keys have no negative length, and rows have a value");
+        PyErr_SetString(PyExc_ValueError,
+                        "the seeds have 16 bytes, keys have no negative length, and rows have a value");
         return NULL;
     }
     ColumnGroups *groups = (ColumnGroups *)type->tp_alloc(type, 0);
@@ -730,7 +731,10 @@ static PyMethodDef methods[] = {
 };
 
 static PyType_Slot slots[] = {
-    {Py_tp_new, groups_new}, {Py_tp_dealloc, groups_dealloc}, {Py_tp_methods, methods}, {Py_sq_length, groups_length},
+    {Py_tp_new, groups_new},
+    {Py_tp_dealloc, groups_dealloc},
+    {Py_tp_methods, methods},
+    {Py_sq_length, groups_length},
     {0, NULL},
 };
 

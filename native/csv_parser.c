@@ -64,9 +64,9 @@ decode_cells(CsvParser *parser, Py_ssize_t count, const char *end)
             parser->texts[at] = Py_NewRef(Py_None);
             continue;
         }
-        parser->texts[at] = cell->is_escaped
-            ? unescaped_text(cell, encoding)
-            : cached_text(&parser->cache, &parser->misses[at], cell->start, cell->length, end, encoding);
+        parser->texts[at] = cell->is_escaped ? unescaped_text(cell, encoding)
+                                             : cached_text(&parser->cache, &parser->misses[at], cell->start,
+                                                           cell->length, end, encoding);
         if (parser->texts[at] == NULL) {
             return at;
         }
@@ -231,8 +231,8 @@ set_separator(CsvText *dialect, const char *separator)
 {
     dialect->separator = separator[0];
     dialect->skips_spaces = separator[0] != 0 && separator[1] != 0;
-    if ((unsigned char)separator[0] > 127 || strchr("\"\r\n", separator[0]) != NULL
-        || (dialect->skips_spaces && (separator[0] == ' ' || strcmp(separator + 1, " ") != 0))) {
+    if ((unsigned char)separator[0] > 127 || strchr("\"\r\n", separator[0]) != NULL ||
+        (dialect->skips_spaces && (separator[0] == ' ' || strcmp(separator + 1, " ") != 0))) {
         PyErr_SetString(PyExc_ValueError, "rows with this separator are not plain");
         return 0;
     }
@@ -247,8 +247,8 @@ parser_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
     int is_named;
     CsvText dialect = {0};
     if (!PyArg_ParseTuple(args, "spsOpO!", &separator, &dialect.is_quoted, &encoding, &names, &is_named, &PyTuple_Type,
-                          &headers)
-        || !set_separator(&dialect, separator)) {
+                          &headers) ||
+        !set_separator(&dialect, separator)) {
         return NULL;
     }
     for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(headers); at++) {

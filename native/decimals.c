@@ -21,10 +21,10 @@ typedef struct {
 
 /* Cache of the strings of recently pickled Decimals, keyed by object address. This works because readers reuse one
  * object for a repeated value. */
-static WrittenDecimal written_lately[1 << RECENT_BITS];
+static WrittenDecimal recently_written[1 << RECENT_BITS];
 
 static inline size_t
-place_of(uint64_t word)
+slot_index(uint64_t word)
 {
     return (size_t)(word * 0x9e3779b97f4a7c15u >> (64 - RECENT_BITS));
 }
@@ -33,14 +33,14 @@ place_of(uint64_t word)
 static PyObject *
 text_of(PyObject *value)
 {
-    WrittenDecimal *place = &written_lately[place_of((uintptr_t)value)];
-    if (place->value == value) {
-        return Py_NewRef(place->text);
+    WrittenDecimal *slot = &recently_written[slot_index((uintptr_t)value)];
+    if (slot->value == value) {
+        return Py_NewRef(slot->text);
     }
     PyObject *text = PyObject_Str(value);
     if (text != NULL && Py_REFCNT(value) > 1 && PyUnicode_GET_LENGTH(text) <= UINT8_MAX) {
-        Py_XSETREF(place->value, Py_NewRef(value));
-        Py_XSETREF(place->text, Py_NewRef(text));
+        Py_XSETREF(slot->value, Py_NewRef(value));
+        Py_XSETREF(slot->text, Py_NewRef(text));
     }
     return text;
 }
@@ -103,16 +103,16 @@ value_of_decimal(const char *item)
     if (length <= sizeof word && memchr(characters, 'N', length) == NULL) {
         memcpy(&word, characters, length);
     }
-    RecentDecimal *place = &recent[place_of(word)];
-    if (word != 0 && place->word == word) {
-        return Py_NewRef(place->value);
+    RecentDecimal *slot = &recent[slot_index(word)];
+    if (word != 0 && slot->word == word) {
+        return Py_NewRef(slot->value);
     }
     PyObject *text = class == NULL ? NULL : PyUnicode_DecodeUTF8(characters, (Py_ssize_t)length, NULL);
     PyObject *value = text == NULL ? NULL : PyObject_CallOneArg(class, text);
     Py_XDECREF(text);
     if (word != 0 && value != NULL) {
-        place->word = word;
-        Py_XSETREF(place->value, Py_NewRef(value));
+        slot->word = word;
+        Py_XSETREF(slot->value, Py_NewRef(value));
     }
     return value;
 }

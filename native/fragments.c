@@ -62,7 +62,7 @@ has_fragments(PyObject *list)
 static int
 write_code(OutBuffer *out, const char *code, size_t bytes)
 {
-    if (make_room(out, bytes) < 0) {
+    if (ensure_capacity(out, bytes) < 0) {
         return -1;
     }
     memcpy(out->to, code, bytes);
@@ -73,7 +73,7 @@ write_code(OutBuffer *out, const char *code, size_t bytes)
 static inline int
 write_memo_opcode(OutBuffer *out, int is_fetch, Py_ssize_t slot)
 {
-    if (make_room(out, 5) < 0) {
+    if (ensure_capacity(out, 5) < 0) {
         return -1;
     }
     out->to = put_memo_opcode(out->to, is_fetch, slot);
@@ -216,7 +216,7 @@ finish_splice(OutBuffer *out, int status, const Splicer *splicer)
 {
     Py_ssize_t count = PyList_GET_SIZE(splicer->objects);
     size_t list_bytes = written_bytes(&splicer->out);
-    if (status < 0 || make_room(out, HEAD_BYTES + 6 * (size_t)count + list_bytes + 4) < 0) {
+    if (status < 0 || ensure_capacity(out, HEAD_BYTES + 6 * (size_t)count + list_bytes + 4) < 0) {
         Py_XDECREF(out->bytes);
         return NULL;
     }
@@ -244,7 +244,7 @@ finish_splice(OutBuffer *out, int status, const Splicer *splicer)
 static int
 write_pickled_objects(OutBuffer *out, PyObject *objects, PyObject *dumps)
 {
-    static const char ending[] = {TUPLE, (char)MEMOIZE, STOP};
+    static const char suffix[] = {TUPLE, (char)MEMOIZE, STOP};
     /* These opcodes do nothing. They have the ending's length, so the last frame's header stays valid. */
     static const char filler[] = {MARK, NONE, POP_MARK};
     PyObject *tuple = PyList_AsTuple(objects);
@@ -253,7 +253,7 @@ write_pickled_objects(OutBuffer *out, PyObject *objects, PyObject *dumps)
     char *code;
     Py_ssize_t bytes;
     int status = data == NULL || PyBytes_AsStringAndSize(data, &code, &bytes) < 0 ? -1 : 1;
-    if (status > 0 && (bytes < 3 || memcmp(code + bytes - 3, ending, 3) != 0)) {
+    if (status > 0 && (bytes < 3 || memcmp(code + bytes - 3, suffix, 3) != 0)) {
         PyErr_SetString(PyExc_ValueError, "expected the pickle of a tuple");
         status = -1;
     }

@@ -90,7 +90,8 @@ static PyObject *
 join_key(PyObject *settings, PyObject *item)
 {
     enum { KEY, GET_KEY, CHECK, SEEN, SEEN_MAX };
-    PyObject *key = PyTuple_CheckExact(SETTING(KEY)) ? read_columns(item, SETTING(KEY)) : read_column(item, SETTING(KEY));
+    PyObject *key =
+        PyTuple_CheckExact(SETTING(KEY)) ? read_columns(item, SETTING(KEY)) : read_column(item, SETTING(KEY));
     if (key == NULL && !PyErr_Occurred()) {
         key = PyObject_CallOneArg(SETTING(GET_KEY), item);
     }

@@ -1,7 +1,8 @@
 /* The per-item and per-key functions of joins (execution/pipeline/joins.py).
  *
- * Each make_* function returns a built-in function that is bound to a tuple of settings, like a closure. A step's Python
- * generator calls that function for each item, so time and errors are attributed to the step as for any other function.
+ * Each make_* function returns a built-in function that is bound to a tuple of settings, like a closure. A step's
+ * Python generator calls that function for each item, so time and errors are attributed to the step as for any other
+ * function.
  */
 
 #ifndef MAP_REDUCE_JOINS_H

@@ -8,9 +8,9 @@ typedef struct {
     PyObject *columns, *template;
     Py_ssize_t start, end;
     /* The remaining fields are used only by RowIterator. */
-    Py_ssize_t last;                       /* index of the most recent row, or -1 */
-    PyObject *narrow, *narrow_template;    /* subset of columns to yield, or NULL for all */
-    PyObject *keys, *table;                /* key columns and dict by which rows are filtered, or NULL */
+    Py_ssize_t last;                    /* index of the most recent row, or -1 */
+    PyObject *narrow, *narrow_template; /* subset of columns to yield, or NULL for all */
+    PyObject *keys, *table;             /* key columns and dict by which rows are filtered, or NULL */
     int keeps_matches;
 } Rows;
 
@@ -189,13 +189,13 @@ iterator_next(Rows *self)
 }
 
 static PyObject *
-iterator_length_hint(Rows *self, PyObject *Py_UNUSED(nothing))
+iterator_length_hint(Rows *self, PyObject *Py_UNUSED(ignored))
 {
     return PyLong_FromSsize_t(rows_length(self));
 }
 
 static PyObject *
-iterator_drain(Rows *self, PyObject *Py_UNUSED(nothing))
+iterator_drain(Rows *self, PyObject *Py_UNUSED(ignored))
 {
     Py_ssize_t left = rows_length(self);
     self->start = self->end;
@@ -203,19 +203,19 @@ iterator_drain(Rows *self, PyObject *Py_UNUSED(nothing))
 }
 
 static PyObject *
-iterator_columns(Rows *self, PyObject *Py_UNUSED(nothing))
+iterator_columns(Rows *self, PyObject *Py_UNUSED(ignored))
 {
     return Py_NewRef(self->columns);
 }
 
 static PyObject *
-iterator_whole_row(Rows *self, PyObject *Py_UNUSED(nothing))
+iterator_whole_row(Rows *self, PyObject *Py_UNUSED(ignored))
 {
     return row_at(self->columns, self->template, self->last);
 }
 
 static PyObject *
-iterator_kept_row(Rows *self, PyObject *Py_UNUSED(nothing))
+iterator_kept_row(Rows *self, PyObject *Py_UNUSED(ignored))
 {
     int skipped = self->table == NULL ? 0 : is_skipped(self, self->last);
     if (skipped) {

@@ -79,7 +79,7 @@ text_from(const char *data, Py_ssize_t length, int ascii, const char *errors)
 
 /* Return the length of the line at ``*at``, excluding its terminator, and advance ``*at`` to the next line. */
 static inline Py_ssize_t
-pass_line(const char **at, const char *end)
+skip_line(const char **at, const char *end)
 {
     const char *line = *at, *stop = memchr(line, '\n', (size_t)(end - line));
     if (stop == NULL) {
@@ -114,7 +114,7 @@ lines_of(PyObject *Py_UNUSED(module), PyObject *arg)
     int ascii = is_ascii(at, data.len);
     for (Py_ssize_t number = 0; number < count; number++) {
         const char *line = at;
-        PyObject *text = text_from(line, pass_line(&at, end), ascii, NULL);
+        PyObject *text = text_from(line, skip_line(&at, end), ascii, NULL);
         if (text == NULL) {
             Py_CLEAR(lines);
             if (PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) {
@@ -135,7 +135,7 @@ lines_of(PyObject *Py_UNUSED(module), PyObject *arg)
 
 typedef struct {
     PyObject_HEAD
-    PyObject *data; /* bytes */
+    PyObject *data;                 /* bytes */
     const char *line, *after, *end; /* the next line, the line after it, and the end of the data */
     Py_ssize_t length, left;        /* length of the next line, and number of remaining lines */
     PyObject *last[SIZES];          /* latest str of each size class, allocated for the class's maximum length */
@@ -160,7 +160,7 @@ static inline void
 find_next(AsciiLines *lines)
 {
     lines->line = lines->after;
-    lines->length = pass_line(&lines->after, lines->end);
+    lines->length = skip_line(&lines->after, lines->end);
 }
 
 static PyObject *
@@ -192,7 +192,7 @@ ascii_lines_next(AsciiLines *lines)
 }
 
 static PyObject *
-ascii_lines_left(AsciiLines *lines, PyObject *Py_UNUSED(nothing))
+ascii_lines_left(AsciiLines *lines, PyObject *Py_UNUSED(ignored))
 {
     return PyLong_FromSsize_t(lines->left);
 }
@@ -239,12 +239,9 @@ static PyMethodDef methods[] = {
 };
 
 static PyType_Slot type_slots[] = {
-    {Py_tp_new, ascii_lines_new},
-    {Py_tp_dealloc, ascii_lines_dealloc},
-    {Py_tp_iter, PyObject_SelfIter},
-    {Py_tp_iternext, ascii_lines_next},
-    {Py_tp_methods, methods},
-    {0, NULL},
+    {Py_tp_new, ascii_lines_new},    {Py_tp_dealloc, ascii_lines_dealloc},
+    {Py_tp_iter, PyObject_SelfIter}, {Py_tp_iternext, ascii_lines_next},
+    {Py_tp_methods, methods},        {0, NULL},
 };
 
 static PyType_Spec spec = {

@@ -108,8 +108,8 @@ sort_pairs(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
         const unsigned char *text = PyUnicode_1BYTE_DATA(key);
         Py_ssize_t length = PyUnicode_GET_LENGTH(key);
         uint64_t first = 0;
-        for (Py_ssize_t place = 0; place < 8; place++) {
-            first = first << 8 | (place < length ? text[place] : 0);
+        for (Py_ssize_t i = 0; i < 8; i++) {
+            first = first << 8 | (i < length ? text[i] : 0);
         }
         pairs[at] = (Sorted){first, key, values[at], (size_t)at};
     }

@@ -5,13 +5,13 @@
 
 typedef struct {
     uint32_t tag, key, value; /* key is 0 if the slot is empty */
-} Place;
+} LookupSlot;
 
 typedef struct {
     PyObject_HEAD
     PyObject *data; /* bytes */
-    Place *places;
-    uint64_t room;  /* number of slots; always greater than the number in use */
+    LookupSlot *slots;
+    uint64_t capacity; /* number of slots; always greater than the number in use */
     uint64_t seeds[2];
 } Lookup;
 
@@ -34,8 +34,8 @@ is_key(const Key *key, const char *item, const char *end)
 }
 
 /* Return the slot that holds the key, or the empty slot where it would be inserted. */
-static Place *
-place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
+static LookupSlot *
+slot_of(const Lookup *lookup, const Key *key, uint32_t *tag)
 {
     uint64_t a = (uint64_t)key->number, b = 0, hash;
     if (key->bytes > 16) {
@@ -49,15 +49,15 @@ place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
     }
     *tag = (uint32_t)hash;
     const char *data = PyBytes_AS_STRING(lookup->data), *end = data + PyBytes_GET_SIZE(lookup->data);
-    for (uint64_t at = (hash >> 32) * lookup->room >> 32;; at = at + 1 == lookup->room ? 0 : at + 1) {
-        Place *place = &lookup->places[at];
-        if (place->key == 0) {
-            return place;
+    for (uint64_t at = (hash >> 32) * lookup->capacity >> 32;; at = at + 1 == lookup->capacity ? 0 : at + 1) {
+        LookupSlot *slot = &lookup->slots[at];
+        if (slot->key == 0) {
+            return slot;
         }
-        if (place->tag == *tag) {
-            PREFETCH(data + place->value);
-            if (is_key(key, data + place->key, end)) {
-                return place;
+        if (slot->tag == *tag) {
+            PREFETCH(data + slot->value);
+            if (is_key(key, data + slot->key, end)) {
+                return slot;
             }
         }
     }
@@ -66,7 +66,7 @@ place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
 /* Index the pickled (keys, values) tuple at ``at``, and subtract its number of keys from ``*left``. Return the end
  * of the pickle, or NULL if it cannot be indexed. */
 static const char *
-enter(Lookup *lookup, const char *at, const char *end, Py_ssize_t *left)
+index_pickle(Lookup *lookup, const char *at, const char *end, Py_ssize_t *left)
 {
     const char *data = PyBytes_AS_STRING(lookup->data), *key_at, *value_at;
     size_t bytes, value_bytes;
@@ -92,11 +92,11 @@ enter(Lookup *lookup, const char *at, const char *end, Py_ssize_t *left)
             key.text = text_of_item(key_at, &key.bytes);
         }
         uint32_t tag;
-        Place *place = place_of(lookup, &key, &tag);
-        if (place->key != 0) {
+        LookupSlot *slot = slot_of(lookup, &key, &tag);
+        if (slot->key != 0) {
             return NULL;
         }
-        *place = (Place){tag, (uint32_t)(key_at - data), (uint32_t)(value_at - data)};
+        *slot = (LookupSlot){tag, (uint32_t)(key_at - data), (uint32_t)(value_at - data)};
     }
     at = after_items(value_at, end);
     return at != NULL && is_last(at, end, 2) ? at + 2 : NULL;
@@ -119,15 +119,15 @@ lookup_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
         }
         memcpy(lookup->seeds, seeds, sizeof lookup->seeds);
         lookup->data = Py_NewRef(data);
-        lookup->room = (uint64_t)left + (uint64_t)left / 2 + 1;
-        if ((lookup->places = PyMem_Malloc(lookup->room * sizeof(Place))) == NULL) {
+        lookup->capacity = (uint64_t)left + (uint64_t)left / 2 + 1;
+        if ((lookup->slots = PyMem_Malloc(lookup->capacity * sizeof(LookupSlot))) == NULL) {
             Py_DECREF(lookup);
             return PyErr_NoMemory();
         }
         /* Zero the slots explicitly. Reading an untouched page before writing it would cause two page faults. */
-        memset(lookup->places, 0, lookup->room * sizeof(Place));
+        memset(lookup->slots, 0, lookup->capacity * sizeof(LookupSlot));
         while (at != NULL && at < end) {
-            at = enter(lookup, at, end, &left);
+            at = index_pickle(lookup, at, end, &left);
         }
         if (at != NULL && left == 0) {
             return (PyObject *)lookup;
@@ -142,7 +142,7 @@ static void
 lookup_dealloc(Lookup *lookup)
 {
     PyTypeObject *type = Py_TYPE(lookup);
-    PyMem_Free(lookup->places);
+    PyMem_Free(lookup->slots);
     Py_XDECREF(lookup->data);
     type->tp_free(lookup);
     Py_DECREF(type);
@@ -174,8 +174,8 @@ value_of(Lookup *lookup, PyObject *arg)
     Key key;
     if (as_key(arg, &key)) {
         uint32_t tag;
-        const Place *place = place_of(lookup, &key, &tag);
-        return place->key == 0 ? NULL : value_of_item(PyBytes_AS_STRING(lookup->data) + place->value);
+        const LookupSlot *slot = slot_of(lookup, &key, &tag);
+        return slot->key == 0 ? NULL : value_of_item(PyBytes_AS_STRING(lookup->data) + slot->value);
     }
     if (arg == Py_None || PyLong_CheckExact(arg) || PyBytes_CheckExact(arg) || PyTuple_CheckExact(arg)) {
         /* This object cannot equal any key. Hash it anyway, so that a tuple containing a list raises TypeError. */
@@ -191,10 +191,10 @@ value_of(Lookup *lookup, PyObject *arg)
 static PyObject *
 lookup_at(Lookup *lookup, PyObject *arg)
 {
-    PyObject *value = value_of(lookup, arg), *told;
-    if (value == NULL && !PyErr_Occurred() && (told = PyTuple_Pack(1, arg)) != NULL) {
-        PyErr_SetObject(PyExc_KeyError, told);
-        Py_DECREF(told);
+    PyObject *value = value_of(lookup, arg), *error_args;
+    if (value == NULL && !PyErr_Occurred() && (error_args = PyTuple_Pack(1, arg)) != NULL) {
+        PyErr_SetObject(PyExc_KeyError, error_args);
+        Py_DECREF(error_args);
     }
     return value;
 }
@@ -222,10 +222,10 @@ lookup_get(Lookup *lookup, PyObject *const *args, Py_ssize_t nargs, PyObject *na
     PyObject *arg[2] = {nargs > 0 ? args[0] : NULL, nargs > 1 ? args[1] : NULL};
     int fits = nargs <= 2;
     for (Py_ssize_t at = 0; fits && names != NULL && at < PyTuple_GET_SIZE(names); at++) {
-        int place = PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[1]) == 0;
-        fits = arg[place] == NULL &&
-               PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[place]) == 0;
-        arg[place] = args[nargs + at];
+        int position = PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[1]) == 0;
+        fits = arg[position] == NULL &&
+               PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, at), parameters[position]) == 0;
+        arg[position] = args[nargs + at];
     }
     if (!fits || arg[0] == NULL) {
         return PyErr_Format(PyExc_TypeError, "get takes the arguments key and default, of which key is required");
@@ -239,12 +239,8 @@ static PyMethodDef methods[] = {
 };
 
 static PyType_Slot type_slots[] = {
-    {Py_tp_new, lookup_new},
-    {Py_tp_dealloc, lookup_dealloc},
-    {Py_tp_methods, methods},
-    {Py_mp_subscript, lookup_at},
-    {Py_sq_contains, lookup_has},
-    {0, NULL},
+    {Py_tp_new, lookup_new},      {Py_tp_dealloc, lookup_dealloc}, {Py_tp_methods, methods},
+    {Py_mp_subscript, lookup_at}, {Py_sq_contains, lookup_has},    {0, NULL},
 };
 
 static PyType_Spec spec = {

@@ -187,30 +187,30 @@ whole_lines(PyObject *module, PyObject *args)
     return PyArg_ParseTuple(args, "OO", &table, &text) ? add_to(module, table, text, &wanted) : NULL;
 }
 
-#define AT_A_TIME 128
+#define SEARCH_BLOCK_BYTES 128
 
 /* Return the offset of the first occurrence of ``text`` in data[start:size], or -1. Comparing only the first and
  * last byte rules out most positions, and compilers vectorise that loop. */
 static Py_ssize_t
-place_of(const char *text, Py_ssize_t length, const char *data, Py_ssize_t start, Py_ssize_t size)
+find_substring(const char *text, Py_ssize_t length, const char *data, Py_ssize_t start, Py_ssize_t size)
 {
     const char first = text[0], last = text[length - 1];
-    for (Py_ssize_t at = start; at <= size - length; at += AT_A_TIME) {
-        const char *begins = data + at, *ends = begins + length - 1;
-        Py_ssize_t places = size - length + 1 - at;
-        if (places >= AT_A_TIME) {
-            places = AT_A_TIME;
+    for (Py_ssize_t at = start; at <= size - length; at += SEARCH_BLOCK_BYTES) {
+        const char *starts = data + at, *ends = starts + length - 1;
+        Py_ssize_t candidates = size - length + 1 - at;
+        if (candidates >= SEARCH_BLOCK_BYTES) {
+            candidates = SEARCH_BLOCK_BYTES;
             char any_match = 0;
-            for (int place = 0; place < AT_A_TIME; place++) {
-                any_match |= (char)((begins[place] == first) & (ends[place] == last));
+            for (int offset = 0; offset < SEARCH_BLOCK_BYTES; offset++) {
+                any_match |= (char)((starts[offset] == first) & (ends[offset] == last));
             }
             if (!any_match) {
                 continue;
             }
         }
-        for (Py_ssize_t place = 0; place < places; place++) {
-            if (begins[place] == first && ends[place] == last && !memcmp(begins + place, text, (size_t)length)) {
-                return at + place;
+        for (Py_ssize_t offset = 0; offset < candidates; offset++) {
+            if (starts[offset] == first && ends[offset] == last && !memcmp(starts + offset, text, (size_t)length)) {
+                return at + offset;
             }
         }
     }
@@ -221,7 +221,7 @@ static PyObject *
 find(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Py_buffer data, text;
-    Py_ssize_t start, place = -1;
+    Py_ssize_t start, offset = -1;
     if (!PyArg_ParseTuple(args, "y*y*n", &data, &text, &start)) {
         return NULL;
     }
@@ -230,12 +230,12 @@ find(PyObject *Py_UNUSED(module), PyObject *args)
     }
     else {
         Py_BEGIN_ALLOW_THREADS
-        place = place_of(text.buf, text.len, data.buf, start, data.len);
+        offset = find_substring(text.buf, text.len, data.buf, start, data.len);
         Py_END_ALLOW_THREADS
     }
     PyBuffer_Release(&data);
     PyBuffer_Release(&text);
-    return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(place);
+    return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(offset);
 }
 
 static PyMethodDef functions[] = {

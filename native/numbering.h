@@ -15,7 +15,7 @@ typedef struct {
     NumberingSlot *slots;
     uint64_t *words;  /* the sequences, each preceded by a word with its length and id */
     uint32_t *starts; /* id -> offset of the sequence in ``words`` */
-    size_t slot_count, word_count, word_room, count, start_room;
+    size_t slot_count, word_count, word_capacity, count, start_capacity;
 } Numbering;
 
 /* Random seeds prevent an attacker from choosing keys that collide. */
@@ -84,10 +84,10 @@ prefetch_slot(const Numbering *table, uint32_t hash)
 }
 
 static inline int
-are_same_words(const uint64_t *some, const uint64_t *others, size_t count)
+are_same_words(const uint64_t *words, const uint64_t *others, size_t count)
 {
     size_t at = 0;
-    while (at < count && some[at] == others[at]) {
+    while (at < count && words[at] == others[at]) {
         at++;
     }
     return at == count;
@@ -112,8 +112,8 @@ number_of(Numbering *table, const uint64_t *words, size_t count, uint32_t hash)
         PyErr_NoMemory();
         return -1;
     }
-    if (reserve(&table->words, &table->word_room, entry + count, sizeof(uint64_t)) < 0 ||
-        reserve(&table->starts, &table->start_room, table->count + 1, sizeof(uint32_t)) < 0) {
+    if (reserve(&table->words, &table->word_capacity, entry + count, sizeof(uint64_t)) < 0 ||
+        reserve(&table->starts, &table->start_capacity, table->count + 1, sizeof(uint32_t)) < 0) {
         return -1;
     }
     table->words[entry - 1] = (uint64_t)count << 32 | table->count;

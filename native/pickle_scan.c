@@ -177,10 +177,11 @@ add_values(Scanner *scanner, int32_t first, int32_t end)
     PickleScan *scan = scanner->scan;
     const Entry *stack = scanner->stack.elements;
     /* Values with keys might be shuffled, and pairs.h shuffles plain tuples and lists faster than fragments. */
-    int32_t worthwhile = stack[0].flags & NESTED ? COSTLY : NESTED;
+    int32_t required_flags = stack[0].flags & NESTED ? COSTLY : NESTED;
     for (int32_t at = first; at < scanner->stack.count; at++, scan->value_count++) {
         int32_t start = stack[at].start, next = at + 1 < scanner->stack.count ? stack[at + 1].start : end;
-        int is_separable = (stack[at].flags & (worthwhile | MUST_LOAD)) == worthwhile && next - start <= SPAN_BYTES_MAX;
+        int is_separable =
+            (stack[at].flags & (required_flags | MUST_LOAD)) == required_flags && next - start <= SPAN_BYTES_MAX;
         if (is_separable && APPEND_TO(scan->spans, ValueSpan, scan->value_count, start, next) < 0) {
             return -1;
         }
@@ -308,7 +309,7 @@ read_frame(OutBuffer *code, PyObject *file)
     if ((uint8_t)head[0] != FRAME || bytes < 2 || bytes > SCANNED_BYTES_MAX - written_bytes(code) || is_plain) {
         return 0;
     }
-    if (make_room(code, (size_t)bytes) < 0) {
+    if (ensure_capacity(code, (size_t)bytes) < 0) {
         return -1;
     }
     char *body = memcpy(code->to, head + 9, 2);

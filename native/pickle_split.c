@@ -65,7 +65,7 @@ static int
 copy_code(OutBuffer *out, const PickleScan *scan, Uses *uses, int32_t start, int32_t end, int is_fragment)
 {
     seek_uses(scan, uses, start, end);
-    if (make_room(out, (size_t)(end - start) + 4 * (size_t)(uses->end - uses->first) + 4) < 0) {
+    if (ensure_capacity(out, (size_t)(end - start) + 4 * (size_t)(uses->end - uses->first) + 4) < 0) {
         return -1;
     }
     const char *code = PyBytes_AS_STRING(scan->code.bytes);
@@ -96,14 +96,14 @@ write_imports(OutBuffer *out, const PickleScan *scan, int calls)
     *out->to++ = MARK;
     for (int32_t at = 0, position = 0; at < scan->definitions.count; at++) {
         if (definitions[at].is_imported && (definitions[at].calls & calls) == calls) {
-            if (make_room(out, 5) < 0) {
+            if (ensure_capacity(out, 5) < 0) {
                 return -1;
             }
             out->to = put_memo_opcode(out->to, 1, at);
             definitions[at].slot = calls ? definitions[at].slot : position++;
         }
     }
-    return write_opcode(out, TUPLE) < 0 ? -1 : make_room(out, 3);
+    return write_opcode(out, TUPLE) < 0 ? -1 : ensure_capacity(out, 3);
 }
 
 /* Return the pickle of ((keys, values), imported objects, (classes, functions)), or NULL with an exception set. */

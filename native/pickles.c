@@ -9,8 +9,8 @@ static uint64_t
 number_at(const char *at, int bytes)
 {
     uint64_t number = 0;
-    for (int place = 0; place < bytes; place++) {
-        number |= (uint64_t)(unsigned char)at[place] << 8 * place;
+    for (int i = 0; i < bytes; i++) {
+        number |= (uint64_t)(unsigned char)at[i] << 8 * i;
     }
     return number;
 }
@@ -193,8 +193,8 @@ float_of_item(const char *item)
 {
     uint64_t bits = 0;
     double number;
-    for (int place = 1; place < 9; place++) {
-        bits = bits << 8 | (unsigned char)item[place];
+    for (int i = 1; i < 9; i++) {
+        bits = bits << 8 | (unsigned char)item[i];
     }
     memcpy(&number, &bits, 8);
     return number;
@@ -399,7 +399,7 @@ typedef struct {
 /* The unpickler's stack: values not yet added to a list or tuple, and the marks where unfinished containers start. */
 typedef struct {
     PyObject **values;
-    size_t count, room;
+    size_t count, capacity;
     size_t marks[DEPTH_MAX + 3];
     int depth;
     Known *known;
@@ -431,16 +431,16 @@ int_for(Stack *stack, int64_t number)
 static int
 push(Stack *stack, PyObject *value)
 {
-    if (value != NULL && stack->count == stack->room) {
-        size_t room = 2 * stack->room + 256;
-        PyObject **values = PyMem_Realloc(stack->values, room * sizeof *values);
+    if (value != NULL && stack->count == stack->capacity) {
+        size_t capacity = 2 * stack->capacity + 256;
+        PyObject **values = PyMem_Realloc(stack->values, capacity * sizeof *values);
         if (values == NULL) {
             Py_DECREF(value);
             PyErr_NoMemory();
             return -1;
         }
         stack->values = values;
-        stack->room = room;
+        stack->capacity = capacity;
     }
     if (value == NULL) {
         return -1;
@@ -655,7 +655,7 @@ write_data(OutBuffer *out, const char *data, Py_ssize_t bytes, int short_sign, i
     if ((uint64_t)bytes > UINT32_MAX) {
         return 0;
     }
-    if (make_room(out, (size_t)bytes + 5) < 0) {
+    if (ensure_capacity(out, (size_t)bytes + 5) < 0) {
         return -1;
     }
     out->to = put_data(out->to, data, (size_t)bytes, short_sign, long_sign);
@@ -685,7 +685,7 @@ write_text(OutBuffer *out, PyObject *text)
 static int
 write_short_item(OutBuffer *out, PyObject *value)
 {
-    if (make_room(out, DATE_BYTES_MAX) < 0) {
+    if (ensure_capacity(out, DATE_BYTES_MAX) < 0) {
         return -1;
     }
     if (PyLong_CheckExact(value)) {
@@ -701,8 +701,8 @@ write_short_item(OutBuffer *out, PyObject *value)
         uint64_t bits;
         memcpy(&bits, &number, 8);
         *out->to++ = FLOAT;
-        for (int place = 56; place >= 0; place -= 8) {
-            *out->to++ = (char)(bits >> place);
+        for (int shift = 56; shift >= 0; shift -= 8) {
+            *out->to++ = (char)(bits >> shift);
         }
         return 1;
     }
@@ -711,7 +711,9 @@ write_short_item(OutBuffer *out, PyObject *value)
         return 1;
     }
     if (value != Py_None && !PyBool_Check(value)) {
-        return !out->takes_decimals ? 0 : make_room(out, DECIMAL_BYTES_MAX) < 0 ? -1 : put_decimal(&out->to, value);
+        return !out->takes_decimals                          ? 0
+               : ensure_capacity(out, DECIMAL_BYTES_MAX) < 0 ? -1
+                                                             : put_decimal(&out->to, value);
     }
     *out->to++ = (char)(value == Py_None ? NONE : value == Py_True ? TRUE : FALSE);
     return 1;

@@ -24,7 +24,7 @@
 typedef struct {
     const char *key, *value; /* next key and next value to read */
     Py_ssize_t count;
-    const char *end;         /* end of the pickle */
+    const char *end; /* end of the pickle */
 } Lists;
 
 /* Return whether the data starts with a pickled (keys, values) tuple whose values are all ints, and if so,
@@ -54,7 +54,7 @@ int grow_out_buffer(OutBuffer *out, size_t bytes);
 /* Ensure that the buffer has space for ``bytes`` more bytes. Return 1 on success, or -1 with an exception set, in
  * which case the buffer's contents are lost. */
 static inline int
-make_room(OutBuffer *out, size_t bytes)
+ensure_capacity(OutBuffer *out, size_t bytes)
 {
     return (size_t)(out->end - out->to) >= bytes ? 1 : grow_out_buffer(out, bytes);
 }
@@ -65,11 +65,11 @@ written_bytes(const OutBuffer *out)
     return (size_t)(out->to - PyBytes_AS_STRING(out->bytes));
 }
 
-/* Append one opcode. The return value is the same as for make_room(). */
+/* Append one opcode. The return value is the same as for ensure_capacity(). */
 static inline int
 write_opcode(OutBuffer *out, int opcode)
 {
-    if (make_room(out, 1) < 0) {
+    if (ensure_capacity(out, 1) < 0) {
         return -1;
     }
     *out->to++ = (char)opcode;
@@ -131,8 +131,8 @@ int is_last(const char *at, const char *end, int lists);
 static inline char *
 put_number(char *at, uint64_t number, int bytes)
 {
-    for (int place = 0; place < bytes; place++) {
-        *at++ = (char)(number >> 8 * place);
+    for (int i = 0; i < bytes; i++) {
+        *at++ = (char)(number >> 8 * i);
     }
     return at;
 }
@@ -158,7 +158,8 @@ put_value(char *at, int64_t value)
 {
     int bytes = value < INT32_MIN || value > INT32_MAX ? 8
                 : value < 0 || value > UINT16_MAX      ? 4
-                : value > UINT8_MAX                    ? 2 : 1;
+                : value > UINT8_MAX                    ? 2
+                                                       : 1;
     *at++ = (char)(bytes == 8 ? LONG : bytes == 4 ? INT4 : bytes == 2 ? INT2 : INT1);
     if (bytes == 8) {
         *at++ = 8;

@@ -11,13 +11,13 @@
 /* The buffers of one Arrow column. For dictionary-encoded strings, ``items`` and ``text`` belong to the dictionary. */
 typedef struct {
     int kind;
-    Py_ssize_t width;       /* size in bytes of a number or a string offset; bools are single bits */
+    Py_ssize_t width; /* size in bytes of a number or a string offset; bools are single bits */
     int is_signed;
-    long long least, most;  /* supported range of integers and dictionary indices */
-    Py_ssize_t offset;      /* index of the first row in the buffers */
-    Py_buffer valid, items; /* validity bitmap (empty if there are no nulls) and data */
+    long long minimum, maximum; /* supported range of integers and dictionary indices */
+    Py_ssize_t offset;          /* index of the first row in the buffers */
+    Py_buffer valid, items;     /* validity bitmap (empty if there are no nulls) and data */
     Py_buffer text, codes;
-    Py_ssize_t code_width;  /* size of a dictionary index; 0 if the column has no dictionary */
+    Py_ssize_t code_width; /* size of a dictionary index; 0 if the column has no dictionary */
 } Column;
 
 static inline int
@@ -27,8 +27,9 @@ bit_at(const Py_buffer *bits, Py_ssize_t at)
 }
 
 #define READ(type) (memcpy(&(type){0}, at, sizeof(type)))
-#define READ_INT(bits) (column->is_signed ? (int64_t)*(int##bits##_t *)READ(int##bits##_t) \
-                                          : (int64_t)*(uint##bits##_t *)READ(uint##bits##_t))
+#define READ_INT(bits)                                                  \
+    (column->is_signed ? (int64_t)*(int##bits##_t *)READ(int##bits##_t) \
+                       : (int64_t)*(uint##bits##_t *)READ(uint##bits##_t))
 
 /* Read an integer into ``*number``, and return whether it fits in an int64_t. */
 static inline int
@@ -74,7 +75,7 @@ read_cell(const Column *column, Py_ssize_t row, Cell *cell, uint32_t *known_keys
     }
     int64_t code, number, end;
     if (column->code_width) {
-        if (!read_int(column, &column->codes, column->code_width, row, &code) || code < 0 || code > column->most) {
+        if (!read_int(column, &column->codes, column->code_width, row, &code) || code < 0 || code > column->maximum) {
             return 0;
         }
         row = (Py_ssize_t)code;
@@ -84,7 +85,7 @@ read_cell(const Column *column, Py_ssize_t row, Cell *cell, uint32_t *known_keys
     }
     if (column->kind != CELL_TEXT) {
         *cell = (Cell){.kind = column->kind, .bits = (uint64_t)number};
-        return column->least <= number && number <= column->most;
+        return column->minimum <= number && number <= column->maximum;
     }
     if (!read_int(column, &column->items, column->width, row + 1, &end) || number < 0 || end < number ||
         end > column->text.len) {
@@ -122,7 +123,7 @@ static int
 read_column(PyObject *description, Py_ssize_t rows, Column *column)
 {
     if (!PyArg_Parse(description, "(inpLLny*y*y*y*n)", &column->kind, &column->width, &column->is_signed,
-                     &column->least, &column->most, &column->offset, &column->valid, &column->items, &column->text,
+                     &column->minimum, &column->maximum, &column->offset, &column->valid, &column->items, &column->text,
                      &column->codes, &column->code_width)) {
         return -1;
     }
@@ -132,7 +133,7 @@ read_column(PyObject *description, Py_ssize_t rows, Column *column)
                                      : kind == CELL_INT || kind == CELL_TEXT || kind == CELL_BOOL ||
                                            (CELL_CODED <= kind && kind < CELL_KINDS);
     size_t end = (size_t)column->offset + (size_t)rows, bit_bytes = end / 8 + (end % 8 != 0);
-    size_t items = (has_codes ? (size_t)Py_MAX(column->most, -1) + 1 : end) + (kind == CELL_TEXT);
+    size_t items = (has_codes ? (size_t)Py_MAX(column->maximum, -1) + 1 : end) + (kind == CELL_TEXT);
     int do_items_fit = kind == CELL_BOOL ? holds(&column->items, bit_bytes, 1) : holds(&column->items, items, width);
     int do_codes_fit = !has_codes || (kind == CELL_TEXT && holds(&column->codes, end, column->code_width));
     if (!is_width(width) || !is_kind || !do_codes_fit || column->offset < 0 || !do_items_fit ||

@@ -45,8 +45,8 @@ static long
 read_hex(const char *at, const char *end)
 {
     long code = end - at >= 4 ? 0 : -1;
-    for (int place = 0; place < 4 && code >= 0; place++) {
-        unsigned digit = (unsigned)(at[place] - '0'), letter = (unsigned)((at[place] | 0x20) - 'a');
+    for (int i = 0; i < 4 && code >= 0; i++) {
+        unsigned digit = (unsigned)(at[i] - '0'), letter = (unsigned)((at[i] | 0x20) - 'a');
         code = digit < 10 ? code << 4 | digit : letter < 6 ? code << 4 | (letter + 10) : -1;
     }
     return code;
@@ -56,9 +56,9 @@ read_hex(const char *at, const char *end)
 static char
 escaped_letter(char letter)
 {
-    static const char letters[] = "\"\\/bfnrt", meanings[] = "\"\\/\b\f\n\r\t";
+    static const char letters[] = "\"\\/bfnrt", decoded[] = "\"\\/\b\f\n\r\t";
     const char *found = strchr(letters, letter);
-    return found == NULL ? 0 : meanings[found - letters];
+    return found == NULL ? 0 : decoded[found - letters];
 }
 
 static char *
@@ -203,7 +203,7 @@ skip_array(const char *at, const char *end, int depth)
 
 /* Record a member's value if the member is selected. Return 0 if its name cannot be unescaped by the fast path. */
 static inline int
-note_member(Members *wanted, Span name, Span value)
+record_member(Members *wanted, Span name, Span value)
 {
     char unescaped[ESCAPED_NAME_BYTES_MAX];
     Py_ssize_t length = name.end - name.at;
@@ -243,7 +243,7 @@ skip_object(const char *at, const char *end, int depth, Members *wanted)
         }
         value.at = skip_spaces(at + 1, end);
         value.end = skip_value(value.at, end, depth, &value.is_escaped);
-        if (value.end == NULL || (wanted != NULL && !note_member(wanted, name, value))) {
+        if (value.end == NULL || (wanted != NULL && !record_member(wanted, name, value))) {
             return NULL;
         }
         at = skip_spaces(value.end, end);

@@ -222,8 +222,9 @@ scan_csv(PyObject *module, PyObject *args)
     while (ended == ROW_ADDED && at < text.end) {
         Py_ssize_t count = csv_next_row(&text, picker.parts, PARTS_MAX);
         int is_plain = count > 0 && (count == width || !width) && !is_like_header(picker.parts, count, headers);
-        ended = !is_plain ? ROW_NOT_PLAIN : picker.type_bytes ? pick_typed(cells, &picker, count)
-                                                              : pick(cells, &picker, count);
+        ended = !is_plain           ? ROW_NOT_PLAIN
+                : picker.type_bytes ? pick_typed(cells, &picker, count)
+                                    : pick(cells, &picker, count);
         at = ended == ROW_ADDED ? text.at : at;
     }
     PyObject *result = scan_result(cells, ended, at - (const char *)data.buf);

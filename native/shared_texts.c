@@ -4,8 +4,8 @@
 #include "hashing.h"
 #include "lines.h"
 
-#define PLACES_MAX ((size_t)1 << 16)
-#define PICKLED_BYTES_PER_PLACE 64
+#define SLOTS_MAX ((size_t)1 << 16)
+#define PICKLED_BYTES_PER_SLOT 64
 #define TEXT_BYTES_MAX 15
 
 struct SharedText {
@@ -16,11 +16,11 @@ struct SharedText {
 SharedTexts
 new_shared_texts(size_t pickled_bytes)
 {
-    size_t places = 64;
-    while (places < PLACES_MAX && places * PICKLED_BYTES_PER_PLACE < pickled_bytes) {
-        places *= 2;
+    size_t slots = 64;
+    while (slots < SLOTS_MAX && slots * PICKLED_BYTES_PER_SLOT < pickled_bytes) {
+        slots *= 2;
     }
-    return (SharedTexts){NULL, places - 1};
+    return (SharedTexts){NULL, slots - 1};
 }
 
 /* Pack up to 15 bytes into two integers that uniquely identify the string. The reads can overlap, but stay within
@@ -49,18 +49,18 @@ shared_text(SharedTexts *cache, const char *text, size_t bytes)
     if (bytes > TEXT_BYTES_MAX) {
         return text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
     }
-    if (cache->places == NULL && (cache->places = PyMem_Calloc(cache->mask + 1, sizeof(SharedText))) == NULL) {
+    if (cache->slots == NULL && (cache->slots = PyMem_Calloc(cache->mask + 1, sizeof(SharedText))) == NULL) {
         return PyErr_NoMemory();
     }
     uint64_t a, b;
     load_text(text, bytes, &a, &b);
-    SharedText *place = &cache->places[mix(a ^ 0x9e3779b97f4a7c15u, b ^ 0xd1b54a32d192ed03u) & cache->mask];
-    if (place->text != NULL && place->a == a && place->b == b) {
-        return Py_NewRef(place->text);
+    SharedText *slot = &cache->slots[mix(a ^ 0x9e3779b97f4a7c15u, b ^ 0xd1b54a32d192ed03u) & cache->mask];
+    if (slot->text != NULL && slot->a == a && slot->b == b) {
+        return Py_NewRef(slot->text);
     }
     PyObject *made = text_from(text, (Py_ssize_t)bytes, 0, "surrogatepass");
-    if (place->text == NULL) {
-        *place = (SharedText){a, b, Py_XNewRef(made)};
+    if (slot->text == NULL) {
+        *slot = (SharedText){a, b, Py_XNewRef(made)};
     }
     return made;
 }
@@ -68,9 +68,9 @@ shared_text(SharedTexts *cache, const char *text, size_t bytes)
 void
 clear_shared_texts(SharedTexts *cache)
 {
-    for (size_t at = 0; cache->places != NULL && at <= cache->mask; at++) {
-        Py_XDECREF(cache->places[at].text);
+    for (size_t at = 0; cache->slots != NULL && at <= cache->mask; at++) {
+        Py_XDECREF(cache->slots[at].text);
     }
-    PyMem_Free(cache->places);
-    cache->places = NULL;
+    PyMem_Free(cache->slots);
+    cache->slots = NULL;
 }

@@ -13,8 +13,8 @@ typedef struct SharedText SharedText;
 
 /* A zero-initialized struct is a valid empty cache. */
 typedef struct {
-    SharedText *places; /* allocated on first use */
-    size_t mask;        /* number of slots - 1 */
+    SharedText *slots; /* allocated on first use */
+    size_t mask;       /* number of slots - 1 */
 } SharedTexts;
 
 /* Return an empty cache that is sized for ``pickled_bytes`` bytes of pickled data. */

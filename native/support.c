@@ -48,10 +48,10 @@ partition_hash(Py_hash_t hash, uint64_t prime)
 }
 
 int
-has_arguments(Py_ssize_t nargs, Py_ssize_t least, Py_ssize_t most)
+has_arguments(Py_ssize_t nargs, Py_ssize_t minimum, Py_ssize_t maximum)
 {
-    if (nargs < least || nargs > most) {
-        PyErr_Format(PyExc_TypeError, "expected %zd to %zd arguments, got %zd", least, most, nargs);
+    if (nargs < minimum || nargs > maximum) {
+        PyErr_Format(PyExc_TypeError, "expected %zd to %zd arguments, got %zd", minimum, maximum, nargs);
         return 0;
     }
     return 1;

@@ -71,7 +71,7 @@ read_wide(const char *at)
 uint64_t partition_hash(Py_hash_t hash, uint64_t prime);
 
 /* Argument checks. Each returns 1 if the arguments are valid, or 0 with TypeError set. */
-int has_arguments(Py_ssize_t nargs, Py_ssize_t least, Py_ssize_t most);
+int has_arguments(Py_ssize_t nargs, Py_ssize_t minimum, Py_ssize_t maximum);
 int is_dict(PyObject *arg);
 int are_lists(PyObject *const *arg, Py_ssize_t count);
 

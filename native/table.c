@@ -26,8 +26,7 @@ used_max_of(size_t slots)
 static uint64_t
 hash_of(const Table *table, const Slot *slot)
 {
-    return bytes_of(slot->kind) > 16 ? slot->a
-                                     : hash_of_short(table->seeds, slot->a, slot->b, slot->kind);
+    return bytes_of(slot->kind) > 16 ? slot->a : hash_of_short(table->seeds, slot->a, slot->b, slot->kind);
 }
 
 /* Allocate empty slots, aligned so that none crosses a cache line. ``*memory`` receives the pointer to free. malloc
@@ -172,35 +171,35 @@ add_staged(Table *table)
 }
 
 const char *
-characters_of(const Slot *slot, char room[16])
+characters_of(const Slot *slot, char buffer[16])
 {
     size_t bytes = bytes_of(slot->kind);
     if (bytes > 16) {
         return (const char *)(uintptr_t)slot->b;
     }
-    memcpy(room, &slot->a, 8);
-    memcpy(room + 8, &slot->b, 8);
-    return room;
+    memcpy(buffer, &slot->a, 8);
+    memcpy(buffer + 8, &slot->b, 8);
+    return buffer;
 }
 
 PyObject *
 key_of(const Slot *slot)
 {
-    char room[16];
+    char buffer[16];
     if (is_item(slot->kind)) {
-        return value_of_item(characters_of(slot, room));
+        return value_of_item(characters_of(slot, buffer));
     }
     int width = width_of(slot->kind);
     Py_ssize_t length = (Py_ssize_t)bytes_of(slot->kind) / width;
-    return PyUnicode_FromKindAndData(width, characters_of(slot, room), length);
+    return PyUnicode_FromKindAndData(width, characters_of(slot, buffer), length);
 }
 
 uint64_t
 slot_partition_hash(const Slot *slot, uint64_t prime)
 {
-    char room[16];
+    char buffer[16];
     size_t bytes = bytes_of(slot->kind);
-    const char *key = characters_of(slot, room);
+    const char *key = characters_of(slot, buffer);
     if (is_item(slot->kind)) {
         Py_hash_t hash = hash_of_item(key);
         return hash == -1 ? UINT64_MAX : partition_hash(hash, prime);
@@ -211,8 +210,8 @@ slot_partition_hash(const Slot *slot, uint64_t prime)
 static char *
 put_key(char *at, const Slot *slot)
 {
-    char room[16];
-    const char *text = characters_of(slot, room);
+    char buffer[16];
+    const char *text = characters_of(slot, buffer);
     size_t bytes = bytes_of(slot->kind);
     if (is_item(slot->kind)) {
         return (char *)memcpy(at, text, bytes) + bytes;
@@ -235,12 +234,12 @@ put_key(char *at, const Slot *slot)
 PyObject *
 pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
 {
-    size_t most = HEAD_BYTES + 16;
+    size_t bytes_max = HEAD_BYTES + 16;
     for (Py_ssize_t at = 0; at < count; at++) {
         PREFETCH(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
-        most += 2 * bytes_of(slots[at]->kind) + 15; /* a Latin-1 character needs at most two bytes in UTF-8 */
+        bytes_max += 2 * bytes_of(slots[at]->kind) + 15; /* a Latin-1 character needs at most two bytes in UTF-8 */
     }
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)most);
+    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)bytes_max);
     if (made == NULL) {
         return NULL;
     }

@@ -44,14 +44,14 @@ typedef struct {
     uint64_t a, b, hash;
     int64_t value;
     uint32_t kind;
-    uint32_t number;      /* id of the key; set when the pair is added */
+    uint32_t number; /* id of the key; set when the pair is added */
 } Staged;
 
 /* Values in insertion order, each with the id of its key. */
 typedef struct {
     PyObject **values;
     uint32_t *numbers;
-    size_t count, room;
+    size_t count, capacity;
 } Log;
 
 typedef struct Chunk Chunk;
@@ -59,19 +59,19 @@ typedef struct Chunk Chunk;
 typedef struct {
     PyObject_HEAD
     Slot *slots;
-    void *memory;         /* the allocation that contains the slots */
-    size_t mask;          /* number of slots - 1 */
+    void *memory; /* the allocation that contains the slots */
+    size_t mask;  /* number of slots - 1 */
     size_t used, used_max;
-    size_t held_bytes;    /* memory used by slots, chunks and the log */
+    size_t held_bytes; /* memory used by slots, chunks and the log */
     uint64_t seeds[2];
-    Chunk *chunks;        /* linked list of storage for long keys */
-    int counts;           /* whether each pair counts as 1, regardless of its value */
+    Chunk *chunks; /* linked list of storage for long keys */
+    int counts;    /* whether each pair counts as 1, regardless of its value */
     int staged;
     Staged group[GROUP];
     OutBuffer items[GROUP]; /* encoded forms of the staged non-string keys */
     NumberTypes number_types;
-    Slot **order;         /* keys in the order that deal() computed; NULL if the table has changed since */
-    Log log;              /* values collected by group() */
+    Slot **order; /* keys in the order that deal() computed; NULL if the table has changed since */
+    Log log;      /* values collected by group() */
 } Table;
 
 /* A slot's kind is 1 + (bytes << 2 | code). The code is 0, 1 or 2 for a character width of 1, 2 or 4, and 3 for
@@ -151,8 +151,8 @@ void forget_order(Table *table);
 /* Create the Python object for a slot's key. Return NULL with an exception set on failure. */
 PyObject *key_of(const Slot *slot);
 
-/* Return a pointer to the bytes of a slot's key. A short key is first copied into ``room``. */
-const char *characters_of(const Slot *slot, char room[16]);
+/* Return a pointer to the bytes of a slot's key. A short key is first copied into ``buffer``. */
+const char *characters_of(const Slot *slot, char buffer[16]);
 
 /* Return partition_hash() for a slot's key, or UINT64_MAX with an exception set. */
 uint64_t slot_partition_hash(const Slot *slot, uint64_t prime);

@@ -72,21 +72,22 @@ stage_pair(Table *table, PyObject *pair, LastValue *seen)
 }
 
 static int
-make_room_in_log(Table *table, Log *log)
+grow_log(Table *table, Log *log)
 {
-    size_t room = log->room ? 2 * log->room : 1 << 10;
-    PyObject **values = PyMem_RawRealloc(log->values, room * sizeof *values);
+    size_t capacity = log->capacity ? 2 * log->capacity : 1 << 10;
+    PyObject **values = PyMem_RawRealloc(log->values, capacity * sizeof *values);
     if (values == NULL) {
         return -1;
     }
     log->values = values;
-    uint32_t *numbers = PyMem_RawRealloc(log->numbers, room * sizeof *numbers);
+    uint32_t *numbers = PyMem_RawRealloc(log->numbers, capacity * sizeof *numbers);
     if (numbers == NULL) {
         return -1;
     }
     log->numbers = numbers;
-    track_bytes(&table->held_bytes, table->held_bytes + (room - log->room) * (sizeof *values + sizeof *numbers));
-    log->room = room;
+    track_bytes(&table->held_bytes,
+                table->held_bytes + (capacity - log->capacity) * (sizeof *values + sizeof *numbers));
+    log->capacity = capacity;
     return 0;
 }
 
@@ -95,7 +96,7 @@ static inline int
 add_and_log(Table *table, PyObject *const *pairs, int logs)
 {
     Log *log = &table->log;
-    if (logs && log->room - log->count < GROUP && make_room_in_log(table, log) < 0) {
+    if (logs && log->capacity - log->count < GROUP && grow_log(table, log) < 0) {
         table->staged = 0;
         return -1;
     }
@@ -116,8 +117,8 @@ add_list(Table *table, PyObject *pairs, int logs)
     Py_ssize_t done = 0;
     while (done < PyList_GET_SIZE(pairs)) {
         LastValue seen = {NULL, 0};
-        Py_ssize_t most = PyList_GET_SIZE(pairs) - done;
-        int staged = 0, count = most < GROUP ? (int)most : GROUP;
+        Py_ssize_t remaining = PyList_GET_SIZE(pairs) - done;
+        int staged = 0, count = remaining < GROUP ? (int)remaining : GROUP;
         while (staged < count && stage_pair(table, PyList_GET_ITEM(pairs, done + staged), &seen)) {
             staged++;
         }
@@ -269,20 +270,20 @@ table_deal(Table *table, PyObject *args)
 static PyObject *
 table_pickled(Table *table, PyObject *args)
 {
-    Py_ssize_t first, most, most_bytes;
+    Py_ssize_t first, count_max, bytes_max;
     int counts;
-    if (!PyArg_ParseTuple(args, "nnnp", &first, &most, &most_bytes, &counts)) {
+    if (!PyArg_ParseTuple(args, "nnnp", &first, &count_max, &bytes_max, &counts)) {
         return NULL;
     }
-    if (table->order == NULL || first < 0 || most < 0 || (size_t)first > table->used ||
-        (size_t)most > table->used - (size_t)first) {
+    if (table->order == NULL || first < 0 || count_max < 0 || (size_t)first > table->used ||
+        (size_t)count_max > table->used - (size_t)first) {
         PyErr_SetString(PyExc_ValueError, "deal() was not called, or there are not so many keys");
         return NULL;
     }
     Slot **slots = table->order + first;
     Py_ssize_t count = 0, bytes = 0;
-    while (count < most && (count == 0 || bytes < most_bytes)) {
-        if (count + PREFETCH_DISTANCE < most) {
+    while (count < count_max && (count == 0 || bytes < bytes_max)) {
+        if (count + PREFETCH_DISTANCE < count_max) {
             PREFETCH(slots[count + PREFETCH_DISTANCE]);
         }
         bytes += (Py_ssize_t)bytes_of(slots[count++]->kind) + 4;
@@ -300,29 +301,29 @@ table_listed(Table *table, PyObject *Py_UNUSED(none))
         return NULL;
     }
     /* For each key id, this array first counts the values, and then holds their offset in the output. */
-    size_t *places = PyMem_RawCalloc(table->used + 1, sizeof(size_t));
+    size_t *offsets = PyMem_RawCalloc(table->used + 1, sizeof(size_t));
     PyObject *keys = PyList_New((Py_ssize_t)table->used), *counts = PyList_New((Py_ssize_t)table->used);
     PyObject *values = PyList_New((Py_ssize_t)log->count), *all = NULL;
-    size_t place = 0, at = 0;
-    int failed = places == NULL || keys == NULL || counts == NULL || values == NULL;
+    size_t offset = 0, at = 0;
+    int failed = offsets == NULL || keys == NULL || counts == NULL || values == NULL;
     for (; !failed && at < log->count; at++) {
-        places[log->numbers[at]]++;
+        offsets[log->numbers[at]]++;
     }
     for (at = 0; !failed && at < table->used; at++) {
         if (at + PREFETCH_DISTANCE < table->used) {
             PREFETCH(table->order[at + PREFETCH_DISTANCE]);
         }
         const Slot *slot = table->order[at];
-        size_t its_values = places[slot->number];
-        PyObject *key = key_of(slot), *count = PyLong_FromSize_t(its_values);
-        places[slot->number] = place;
-        place += its_values;
+        size_t value_count = offsets[slot->number];
+        PyObject *key = key_of(slot), *count = PyLong_FromSize_t(value_count);
+        offsets[slot->number] = offset;
+        offset += value_count;
         failed = key == NULL || count == NULL;
         PyList_SET_ITEM(keys, (Py_ssize_t)at, key);
         PyList_SET_ITEM(counts, (Py_ssize_t)at, count);
     }
     for (at = 0; !failed && at < log->count; at++) {
-        PyList_SET_ITEM(values, (Py_ssize_t)places[log->numbers[at]]++, Py_NewRef(log->values[at]));
+        PyList_SET_ITEM(values, (Py_ssize_t)offsets[log->numbers[at]]++, Py_NewRef(log->values[at]));
     }
     if (!failed) {
         all = PyTuple_Pack(3, keys, counts, values);
@@ -330,7 +331,7 @@ table_listed(Table *table, PyObject *Py_UNUSED(none))
     else if (!PyErr_Occurred()) {
         PyErr_NoMemory();
     }
-    PyMem_RawFree(places);
+    PyMem_RawFree(offsets);
     Py_XDECREF(keys);
     Py_XDECREF(counts);
     Py_XDECREF(values);
@@ -493,8 +494,8 @@ table_has_only_ints(Table *table, PyObject *Py_UNUSED(none))
 {
     for (size_t at = 0; at <= table->mask; at++) {
         const Slot *slot = &table->slots[at];
-        char room[16];
-        if (slot->kind && !(is_item(slot->kind) && is_int(characters_of(slot, room)))) {
+        char buffer[16];
+        if (slot->kind && !(is_item(slot->kind) && is_int(characters_of(slot, buffer)))) {
             Py_RETURN_FALSE;
         }
     }
@@ -507,7 +508,7 @@ table_held_bytes(PyObject *Py_UNUSED(type), PyObject *Py_UNUSED(none))
     return PyLong_FromSize_t(total_tracked_bytes());
 }
 
-#define METHOD(name, how) {#name, (PyCFunction)(void (*)(void))table_##name, how, NULL}
+#define METHOD(name, flags) {#name, (PyCFunction)(void (*)(void))table_##name, flags, NULL}
 
 static PyMethodDef methods[] = {
     METHOD(add, METH_O),

@@ -40,17 +40,17 @@ cached_text(TextCache *cache, int *misses, const char *data, Py_ssize_t length, 
     uint64_t words[CACHED_WORDS];
     load_words(words, data, length);
     uint64_t hash = words[0] * 0x9e3779b97f4a7c15u + words[1] * 0xc2b2ae3d27d4eb4fu + words[2] * 0x165667b19e3779f9u;
-    CachedText *place = &cache->places[((hash ^ hash >> 32) * 0x9e3779b97f4a7c15u) >> (64 - CACHE_BITS)];
-    uint64_t difference = (place->words[0] ^ words[0]) | (place->words[1] ^ words[1]) | (place->words[2] ^ words[2]);
-    if (difference == 0 && place->text != NULL) {
+    CachedText *slot = &cache->slots[((hash ^ hash >> 32) * 0x9e3779b97f4a7c15u) >> (64 - CACHE_BITS)];
+    uint64_t difference = (slot->words[0] ^ words[0]) | (slot->words[1] ^ words[1]) | (slot->words[2] ^ words[2]);
+    if (difference == 0 && slot->text != NULL) {
         *misses -= *misses > 0;
-        return Py_NewRef(place->text);
+        return Py_NewRef(slot->text);
     }
     ++*misses;
     PyObject *text = decode_text(data, length, encoding);
     if (text != NULL) {
-        memcpy(place->words, words, sizeof words);
-        Py_XSETREF(place->text, Py_NewRef(text));
+        memcpy(slot->words, words, sizeof words);
+        Py_XSETREF(slot->text, Py_NewRef(text));
     }
     return text;
 }
@@ -58,7 +58,7 @@ cached_text(TextCache *cache, int *misses, const char *data, Py_ssize_t length, 
 void
 clear_text_cache(TextCache *cache)
 {
-    for (size_t at = 0; at < Py_ARRAY_LENGTH(cache->places); at++) {
-        Py_CLEAR(cache->places[at].text);
+    for (size_t at = 0; at < Py_ARRAY_LENGTH(cache->slots); at++) {
+        Py_CLEAR(cache->slots[at].text);
     }
 }

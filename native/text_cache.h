@@ -25,7 +25,7 @@ typedef struct {
 
 /* A zero-initialized struct is a valid empty cache. All strings in one cache must have the same encoding. */
 typedef struct {
-    CachedText places[1 << CACHE_BITS];
+    CachedText slots[1 << CACHE_BITS];
 } TextCache;
 
 /* Decode bytes in an ASCII-compatible encoding, or in UTF-8 if ``encoding`` is NULL. Return NULL with an exception

@@ -20,7 +20,7 @@ has_text(const Cell *cell, const char *text)
 }
 
 static inline RowEnd
-become(Cell *cell, int kind, int64_t number)
+set_cell(Cell *cell, int kind, int64_t number)
 {
     *cell = (Cell){.kind = kind, .bits = (uint64_t)number};
     return ROW_ADDED;
@@ -41,12 +41,13 @@ read_number(Cell *cell, char type, char mark)
             digits = 10 * digits + (uint64_t)(*at - '0');
         }
     }
-    Py_ssize_t whole = point - first, places = at > point ? at - point - 1 : 0;
+    Py_ssize_t whole = point - first, scale = at > point ? at - point - 1 : 0;
     int is_negative = first > start;
-    if (at < end || whole == 0 || whole > WHOLE_DIGITS_MAX || (whole > 1 && *first == '0') || (is_negative && !digits)) {
+    if (at < end || whole == 0 || whole > WHOLE_DIGITS_MAX || (whole > 1 && *first == '0') ||
+        (is_negative && !digits)) {
         return ROW_NOT_PLAIN;
     }
-    if (type == 'f' && places) {
+    if (type == 'f' && scale) {
         char text[FLOAT_BYTES_MAX];
         if (mark == '.' || cell->length > FLOAT_BYTES_MAX) {
             return parse_number(start, end, cell);
@@ -55,7 +56,7 @@ read_number(Cell *cell, char type, char mark)
         text[point - start] = '.';
         return parse_number(text, text + cell->length, cell);
     }
-    if (whole + places > DIGITS_MAX) {
+    if (whole + scale > DIGITS_MAX) {
         return ROW_NOT_PLAIN;
     }
     int64_t number = is_negative ? -(int64_t)digits : (int64_t)digits;
@@ -63,15 +64,15 @@ read_number(Cell *cell, char type, char mark)
         *cell = float_cell((double)number);
         return ROW_ADDED;
     }
-    return become(cell, type == 'i' ? CELL_INT : CELL_DECIMAL + (int)places, number);
+    return set_cell(cell, type == 'i' ? CELL_INT : CELL_DECIMAL + (int)scale, number);
 }
 
-/* Parse two decimal digits. Return -1 if they are not digits, or if the number is greater than ``most``. */
+/* Parse two decimal digits. Return -1 if they are not digits, or if the number is greater than ``maximum``. */
 static inline int
-two_digits(const char *at, int most)
+two_digits(const char *at, int maximum)
 {
     int number = is_digit(at[0]) && is_digit(at[1]) ? 10 * (at[0] - '0') + at[1] - '0' : -1;
-    return number <= most ? number : -1;
+    return number <= maximum ? number : -1;
 }
 
 /* Parse a date such as 2026-12-31, or a datetime such as 2026-12-31 23:59:00 if ``has_clock`` is set. */
@@ -93,13 +94,13 @@ read_time(Cell *cell, int has_clock)
     int64_t days = 365 * years + years / 4 - years / 100 + years / 400 + days_before[month - 1] +
                    (is_leap && month > 2) + day - days_to_1970;
     if (!has_clock) {
-        return become(cell, CELL_DATE, days);
+        return set_cell(cell, CELL_DATE, days);
     }
     int hour = two_digits(at + 11, 23), minute = two_digits(at + 14, 59), second = two_digits(at + 17, 59);
     if ((at[10] != ' ' && at[10] != 'T') || at[13] != ':' || at[16] != ':' || hour < 0 || minute < 0 || second < 0) {
         return ROW_NOT_PLAIN;
     }
-    return become(cell, CELL_SECONDS, ((days * 24 + hour) * 60 + minute) * 60 + second);
+    return set_cell(cell, CELL_SECONDS, ((days * 24 + hour) * 60 + minute) * 60 + second);
 }
 
 static RowEnd
@@ -107,7 +108,7 @@ read_bool(Cell *cell)
 {
     int is_true = has_text(cell, "true") || has_text(cell, "True") || has_text(cell, "TRUE");
     int is_false = has_text(cell, "false") || has_text(cell, "False") || has_text(cell, "FALSE");
-    return is_true || is_false ? become(cell, CELL_BOOL, is_true) : ROW_NOT_PLAIN;
+    return is_true || is_false ? set_cell(cell, CELL_BOOL, is_true) : ROW_NOT_PLAIN;
 }
 
 RowEnd
@@ -118,7 +119,7 @@ read_typed(Cell *cell, char type, char mark)
     }
     if (!cell->length || has_text(cell, "NA") || has_text(cell, "NULL") || has_text(cell, "null") ||
         has_text(cell, "\\N")) {
-        return become(cell, CELL_NULL, 0);
+        return set_cell(cell, CELL_NULL, 0);
     }
     if (type == 'd' || type == 't') {
         return read_time(cell, type == 't');

@@ -30,43 +30,43 @@ clear_repeats(Repeats *repeats)
 
 /* Identity set of the lists, dicts and long objects that have already been written. */
 typedef struct {
-    PyObject **places;
-    size_t count, room; /* the capacity (``room``) is 0 or a power of two */
+    PyObject **slots;
+    size_t count, capacity; /* the capacity is 0 or a power of two */
 } Visited;
 
 static PyObject **
-place_of(const Visited *visited, PyObject *object)
+slot_of(const Visited *visited, PyObject *object)
 {
-    size_t at = (size_t)mix((uintptr_t)object, 0x9e3779b97f4a7c15u) & (visited->room - 1);
-    while (visited->places[at] != NULL && visited->places[at] != object) {
-        at = (at + 1) & (visited->room - 1);
+    size_t at = (size_t)mix((uintptr_t)object, 0x9e3779b97f4a7c15u) & (visited->capacity - 1);
+    while (visited->slots[at] != NULL && visited->slots[at] != object) {
+        at = (at + 1) & (visited->capacity - 1);
     }
-    return &visited->places[at];
+    return &visited->slots[at];
 }
 
 /* Add an object to the set. Return 1 if it is new, 0 if it was already present, or -1 with an exception set. */
 static int
 visit(Visited *visited, PyObject *object)
 {
-    if (2 * visited->count >= visited->room) {
-        Visited larger = {NULL, visited->count, visited->room ? 4 * visited->room : 256};
-        if ((larger.places = PyMem_Calloc(larger.room, sizeof *larger.places)) == NULL) {
+    if (2 * visited->count >= visited->capacity) {
+        Visited larger = {NULL, visited->count, visited->capacity ? 4 * visited->capacity : 256};
+        if ((larger.slots = PyMem_Calloc(larger.capacity, sizeof *larger.slots)) == NULL) {
             PyErr_NoMemory();
             return -1;
         }
-        for (size_t at = 0; at < visited->room; at++) {
-            if (visited->places[at] != NULL) {
-                *place_of(&larger, visited->places[at]) = visited->places[at];
+        for (size_t at = 0; at < visited->capacity; at++) {
+            if (visited->slots[at] != NULL) {
+                *slot_of(&larger, visited->slots[at]) = visited->slots[at];
             }
         }
-        PyMem_Free(visited->places);
+        PyMem_Free(visited->slots);
         *visited = larger;
     }
-    PyObject **place = place_of(visited, object);
-    if (*place != NULL) {
+    PyObject **slot = slot_of(visited, object);
+    if (*slot != NULL) {
         return 0;
     }
-    *place = object;
+    *slot = object;
     visited->count++;
     return 1;
 }
@@ -78,7 +78,7 @@ typedef struct {
 } Writer;
 
 static inline PyObject **
-known_place(Repeats *repeats, PyObject *value, int is_large)
+known_slot(Repeats *repeats, PyObject *value, int is_large)
 {
     return &repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
 }
@@ -94,7 +94,7 @@ is_repeated(const Writer *writer, PyObject *value, size_t bytes)
         int is_new = PyList_CheckExact(value) || PyDict_CheckExact(value) ? 1 : visit(writer->visited, value);
         return is_new < 0 ? -1 : !is_new;
     }
-    PyObject **known = known_place(writer->repeats, value, is_container(value) || bytes > LARGE_TEXT);
+    PyObject **known = known_slot(writer->repeats, value, is_container(value) || bytes > LARGE_TEXT);
     if (*known == value) {
         return 1;
     }
@@ -140,16 +140,16 @@ write_part(const Writer *writer, PyObject *value, int depth, int is_shared)
     Repeats *repeats = writer->repeats;
     size_t before = written_bytes(out), repeated_before = repeats->bytes;
     /* Look up a container before writing its elements, because an element can evict it from ``repeats``. */
-    int was_known = is_container(value) && *known_place(repeats, value, 1) == value;
+    int was_known = is_container(value) && *known_slot(repeats, value, 1) == value;
     int written = is_container(value) ? write_container(writer, value, depth, is_shared) : write_item(out, value);
     if (written <= 0 || written_bytes(out) - before < LONG_BYTES || Py_REFCNT(value) < 2) {
         return written; /* an object with a single reference cannot be a repeat */
     }
-    int again = is_repeated(writer, value, written_bytes(out) - before);
-    if (again < 0) {
+    int repeated = is_repeated(writer, value, written_bytes(out) - before);
+    if (repeated < 0) {
         return -1;
     }
-    if (!again && !was_known) {
+    if (!repeated && !was_known) {
         return 1;
     }
     repeats->bytes = repeated_before + written_bytes(out) - before; /* avoids counting nested repeats twice */
@@ -245,8 +245,8 @@ pickle_of_lists(PyObject *const *lists, Py_ssize_t count)
         written = write_list(&(Writer){&out, &repeats, &visited}, lists[at]);
     }
     clear_repeats(&repeats);
-    PyMem_Free(visited.places);
-    if (written > 0 && make_room(&out, 2) < 0) {
+    PyMem_Free(visited.slots);
+    if (written > 0 && ensure_capacity(&out, 2) < 0) {
         written = -1;
     }
     if (written <= 0) {
