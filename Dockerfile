@@ -23,7 +23,7 @@ RUN pip install --no-cache-dir --disable-pip-version-check --no-compile \
 # the package produces the same results in pure Python.
 RUN command -v gcc >/dev/null \
     || { apt-get update -qq && apt-get install -y -qq --no-install-recommends gcc libc6-dev; } \
-    || echo 'No C compiler: going on without the compiled part.'
+    || echo 'No C compiler: continuing without the C extension.'
 COPY LICENSE README.md pyproject.toml setup.py ./
 COPY native ./native
 COPY map_reduce ./map_reduce

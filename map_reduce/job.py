@@ -72,7 +72,7 @@ class Skip(msgspec.Struct, frozen=True):
             )
         if self.share is not None and not (_is_number(self.share) and 0 <= self.share <= 1):
             raise ConfigError(
-                f"Skip(share={self.share!r}): the share of records that can be skipped must be "
+                f"Skip(share={self.share!r}): the fraction of records that can be skipped must be "
                 "between 0 and 1"
             )
 
@@ -147,8 +147,8 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
         ):
             raise ConfigError(
                 f"Cache(take_over={shown(self.take_over)}): take_over must be the code from the "
-                "warning about stored answers, or a list of such codes. estimate() shows the code "
-                "without making any calls"
+                "warning about cached results, or a list of such codes. estimate() shows the "
+                "code without making any calls"
             )
         force_setattr(self, "take_over", tuple(codes))
 

@@ -256,7 +256,7 @@ class FolderStore:
             self._replace(parts, name, path)
         except OSError as error:
             # For example, the cache is read-only, or another process has merged the same files.
-            log.info("entries of the cache were not merged: %s", error)
+            log.info("cannot merge cache entries: %s", error)
             return False
         finally:
             with suppress(OSError):

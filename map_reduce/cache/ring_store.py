@@ -160,7 +160,7 @@ class RingStore:
         try:
             return read_block_ranges(self._requests, self._locate, ranges)
         except ClusterError as error:
-            log.info("entries of the cache cannot be read: %s", error)
+            log.info("cannot read cache entries: %s", error)
             return {}
 
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
@@ -176,7 +176,7 @@ class RingStore:
             self._writer.put_copy(BlockRef(block, path.stat().st_size, digest_of_file(path)), path)
             self._requests.delete_entries(blocks)
         except (MapReduceError, OSError) as error:
-            log.info("entries of the cache were not merged: %s", error)
+            log.info("cannot merge cache entries: %s", error)
             return False
         finally:
             with suppress(OSError):
@@ -204,7 +204,7 @@ class RingStore:
         try:
             return self._requests.states()
         except ClusterError as error:
-            log.info("cannot ask the nodes about the cache: %s", error)
+            log.info("cannot query the nodes' cache status: %s", error)
             return {}
 
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
@@ -300,14 +300,14 @@ class RingStore:
         if silent := self._requests.delete(sorted(ids)):
             raise Unreachable(
                 f"the cache was not cleared on {', '.join(map(str, silent))}, which did not "
-                "answer; run the command again when `map-reduce ring` finds no problem"
+                "respond; run the command again when `map-reduce ring` finds no problem"
             )
 
     def _collect_usage(self) -> tuple[list[tuple[str, JobUsage]], list[int]]:
         """Return the usage of each group on each node, and each node's size limit in MiB."""
         replies = self._requests.groups().values()
         if not replies:
-            raise Unreachable("no node answers; `map-reduce ring` shows what is wrong")
+            raise Unreachable("cannot reach any node; `map-reduce ring` shows what is wrong")
         parts = [group for pages in replies for page in pages for group in page.rows]
         labels = {part.id: part.label for part in parts if part.label}
         usages = [

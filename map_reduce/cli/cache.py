@@ -58,14 +58,14 @@ def _open_cache(options: argparse.Namespace) -> Iterator[ManagedStore]:
     try:
         session = open_cluster(options.address, options.certs_folder)
     except NoNodeError as error:
-        raise NoNodeError(f"{error}. For the cache of scripts, add --scripts") from error
+        raise NoNodeError(f"{error}. For the local cache, add --scripts") from error
     with session:
         yield session.ring_cache
 
 
 def _format_listing(listing: CacheListing) -> str:
     total = format_size(sum(job.size_bytes for job in listing.jobs))
-    summary = f"{total} of at most {format_size(listing.limit_bytes)}, in {listing.place}"
+    summary = f"{total} of {format_size(listing.limit_bytes)} used in {listing.place}"
     if not listing.jobs:
         return f"the cache is empty: {summary}"
     rows = [("job", "entries", "size", "last used")]

@@ -23,7 +23,7 @@ def init_authority(options: argparse.Namespace) -> int:
     folder = _certs_folder(options)
     authority.create_authority(folder)
     print(
-        f"created an authority in {folder}; everyone who can read "
+        f"created a certificate authority in {folder}; everyone who can read "
         f"{authority.AUTHORITY_KEY_NAME} there can add nodes"
     )
     print("next, for each node: map-reduce certs issue NODE --host ADDRESS")
@@ -51,7 +51,7 @@ def issue_certs(options: argparse.Namespace) -> int:
         renew=options.renew,
     )
     print(
-        f"copy {target} to the machine that uses it, and point to the folder there with "
+        f"copy {target} to the machine that uses it, and specify its path there with "
         "MR_CERTS_FOLDER or --certs"
     )
     return 0

@@ -71,7 +71,7 @@ class CheckResult(NamedTuple):
             return f"  WARN   {self.text}"
         if not self.status:
             return f"  {'note' if self.is_note else 'ok':<7}{self.text}"
-        return f"  WRONG  {self.text}" + (f"\n         do: {self.advice}" if self.advice else "")
+        return f"  ERROR  {self.text}" + (f"\n         fix: {self.advice}" if self.advice else "")
 
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
@@ -107,7 +107,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
         if native.IS_FREE_THREADED:
             advice = "use a Python that is not free-threaded"
         yield CheckResult(
-            f"jobs run without the compiled part; to make them much faster, {advice}",
+            f"jobs run without the C extension; to make them much faster, {advice}",
             is_note=True,
         )
     yield from _check_bytecode(Path(__file__))
@@ -189,7 +189,7 @@ def _check_credentials(config: NodeConfig, certs: Path | None) -> Iterator[Check
 
 def _check_expiry(identity: Credentials) -> CheckResult:
     if not isinstance(identity, Certificates):
-        return CheckResult("this user's token can be used on loopback")
+        return CheckResult("the authentication token for local connections is valid")
     days = (identity.loaded.ends_at_s - time.time()) / 86400
     text = (
         f"the certificates in {identity.folder} belong to {identity.loaded.own} "
@@ -206,11 +206,11 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
         if cluster is None:
             yield from _check_cache_folder()
         if cluster is None and IS_WINDOWS:
-            yield CheckResult("each script runs its jobs itself; for clusters, use WSL")
+            yield CheckResult("scripts run their jobs locally; for clusters, use WSL")
             return
         if cluster is None:
             yield CheckResult(
-                "no cluster is known here, so each script runs its jobs itself. To start a cluster:"
+                "no cluster is configured, so scripts run their jobs locally. To start a cluster:"
             )
             yield CheckResult("map-reduce cluster --nodes 3 --detach")
             return
@@ -238,16 +238,18 @@ def _check_cache_folder() -> Iterator[CheckResult]:
 
 def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     size = len(report.census.ring())
-    yield CheckResult(f"{size} node{'s answer' if size != 1 else ' answers'}, found by {source}")
+    yield CheckResult(
+        f"{size} node{'s are' if size != 1 else ' is'} reachable, found through {source}"
+    )
     for finding in ClusterHealth.of_ring(report).problems:
         yield CheckResult(
             f"{finding.word}: {finding.description}", EXIT_STATUSES[finding.word], finding.advice
         )
     if report.is_client_blocked:
         yield CheckResult(
-            "this machine reaches too few bulk ports to run a job",
+            "too few data ports (MR_BULK_PORT) are reachable to run a job",
             EXIT_STATUSES["ring"],
-            "allow the ports that the warnings name",
+            "open the ports listed in the warnings",
         )
     yield from (CheckResult(text, is_warning=True) for text in report.warnings)
     origin = find_origin(member.address for member in report.nodes)
@@ -255,7 +257,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     if pythons - {PYTHON}:
         text = f"the nodes run Python {', '.join(sorted(pythons))}, but this is Python {PYTHON}"
         restart = upgrade_nodes_hint(origin, at_once=True)
-        advice = f"use the nodes' Python here; or, to give them Python {PYTHON}, {restart}"
+        advice = f"use the nodes' Python here; or, to switch them to Python {PYTHON}, {restart}"
         yield CheckResult(text, 1, advice)
     yield from _check_builds(report.nodes.values(), origin)
     if size in SMALL_RING_WARNINGS:
@@ -272,7 +274,7 @@ def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterato
         build = describe_build(node.version, node.code_digest)
         by_build.setdefault(build, []).append(node.member)
     own = describe_this_build()
-    advice = f"to give the nodes this machine's version, {upgrade_nodes_hint(origin)}"
+    advice = f"to install this machine's version on the nodes, {upgrade_nodes_hint(origin)}"
     if len(by_build) > 1:
         lines = [f"{build} on {list_nodes(by_build[build])}" for build in sorted(by_build)]
         text = "\n           ".join(["the nodes run different versions:", *lines])

@@ -46,12 +46,12 @@ class Parser(argparse.ArgumentParser):
             if flag.startswith("--"):
                 known = any(flag_known.startswith(flag) for flag_known in flags)
                 if not known and (hint := did_you_mean(flag, flags)):
-                    self.error(f"there is no flag {flag!r}{hint}")
+                    self.error(f"unknown flag {flag!r}{hint}")
             elif self._commands is not None and not word.startswith("-"):
                 if word in self._commands:
                     self._commands[word].check(arguments[at + 1 :])
                 elif hint := did_you_mean(word, self._commands):
-                    self.error(f"there is no command {word!r}{hint}")
+                    self.error(f"unknown command {word!r}{hint}")
                 return
 
 
@@ -63,7 +63,7 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         action=StoreOnce,
         type=int,
         metavar="N",
-        help="only the N results with the largest values",
+        help="print only the N results with the largest values",
     )
     add(
         "--bad-records",
@@ -87,21 +87,22 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         "--format",
         action=StoreOnce,
         metavar="|".join(FORMATS),
-        help="format of these files (default: from the extension, or jsonl); csv.gz is compressed",
+        help="format of the output files (default: from the extension, or jsonl); csv.gz is "
+        "compressed",
     )
     add(
         "--mode",
         action=StoreOnce,
         choices=("error", "overwrite", "append"),
-        help="what happens to the files of an earlier --output (default: error)",
+        help="what to do if the output already exists (default: error)",
     )
-    add("--single-file", action="store_true", help="save one file, whose path is --output")
+    add("--single-file", action="store_true", help="save a single file at the --output path")
     add(
         "--partition-by",
         action=StoreOnce,
         type=lambda names: [name.strip() for name in names.split(",")],
         metavar="NAMES",
-        help="save the rows in folders such as year=2026, by these columns",
+        help="partition the output by these columns, into folders such as year=2026",
     )
     add(
         "--rows-per-file",
@@ -123,13 +124,13 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         const=True,
         type=lambda names: [name.strip() for name in names.split(",")],
         metavar="NAMES",
-        help="begin each saved CSV file with the names of its columns, or with these: city,total",
+        help="write a header row in each CSV file, optionally with names such as city,total",
     )
     add(
         "--by",
         action=StoreOnce,
         metavar="FUNCTION",
-        help="function that names the file for each key; str: one file for each key",
+        help="function that returns the file name for a key; use str for one file per key",
     )
 
 
@@ -146,7 +147,7 @@ def add_cluster_flags(command: argparse._ActionsContainer, whose: str = "client"
     command.add_argument(
         "--address",
         metavar="HOST:PORT",
-        help="any node of the cluster (default: found automatically)",
+        help="address of any cluster node (default: found automatically)",
     )
     add_certs_flag(command, whose)
 
@@ -158,7 +159,7 @@ def add_certs_flag(command: argparse._ActionsContainer, whose: str) -> None:
         type=Path,
         dest="certs_folder",
         metavar="FOLDER",
-        help=f"folder with certificates of a {whose} (MR_CERTS_FOLDER)",
+        help=f"folder with the {whose} certificates (MR_CERTS_FOLDER)",
     )
 
 

@@ -70,7 +70,7 @@ def load_functions(
         if name.isidentifier() and hasattr(_load_module(source), name):
             raise FunctionError(
                 f"--map {name!r}: write FILE.py:NAME or MODULE:NAME: {source}:{name} for the one "
-                f"in {source}, map_reduce.maps:{name} for the ready-made one"
+                f"in {source}, map_reduce.maps:{name} for the built-in function"
             )
     return functions
 
@@ -105,7 +105,7 @@ def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[
     problem += f", an expression of {', '.join(PARAMETERS.get(role, ('line', 'f', 'row')))}"
     if role in BUILT_IN_FUNCTIONS:
         names = BUILT_IN_FUNCTIONS[role][1]
-        problem += f", or use a ready-made function{did_you_mean(text, names)}: {', '.join(names)}"
+        problem += f", or use a built-in function{did_you_mean(text, names)}: {', '.join(names)}"
     raise FunctionError(problem)
 
 

@@ -105,7 +105,7 @@ def accept(address: str | None, certs: Path | None) -> str:
         for member in members:
             send_admin_request(session, member, AcceptNodes(), "ring --accept")
     nodes = f"{len(members)} node{'s' if len(members) != 1 else ''}"
-    return f"the cluster now counts as complete with {nodes}"
+    return f"the expected cluster size is now {nodes}"
 
 
 def ping(
@@ -134,7 +134,9 @@ def ping(
         if not as_json:
             raise
         text = ""
-        findings = [Finding("ring", address, str(error))]
+        # Monitoring tools can match on the JSON output, so its wording is stable.
+        reason = str(error).replace("cannot reach any node", "no node answers")
+        findings = [Finding("ring", address, reason)]
     health = ClusterHealth(tuple(findings))
     if as_json:
         return json.dumps({"address": address} | health.as_dict(), indent=1), health.status
@@ -145,14 +147,14 @@ def _query_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, 
     session = open_cluster(address, certs, PING_S_MAX)
     try:
         if alive:
-            return f"{address} answers", []
+            return f"{address} is reachable", []
         node = Address.parse(address)
         node_status = session.peers.request(node, GetNode(), NodeStatus)
         findings = sort_by_severity(
             Finding.of_problem(problem, address) for problem in node_status.problems
         )
         if findings and findings[0].word == "ring":
-            return f"{address} answers", findings
+            return f"{address} is reachable", findings
         target = FindSuccessor(identifier_bytes(node_status.member.identifier))
         route = session.peers.request(node, target, Route)
     except ClusterError as error:
@@ -163,7 +165,7 @@ def _query_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, 
         raise Unreachable(f"{address} has not finished joining its ring")
     others = len(route.members) - 1
     return (
-        f"{address} is in its ring, with {others} successor{'s' if others != 1 else ''}",
+        f"{address} is a ring member, with {others} successor{'s' if others != 1 else ''}",
         findings,
     )
 

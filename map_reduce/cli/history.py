@@ -64,5 +64,5 @@ def replay_failure(options: argparse.Namespace) -> int:
         print_user_traceback(error)
         return EXIT_FAILED
     if not options.pdb or result is not None:
-        print(f"it gives {result!r}")
+        print(f"the call returned {result!r}")
     return 0

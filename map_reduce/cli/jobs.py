@@ -102,7 +102,9 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
     """
     with _open_job(address, certs, id_prefix, find_job_to_cancel) as (session, source, status):
         if status.progress.phase in ENDED and status.failure != SCRIPT_ABSENT:
-            return f"{_job_label(status)} had already ended: it is {status.progress.phase}"
+            return (
+                f"{_job_label(status)} is no longer running: its state is {status.progress.phase}"
+            )
         source.send(CancelJob(status.job_id))
         # This event is never set. Waiting on it is a sleep that Ctrl-C interrupts immediately.
         pause = threading.Event()
@@ -119,7 +121,9 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
         nodes = format_missing_nodes(
             status.waiting_for, [str(member) for member in session.last_members]
         )
-        reason = f"; it will end when enough nodes are back (waiting for {nodes})" if nodes else ""
+        reason = (
+            f"; it will stop when enough nodes are reachable (waiting for {nodes})" if nodes else ""
+        )
         raise ClusterError(
             f"{_job_label(status)} was cancelled, but is still running after "
             f"{CANCEL_S_MAX:g} s{reason}"
@@ -147,7 +151,7 @@ def _release(address: str | None, certs: Path | None, id_prefix: str) -> str:
             pause.wait(POLL_S)
         return (
             f"{_job_label(status)} was released: its data and results will be deleted as soon as "
-            "the nodes that know it answer"
+            "the nodes that store them are reachable"
         )
 
 

@@ -59,7 +59,7 @@ def build_parser() -> Parser:
         action=_PrintVersion,
         nargs=0,
         default=argparse.SUPPRESS,
-        help="print the version and the digest of its code",
+        help="print the version and the source code hash",
     )
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     add_run_command(commands).set_defaults(command=lazy_command("run", "run_job"))
@@ -90,14 +90,18 @@ def _describe_subcommands(parser: argparse.ArgumentParser) -> None:
 def _add_cache(commands: Any) -> None:
     """Add the commands that list and clear the cache."""
     cache = commands.add_parser("cache", help="list or clear the cache")
-    cache.add_argument("--json", action="store_true", help="print JSON for programs")
+    cache.add_argument("--json", action="store_true", help="print machine-readable JSON")
     cache.set_defaults(command=lazy_command("cache", "list_cache"))
     # Suppress the subcommand's defaults, which would overwrite flags given before `clear`.
     clear = cache.add_subparsers(metavar="ACTION").add_parser(
-        "clear", help="delete entries", argument_default=argparse.SUPPRESS
+        "clear", help="delete cache entries", argument_default=argparse.SUPPRESS
     )
     clear.add_argument(
-        "name", nargs="?", default=None, metavar="NAME", help="only those of jobs with this name"
+        "name",
+        nargs="?",
+        default=None,
+        metavar="NAME",
+        help="delete only the entries of jobs with this name",
     )
     clear.set_defaults(command=lazy_command("cache", "clear_cache"))
     for command in (cache, clear):
@@ -105,7 +109,7 @@ def _add_cache(commands: Any) -> None:
         command.add_argument(
             "--scripts",
             action="store_true",
-            help="the cache of scripts, even if a cluster is known",
+            help="use the local cache, even if a cluster is configured",
         )
 
 
@@ -113,24 +117,26 @@ def _add_job_commands(commands: Any) -> None:
     """Add the commands that inspect and manage a cluster's jobs."""
     jobs = commands.add_parser("jobs", help="list the running and past jobs of a cluster")
     jobs.add_argument("--all", action="store_true", help="list all past jobs, not only the latest")
-    jobs.add_argument("--scripts", action="store_true", help="list jobs that ran inside scripts")
+    jobs.add_argument(
+        "--scripts", action="store_true", help="list jobs that ran locally, without a cluster"
+    )
     add_cluster_flags(jobs)
-    jobs.add_argument("--json", action="store_true", help="print JSON for programs")
+    jobs.add_argument("--json", action="store_true", help="print machine-readable JSON")
     jobs.set_defaults(command=lazy_command("history", "list_jobs"))
 
-    show = commands.add_parser("show", help="show everything that is known about a job")
+    show = commands.add_parser("show", help="show a job's status, errors and statistics")
     add_job_argument(show)
-    show.add_argument("--json", action="store_true", help="print JSON for programs")
+    show.add_argument("--json", action="store_true", help="print machine-readable JSON")
     show.set_defaults(command=lazy_command("history", "show_job"))
 
-    logs = commands.add_parser("logs", help="show what a job printed")
-    logs.add_argument("--follow", action="store_true", help="keep printing until the job ends")
+    logs = commands.add_parser("logs", help="show the output of a job's tasks")
+    logs.add_argument(
+        "--follow", action="store_true", help="follow the output until the job finishes"
+    )
     add_job_argument(logs)
     logs.set_defaults(command=lazy_command("history", "show_logs"))
 
-    replay = commands.add_parser(
-        "replay", help="call a function again with the record on which it failed"
-    )
+    replay = commands.add_parser("replay", help="rerun a failed call locally, for debugging")
     replay.add_argument(
         "--pdb", action="store_true", help="open the debugger at the line that fails"
     )
@@ -140,7 +146,7 @@ def _add_job_commands(commands: Any) -> None:
         type=int,
         default=1,
         metavar="N",
-        help="choose another record that failed",
+        help="number of the failed record to replay",
     )
     add_job_argument(replay)
     replay.set_defaults(command=lazy_command("history", "replay_failure"))
@@ -158,21 +164,21 @@ def _add_job_commands(commands: Any) -> None:
 
 def _add_cluster_commands(commands: Any) -> None:
     """Add the commands that start, check, select and stop clusters."""
-    cluster = commands.add_parser("cluster", help="run a ring of nodes on this machine")
+    cluster = commands.add_parser("cluster", help="start a cluster on this machine")
     cluster.add_argument("--nodes", type=int, default=3, help="number of nodes (default 3)")
-    cluster.add_argument("--port", type=int, default=0, help="first port (default: free ones)")
+    cluster.add_argument("--port", type=int, default=0, help="first port (default: any free ports)")
     cluster.add_argument("--slots", type=int, help="number of worker processes per node")
     cluster.add_argument("--detach", action="store_true", help="run the cluster in the background")
     cluster.set_defaults(command=lazy_command("cluster", "start_cluster", needs_posix="cluster"))
 
     status = commands.add_parser("status", help="show the nodes of a cluster and their jobs")
     add_cluster_flags(status)
-    status.add_argument("--json", action="store_true", help="print JSON for programs")
+    status.add_argument("--json", action="store_true", help="print machine-readable JSON")
     status.set_defaults(command=lazy_command("status", "show_status"))
 
     ring = commands.add_parser("ring", help="check whether a cluster is healthy")
     add_cluster_flags(ring)
-    ring.add_argument("--json", action="store_true", help="print JSON for programs")
+    ring.add_argument("--json", action="store_true", help="print machine-readable JSON")
     ring.add_argument(
         "--wait",
         type=float,
@@ -180,19 +186,21 @@ def _add_cluster_commands(commands: Any) -> None:
         metavar="S",
         help="wait up to S seconds until the cluster is healthy",
     )
-    ring.add_argument("--nodes", type=int, help="number of nodes that the cluster should have")
+    ring.add_argument("--nodes", type=int, help="expected number of nodes")
     ring.add_argument(
-        "--accept", action="store_true", help="stop expecting the nodes that are gone"
+        "--accept",
+        action="store_true",
+        help="accept the current cluster size, and stop reporting missing nodes",
     )
     ring.set_defaults(command=lazy_command("health", "check_ring", needs_posix="ring"))
 
-    ping = commands.add_parser("ping", help="check one node")
+    ping = commands.add_parser("ping", help="check the health of one node")
     ping.add_argument(
         "--address", metavar="HOST:PORT", help="address of the node (default: MR_HOST and MR_PORT)"
     )
     add_certs_flag(ping, "node or client")
-    ping.add_argument("--json", action="store_true", help="print JSON for programs")
-    ping.add_argument("--alive", action="store_true", help="only check whether the node answers")
+    ping.add_argument("--json", action="store_true", help="print machine-readable JSON")
+    ping.add_argument("--alive", action="store_true", help="only check whether the node responds")
     ping.set_defaults(command=lazy_command("health", "check_node", needs_posix="ping"))
 
     doctor = commands.add_parser(
@@ -217,7 +225,7 @@ def _add_cluster_commands(commands: Any) -> None:
         help="reach the nodes through ssh to this host; repeat it to add fallback hosts",
     )
     add_ssh_flags(use)
-    use.add_argument("--forget", action="store_true", help="forget the cluster")
+    use.add_argument("--forget", action="store_true", help="remove the saved cluster configuration")
     use.add_argument("--source", default="", help=argparse.SUPPRESS)
     use.set_defaults(command=lazy_command("use", "choose_cluster", needs_posix="use"))
 
@@ -234,39 +242,45 @@ def _add_node(commands: Any) -> None:
     node = commands.add_parser("node", help="run one node, until Ctrl-C")
     add = node.add_argument
     add("--host", help="address to listen on (default 127.0.0.1; MR_HOST)")
-    add("--port", type=int, help="port to listen on (default: a free one; MR_PORT)")
+    add("--port", type=int, help="port to listen on (default: any free port; MR_PORT)")
     add(
         "--join",
         action="append",
         default=[],
         metavar="HOST:PORT",
-        help="join the ring of this node",
+        help="join the cluster of the node at this address",
     )
     add(
         "--found",
         action="store_true",
-        help="start a new ring if none of the --join nodes is in one",
+        help="start a new cluster if none of the --join nodes belongs to one",
     )
     add("--slots", type=int, help="number of worker processes (MR_SLOTS)")
-    add("--memory", type=int, metavar="MB", help="MiB that the node and its workers share (Linux)")
-    add("--show-output", action="store_true", help="print what functions print, log and warn")
+    add(
+        "--memory",
+        type=int,
+        metavar="MB",
+        help="total memory limit for the node and its workers, in MiB (Linux)",
+    )
+    add("--show-output", action="store_true", help="print the output, logs and warnings of tasks")
     add("--data-folder", type=Path, help="folder for data (MR_DATA_FOLDER)")
     add(
         "--history-jobs-max",
         type=int,
         metavar="N",
-        help="number of past jobs to remember (MR_HISTORY_JOBS_MAX)",
+        help="number of jobs to keep in the history (MR_HISTORY_JOBS_MAX)",
     )
     add(
         "--history-days-max",
         type=float,
         metavar="DAYS",
-        help="days to remember past jobs (MR_HISTORY_DAYS_MAX)",
+        help="days to keep jobs in the history (MR_HISTORY_DAYS_MAX)",
     )
     add(
         "--metrics-address",
         metavar="HOST:PORT",
-        help="serve /metrics and /health here; a port alone means loopback (MR_METRICS_ADDRESS)",
+        help="serve /metrics and /health at this address; a port alone means loopback "
+        "(MR_METRICS_ADDRESS)",
     )
     add_certs_flag(node, "node")
     add("--ready-fd", type=int, help=argparse.SUPPRESS)
@@ -291,17 +305,17 @@ def _run_node(options: argparse.Namespace) -> int:
 
 def _add_dashboard(commands: Any) -> None:
     """Add the command that serves the dashboard."""
-    command = commands.add_parser("dashboard", help="open a web page that shows jobs and the ring")
+    command = commands.add_parser("dashboard", help="open the web dashboard for jobs and nodes")
     add_cluster_flags(command)
     command.add_argument(
-        "--port", type=int, default=0, help="port of the page (default: a free one)"
+        "--port", type=int, default=0, help="port to listen on (default: any free port)"
     )
     command.add_argument(
         "--host-name",
         action="append",
         default=[],
         metavar="NAME",
-        help="host name or full address of the page behind a proxy",
+        help="public host name or URL of the dashboard, if it is behind a proxy",
     )
     command.add_argument("--no-browser", action="store_true", help="only print the link")
     command.set_defaults(command=lazy_command("dashboard", "open_dashboard"))
@@ -331,9 +345,9 @@ def _add_certs(commands: Any) -> None:
         action="append",
         default=[],
         metavar="A.B.C.D/N",
-        help=f"all addresses of a network (at most {NETWORK_HOSTS_MAX})",
+        help=f"include all addresses of this network (at most {NETWORK_HOSTS_MAX})",
     )
-    issue.add_argument("--renew", action="store_true", help="replace the existing ones")
+    issue.add_argument("--renew", action="store_true", help="replace existing certificates")
     issue.set_defaults(command=lazy_command("certs", "issue_certs", needs_posix="certs"))
 
     renew = actions.add_parser(
@@ -344,7 +358,7 @@ def _add_certs(commands: Any) -> None:
         type=float,
         default=DUE_DAYS,
         metavar="DAYS",
-        help=f"renew all that expire within this number of days (default {DUE_DAYS})",
+        help=f"renew certificates that expire within this many days (default {DUE_DAYS})",
     )
     renew.set_defaults(command=lazy_command("certs", "renew_certs", needs_posix="certs"))
     for action in (issue, renew):
@@ -352,10 +366,10 @@ def _add_certs(commands: Any) -> None:
             "--days",
             type=int,
             default=NODE_DAYS,
-            help=f"days that the certificates are valid (default {NODE_DAYS})",
+            help=f"validity period in days (default {NODE_DAYS})",
         )
 
-    roll = actions.add_parser("roll-over", help="replace the authority in two steps")
+    roll = actions.add_parser("roll-over", help="rotate the certificate authority, in two steps")
     roll.add_argument("--finish", action="store_true", help="stop trusting the old authority")
     roll.set_defaults(command=lazy_command("certs", "roll_over_authority", needs_posix="certs"))
 

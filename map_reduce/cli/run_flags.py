@@ -22,7 +22,7 @@ examples:
   map-reduce run sales.csv --where 'row["amount"] > 100' --reduce count
   map-reduce run book.txt --map jobs.py:words --reduce jobs.py:total
 
-ready-made functions:
+built-in functions:
   --map     words, lower_words, lines, matches('error'), fields(7),
             fields('city', number='amount'), groups('user=(\\w+) ms=(\\d+)')
   --reduce  count, sum, mean, median, p95 (any percentile), quantile(0.95),
@@ -44,7 +44,7 @@ def add_run_command(commands: Any) -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     run.add_argument(
-        "files", nargs="+", metavar="FILE", help="paths or patterns; - is standard input"
+        "files", nargs="+", metavar="FILE", help="paths or glob patterns; - is standard input"
     )
     _add_functions(run.add_argument_group("what to compute").add_argument)
     _add_input(run.add_argument_group("input").add_argument)
@@ -52,10 +52,12 @@ def add_run_command(commands: Any) -> argparse.ArgumentParser:
     _add_ordering_flags(output.add_argument)
     add_output_flags(output)
     _add_job_options(run.add_argument_group("bad records, limits and reports").add_argument)
-    _add_call_flags(run.add_argument_group("slow calls, such as to a web service").add_argument)
+    _add_call_flags(
+        run.add_argument_group("rate limits and retries, such as for API calls").add_argument
+    )
     _add_cache(run.add_argument_group("cache").add_argument)
     _add_shell_commands(run.add_argument_group("shell commands as functions").add_argument)
-    cluster = run.add_argument_group("where it runs")
+    cluster = run.add_argument_group("where to run")
     add_cluster_flags(cluster)
     cluster.add_argument(
         "--on",
@@ -70,7 +72,7 @@ def _add_functions(add: Any) -> None:
         "--where",
         action="append",
         metavar="TEST",
-        help="only the records for which this expression is true; can be repeated",
+        help="keep only the records for which this expression is true; can be repeated",
     )
     add(
         "-g",
@@ -86,14 +88,14 @@ def _add_functions(add: Any) -> None:
         "--map",
         action=StoreOnce,
         metavar="FUNCTION",
-        help="gives both keys and values: a ready-made function, an expression, a lambda, "
-        "FILE.py:NAME or MODULE:NAME",
+        help="the map function, which produces keys and values: a built-in function, an "
+        "expression, a lambda, FILE.py:NAME or MODULE:NAME",
     )
     add(
         "--reduce",
         action=StoreOnce,
         metavar="REDUCERS",
-        help="a comma-separated list of ready-made reducers, an expression of values, a lambda or "
+        help="a comma-separated list of built-in reducers, an expression of values, a lambda or "
         "FILE.py:NAME; without it, the records are printed in order",
     )
     add("--total", action="store_true", help="reduce the values of all keys together")
@@ -104,7 +106,7 @@ def _add_functions(add: Any) -> None:
         nargs="?",
         const="",
         metavar="FUNCTION",
-        help="sort the values that reduce gets, by a function if you name one",
+        help="sort each key's values before reducing, optionally by a key function",
     )
 
 
@@ -115,7 +117,8 @@ def _add_ordering_flags(add: Any) -> None:
         action=StoreOnce,
         type=int,
         metavar="N",
-        help="only the first N results; without --reduce, only the beginning of the files is read",
+        help="print only the first N results; without --reduce, only the beginning of the files "
+        "is read",
     )
 
 
@@ -124,7 +127,7 @@ def _add_input(add: Any) -> None:
         "--input-format",
         action=StoreOnce,
         choices=INPUT_FORMATS,
-        help="what the records are: lines, rows of a table, JSON, records of several lines, or "
+        help="input format: lines, table rows, JSON, multiline records, or "
         "whole files as text or bytes (default: rows if columns are named, and otherwise lines)",
     )
     add(
@@ -132,7 +135,7 @@ def _add_input(add: Any) -> None:
         "--separator",
         action=StoreOnce,
         metavar="TEXT",
-        help=r"text between the fields of lines or of CSV, or between records, such as '\n\n'",
+        help=r"field separator for lines and CSV, or a record separator such as '\n\n'",
     )
     add(
         "--encoding",
@@ -176,14 +179,14 @@ def _add_input(add: Any) -> None:
         "--empty-rows",
         action=StoreOnce,
         choices=("skip", "keep"),
-        help="with --types: whether lines with only separators are rows of missing values",
+        help="with --types: skip lines that contain only separators, or keep them as empty rows",
     )
     add(
         "--skip-lines",
         action=StoreOnce,
         type=int,
         metavar="N",
-        help="skip N lines above the first row of CSV",
+        help="skip the first N lines of each CSV file",
     )
     add(
         "--escape",
@@ -196,7 +199,7 @@ def _add_input(add: Any) -> None:
         dest="quotes",
         action="store_const",
         const=False,
-        help="quotes in CSV are text, as in many TSV files",
+        help="treat quotes in CSV as ordinary characters, as in many TSV files",
     )
 
 
@@ -207,24 +210,29 @@ def _add_job_options(add: Any) -> None:
         metavar="fail|skip|skip:N|skip:P%",
         help="how many bad records can be skipped (default: none)",
     )
-    add("--task-timeout", type=float, metavar="S", help="seconds that one record or key can take")
-    add("--memory", type=int, metavar="MIB", help="MiB of memory that a worker process can use")
-    add("--workers-per-node", type=int, metavar="N", help="at most N worker processes on a node")
+    add("--task-timeout", type=float, metavar="S", help="timeout per record or key, in seconds")
+    add("--memory", type=int, metavar="MIB", help="memory limit per worker process, in MiB")
+    add("--workers-per-node", type=int, metavar="N", help="use at most N worker processes per node")
     add("--gpus-per-worker", type=int, metavar="N", help="give each worker process N GPUs")
     add(
         "--on-package-mismatch",
         choices=("warn", "fail", "ignore"),
         help="what to do if nodes lack a package or have another version (default: warn)",
     )
-    add("--seed", type=int, metavar="N", help="draw the same random numbers in every run")
-    add("--no-backups", action="store_true", help="do not start slow tasks a second time")
+    add("--seed", type=int, metavar="N", help="random seed, for reproducible results")
+    add("--no-backups", action="store_true", help="disable speculative execution of slow tasks")
     add("--profile", action="store_true", help="measure how much time each function takes")
     add("--dashboard", action="store_true", help="print a link to the job's dashboard page")
 
 
 def _add_shell_commands(add: Any) -> None:
     for role in ("mapper", "combiner", "reducer"):
-        add(f"--{role}", action=StoreOnce, metavar="COMMAND", help=f"a shell command as the {role}")
+        add(
+            f"--{role}",
+            action=StoreOnce,
+            metavar="COMMAND",
+            help=f"shell command to use as the {role}",
+        )
     add(
         "--many-reducers",
         action="store_true",
@@ -235,7 +243,7 @@ def _add_shell_commands(add: Any) -> None:
 def _add_call_flags(add: Any) -> None:
     add("--concurrency", type=int, metavar="N", help="maximum number of concurrent map calls")
     add("--rate", metavar="N/TIME", help="maximum rate of map calls, such as 600/min")
-    add("--calls-max", type=int, metavar="N", help="maximum number of map calls, with retries")
+    add("--calls-max", type=int, metavar="N", help="maximum number of map calls, including retries")
     add("--retry", type=int, metavar="N", help="maximum calls per record, including the first")
     add(
         "--retry-on",
@@ -246,7 +254,7 @@ def _add_call_flags(add: Any) -> None:
 
 
 def _add_cache(add: Any) -> None:
-    add("--cache", action="store_true", help="map only what earlier runs have not mapped")
+    add("--cache", action="store_true", help="cache map results, and reuse them in later runs")
     add(
         "--cache-version",
         action=StoreOnce,
@@ -258,11 +266,12 @@ def _add_cache(add: Any) -> None:
         dest="cache_take_over",
         action="append",
         metavar="CODE",
-        help="use the stored results that a warning offered under this code",
+        help="reuse the cached results of a changed function; the cache's warning shows the code "
+        "to pass",
     )
     add(
         "--depends-on",
         action="append",
         metavar="FILE",
-        help="use the cache, and map again if this file changes; can be repeated",
+        help="use the cache, and invalidate it if this file changes; can be repeated",
     )

@@ -32,10 +32,11 @@ from map_reduce.client.reporting.formatting import (
 from map_reduce.messages import JobLine, NodeStatus
 
 SMALL_RING_WARNINGS = {
-    0: "no node answers",
-    1: "one node: if it fails, its jobs are lost",
-    2: "two nodes: if one fails, some of the jobs are lost",
-    3: "fewer than five nodes: no job is lost if one fails, but some can be if two fail at once",
+    0: "cannot reach any node",
+    1: "only one node: if it fails, its jobs are lost",
+    2: "only two nodes: if one fails, some of the jobs are lost",
+    3: "fewer than five nodes: jobs survive one node failure, but can be lost if two nodes fail "
+    "together",
 }
 
 
@@ -108,7 +109,7 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
     lines = [f"{format_cluster(status.cluster_id)}: {size} node{'s' if size != 1 else ''}", ""]
     width = address_column_width([*(node.member for node in status.nodes), *status.silent])
     lines.append(
-        f"{'address':<{width}}{'id':<10}{'pid':>8}{'up':>9}{'busy':>8}{'blocks':>8}{'MB':>8}"
+        f"{'address':<{width}}{'id':<10}{'pid':>8}{'uptime':>9}{'busy':>8}{'blocks':>8}{'MB':>8}"
     )
     for node in status.nodes:
         busy = f"{node.slots_busy}/{node.slots}"
@@ -117,8 +118,8 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
             f"{node.pid:>8}{_format_uptime(node.up_s):>9}{busy:>8}{node.blocks:>8}"
             f"{node.block_bytes / 1e6:>8.1f}"
         )
-    lines += [f"{member!s:<{width}}does not answer" for member in status.silent]
-    lines += ["", f"{'address':<{width}}{'processors':<14}{'memory':<21}disk"]
+    lines += [f"{member!s:<{width}}unreachable" for member in status.silent]
+    lines += ["", f"{'address':<{width}}{'CPUs in use':<14}{'memory':<21}disk"]
     lines += [f"{node.member!s:<{width}}{_usage_text(node)}" for node in status.nodes]
     lines += ["", f"{'address':<{width}}version"]
     lines += [
@@ -153,7 +154,7 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
         counted += [f"{name} {count:,}" for name, count in job.counters]
         counted += [f"skipped {job.skipped:,}"] if job.skipped else []
         if job.waiting_for:
-            counted.append(f"waits for {format_missing_nodes(job.waiting_for, here)}")
+            counted.append(f"waiting for {format_missing_nodes(job.waiting_for, here)}")
         counted += [f"{node.member} {job.note}"] if job.note else []
         if counted:
             lines.append(f"    {'; '.join(counted)}")

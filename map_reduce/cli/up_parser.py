@@ -19,43 +19,57 @@ def add_up_and_down_commands(commands: Any) -> None:
         epilog="Example: map-reduce up alice@a alice@b alice@c. Hosts and flags are remembered.",
     )
     add = up.add_argument
-    add("names", nargs="*", metavar="HOST", help="as for ssh; HOST=ADDRESS names a node's address")
+    add(
+        "names",
+        nargs="*",
+        metavar="HOST",
+        help="ssh destinations; HOST=ADDRESS also sets the node's address",
+    )
     add(
         "--hosts", action=StoreOnce, type=Path, metavar="FILE", help="a file with one host per line"
     )
     add(
         "--packages",
         choices=("none", "extras", "all"),
-        help="which packages of this machine the hosts get besides map-reduce (default: extras)",
+        help="which local packages to install on the hosts besides map-reduce (default: extras)",
     )
     add(
         "--same-packages",
         action="store_const",
         dest="packages",
         const="all",
-        help="send all packages of this machine, at the same versions; the same as --packages all",
+        help="install all local packages, at the same versions; the same as --packages all",
     )
-    add("--requirements", action=StoreOnce, metavar="FILE", help="packages to install, as for pip")
+    add(
+        "--requirements",
+        action=StoreOnce,
+        metavar="FILE",
+        help="pip requirements file to install on the hosts",
+    )
     add(
         "--python",
         metavar="PROGRAM",
-        help="Python on the named hosts, or on all if none is named (default: found on the PATH)",
+        help="Python interpreter for the listed hosts, or for all hosts if none are listed "
+        "(default: found on the PATH)",
     )
     add(
         "--init",
         action=StoreOnce,
         metavar="LINE",
-        help="a shell command to run first on those hosts, such as 'module load python'",
+        help="shell command that prepares a host's environment, such as 'module load python'",
     )
     add("--port", type=int, help="the first of the two ports of each node (default 9000)")
-    add("--folder", help="folder on the hosts (default ~/.local/share/map-reduce)")
+    add(
+        "--folder",
+        help="installation and data folder on the hosts (default ~/.local/share/map-reduce)",
+    )
     add(
         "--env",
         action="append",
         default=[],
         metavar="NAME[=VALUE]",
-        help="a variable for the nodes and your functions, such as MR_SLOTS=4; without a value, "
-        "this machine's is used; can be repeated",
+        help="environment variable for the nodes and your functions, such as MR_SLOTS=4; without "
+        "a value, the local value is used; can be repeated",
     )
     up.set_defaults(command=lazy_command("up", "run_up_command", needs_posix="up"))
 

@@ -89,7 +89,8 @@ def _save_cluster(
     content = ClusterFile(cluster_id, node_addresses, 0, "", folder, source, route)
     write_cluster_file(content, path)
     return (
-        f"ServerInterface() finds the ring of {format_count(len(members), 'node')} through {path}"
+        f"ServerInterface() now uses this cluster of {format_count(len(members), 'node')} "
+        f"(saved in {path})"
     )
 
 
@@ -99,7 +100,7 @@ def _await_ring(query: Callable[[float], _Ring]) -> _Ring:
     Raises the same errors as :func:`_save_cluster`.
     """
     until_s = time.monotonic() + COMPLETE_S_MAX
-    problem = ClusterError("its nodes are too slow to answer")
+    problem = ClusterError("its nodes did not respond in time")
     while time.monotonic() < until_s:
         try:
             return query(until_s)
@@ -167,6 +168,6 @@ def _remove_cluster_file(source: str) -> str:
     path = cluster_file_path()
     content = read_cluster_file(path)
     if content is None or (source and content.source != source):
-        return "no cluster was known"
+        return "no cluster was configured"
     path.unlink(missing_ok=True)
     return f"forgot cluster {content.cluster_id}"

@@ -44,7 +44,7 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
 
         return open_engine(address)
     if address_equals(INLINE, address):
-        return _start_inline(), "inline: this process calls the functions itself, one at a time"
+        return _start_inline(), "running inline: functions are called sequentially in this process"
     found = _discover(address)
     ignored = ""
     if found is not None:
@@ -58,10 +58,10 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
             if found.binding or (error.untrusted and (certs or found.certs_folder)):
                 raise
             if error.other_protocol:
-                ignored = f"; {found.source} names a cluster of another version"
+                ignored = f"; {found.source} points to a cluster with an incompatible version"
                 _warn_of_unused_cluster(str(error))
             else:
-                ignored = f"; {found.source} names a cluster, but none of its nodes answers"
+                ignored = f"; {found.source} points to an unreachable cluster"
                 if error.untrusted or error.ssh_problems:
                     ignored += f" ({error.ssh_problems or error})"
                 _warn_of_unreachable_cluster(found)
@@ -72,12 +72,11 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
             mismatch = _describe_python_mismatch(found, session.python)
             if found.binding:
                 raise ConfigError(mismatch)
-            ignored = f"; {found.source} names a cluster that runs Python {session.python}"
+            ignored = f"; {found.source} points to a cluster that runs Python {session.python}"
             _warn_of_unused_cluster(mismatch)
     session, slots = _start_embedded(slots)
     workers = f"{slots} worker{'s' if slots > 1 else ''}"
-    reason = "no cluster, so " if found is None else ""
-    return session, f"{reason}this process runs its own node with {workers}{ignored}"
+    return session, f"running locally with {workers}{ignored}"
 
 
 def is_worker_importing_module() -> bool:

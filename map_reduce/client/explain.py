@@ -158,9 +158,7 @@ class JobReport(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         """Return the metrics as one line."""
-        share_text = (
-            _format_time_breakdown(self) or "too short to measure the share of your functions"
-        )
+        share_text = _format_time_breakdown(self) or "too short for a time breakdown"
         sizes = ", ".join(
             f"{what} {format_size(size)}"
             for what, size in (
@@ -170,17 +168,17 @@ class JobReport(msgspec.Struct, frozen=True):
                 ("replicated", self.replicated_bytes),
             )
         )
-        repeated = f"{self.repeated:,} repeated" if self.repeated else "none repeated"
+        repeated = f"{self.repeated:,} rerun" if self.repeated else "no reruns"
         if self.masters > 1:
-            repeated = f"at least {repeated}" if self.repeated else "repeats unknown"
+            repeated = f"at least {repeated}" if self.repeated else "reruns unknown"
             repeated += f"; {self.masters} masters"
         if self.calls:
             repeated += f"; {self.calls:,} calls, {self.calls_retried:,} of them retries"
         return (
             f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
             f"{self.busy_workers:.1f} of {format_count(self.workers, 'worker')} busy on average "
-            f"({format_duration(self.cpu_s)} of processor time in its tasks, {share_text}); "
-            f"{sizes}; {format_count(self.attempts, 'attempt')} at "
+            f"({format_duration(self.cpu_s)} of CPU time, {share_text}); "
+            f"{sizes}; {format_count(self.attempts, 'attempt')} for "
             f"{format_count(self.tasks, 'task')}, {repeated}"
             f"{f'; cache: {self.cache}' if self.cache else ''}"
         )
@@ -293,7 +291,7 @@ def function_times(stacks: Sequence[tuple[str, float]]) -> tuple[FunctionTime, .
 def _profile_lines(functions: Sequence[FunctionTime]) -> Iterator[str]:
     if not functions:
         return
-    yield "  in your functions: own time, total time"
+    yield "  profile of your functions: self time, total time"
     for function in functions[:PROFILE_LINES_MAX]:
         name = "".join(letter if letter.isprintable() else "?" for letter in function.name)
         own = format_duration(function.own_s)
@@ -389,8 +387,8 @@ class Explanation:
         is_compressed = 0 < self.shuffle_moved_bytes < self.shuffled_bytes
         if self.uploaded_bytes or self.copied_bytes or is_compressed:
             sizes = self.uploaded_bytes, self.copied_bytes, self.shuffle_moved_bytes
-            parts = "uploaded {}, copied {}, shuffled {}".format(*map(format_size, sizes))
-            rows.append(("moved", format_size(sum(sizes)), parts))
+            parts = "uploaded {}, replicated {}, shuffled {}".format(*map(format_size, sizes))
+            rows.append(("traffic", format_size(sum(sizes)), parts))
         rows += self._time_rows()
         rows += [("cache", self.cache, "")] if self.cache else []
         rows += [("inferred", types, "") for types in self.types]
@@ -431,11 +429,11 @@ class Explanation:
         estimated = self.kind == "estimated"
         roughly = "about " if estimated else ""
         share_text = _format_time_breakdown(self)
-        rows = [("time", f"{roughly}{format_duration(self.cpu_s)} of processor time", share_text)]
+        rows = [("time", f"{roughly}{format_duration(self.cpu_s)} of CPU time", share_text)]
         if estimated and self.slots:
             slots = format_count(self.slots, "slot")
             duration = f"about {format_duration(self.cpu_s / self.slots)} on {slots}"
-            rows.append(("", duration, "if nothing else runs"))
+            rows.append(("", duration, "if no other job is running"))
         return rows
 
 

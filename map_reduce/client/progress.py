@@ -119,14 +119,14 @@ def format_position(stages: Sequence[StageInfo]) -> str:
 def format_calls(calls: CallProgress | None) -> str:
     """Format call statistics for a progress line, or return "" if ``calls`` is None.
 
-    An example is "9.8 calls/s, 50 in flight, 3 retried, 12 waiting for the rate".
+    An example is "9.8 calls/s, 50 in flight, 3 retried, 12 rate-limited".
     """
     if calls is None:
         return ""
     digits = 0 if calls.per_s >= 100 else 1
     parts = [f"{calls.per_s:,.{digits}f} calls/s", f"{calls.in_flight:,} in flight"]
     parts += [f"{calls.retried:,} retried"] if calls.retried else []
-    parts += [f"{calls.waiting:,} waiting for the rate"] if calls.waiting else []
+    parts += [f"{calls.waiting:,} rate-limited"] if calls.waiting else []
     return ", ".join(parts)
 
 
@@ -140,7 +140,7 @@ def format_percent_done(
 ) -> str:
     """Format progress as in "42 % done, about 3 min left"."""
     if is_open(stages):
-        return "open for more items"
+        return "accepting more items"
     text = f"{int(fraction * 100)} % done"
     if remaining_s is None:
         return text

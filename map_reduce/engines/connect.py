@@ -158,7 +158,7 @@ def _query_worker_versions(engine: Engine) -> host.WorkerVersions:
         future.cancel()
     except Exception as error:  # engines can raise anything
         raise ClusterError(
-            f"the engine's workers do not answer: {type(error).__name__}: {error}; {INSTALL_HINT}"
+            f"the engine's workers do not respond: {type(error).__name__}: {error}; {INSTALL_HINT}"
         ) from error
     raise NoNodeError(
         f"the engine has had no workers for {FIRST_WORKER_S_MAX:.0f} s; start one, or let the "

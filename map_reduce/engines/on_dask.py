@@ -118,7 +118,7 @@ class DaskEngine(DaskCluster):
         try:
             return cls(distributed.Client(where, set_as_default=False), owned=True)
         except OSError as error:  # This includes TimeoutError.
-            raise NoNodeError(f"no Dask scheduler answers at {where}: {error}") from error
+            raise NoNodeError(f"cannot reach a Dask scheduler at {where}: {error}") from error
         except (TypeError, RuntimeError) as error:
             raise ConfigError(
                 f"Dask cannot connect to {where}: {error}. For TLS, set the certificates in "
@@ -162,7 +162,11 @@ class DaskEngine(DaskCluster):
             try:
                 return self.client.scatter(argument, hash=False)
             except (OSError, distributed.TimeoutError) as error:
-                _log.info("no worker took an argument, so it goes to the scheduler: %s", error)
+                _log.info(
+                    "cannot scatter an argument to the workers; sending it through the "
+                    "scheduler: %s",
+                    error,
+                )
         return argument
 
     def replicate(self, kept: DaskOutputRef) -> DaskOutputRef:

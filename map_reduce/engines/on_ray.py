@@ -77,7 +77,7 @@ class RayEngine:
         except Exception as error:  # Ray raises many different exception types.
             where = f" at {address}" if address else ""
             raise NoNodeError(
-                f"no Ray cluster answers{where}: {type(error).__name__}: {error}"
+                f"cannot reach a Ray cluster{where}: {type(error).__name__}: {error}"
             ) from error
         return cls(owned=True)
 

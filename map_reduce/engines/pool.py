@@ -440,7 +440,7 @@ class EnginePool:
             else:
                 self._report_engine_error(task, error)
             return
-        _log.info("%s is sent to the engine again: %r", task.order.display_attempt_id, error)
+        _log.info("resubmitting %s to the engine: %r", task.order.display_attempt_id, error)
         read = {id(span.kept) for span in slices}
         suspects = {
             name: each

@@ -84,7 +84,7 @@ class PartCopier:
                 except BlockMissingError:
                     raise
                 except Exception as error:  # noqa: BLE001  an engine can raise anything
-                    _log.info("the engine could not copy a part of a stage: %r", error)
+                    _log.info("the engine could not replicate part of a stage's output: %r", error)
                 else:
                     return
 

@@ -72,7 +72,7 @@ def count_lines(
             try:
                 return [*pool.map(count, parts)]
             except RuntimeError as error:
-                log.info("the lines of %s are counted by one thread: %s", parts[0].path, error)
+                log.info("counting the lines of %s in a single thread: %s", parts[0].path, error)
             finally:
                 # After an error or Ctrl-C, the other threads stop after their current chunk.
                 stopped.set()

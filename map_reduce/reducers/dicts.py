@@ -129,7 +129,7 @@ def check_reducer(where: str, part: Any) -> Any:
     """Return ``part`` if it is a valid reduce function, and otherwise raise FunctionError."""
     if not callable(part):
         raise FunctionError(
-            f"{where} must be a function reduce(key, values) or a ready-made reducer such as "
+            f"{where} must be a function reduce(key, values) or a built-in reducer such as "
             f"reducers.sum, not {type(part).__name__} ({shown(part)})"
         )
     for mistaken, meant in (*_BUILT_INS, *_FACTORIES):

@@ -77,7 +77,7 @@ def join_or_create(
             return join(others[start : start + SEEDS_AT_A_TIME])
         except ClusterError as error:
             if str(error) not in logged:
-                log.info("no ring yet: %s", error)
+                log.info("found no ring to join yet: %s", error)
             logged.add(str(error))
             if isinstance(error, IncompatibleSeed):
                 mismatch = error

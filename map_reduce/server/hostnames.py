@@ -73,7 +73,7 @@ def own_host(host: str, resolve: Resolve = resolve_host) -> str:
     try:
         resolved = [a for a in resolve(name) if not Address(a, 0).is_loopback]
     except OSError as error:
-        raise ConfigError(f"MR_HOST=auto: the name {name!r} has no address ({error})") from error
+        raise ConfigError(f"MR_HOST=auto: cannot resolve host {name!r} ({error})") from error
     if not resolved:
         raise ConfigError(
             f"MR_HOST=auto: the name {name!r} is known only on this machine; set the address at "
@@ -126,7 +126,7 @@ def expand_seeds(seeds: Sequence[Address], resolve: Resolve = resolve_host) -> l
         try:
             hosts = resolve(seed.host)
         except OSError as error:
-            log.info("the name %r has no address yet: %s", seed.host, error)
+            log.info("cannot resolve host %r yet: %s", seed.host, error)
             hosts = ()
         resolved.update((Address(host, seed.port), None) for host in hosts if len(hosts) > 1)
         resolved[seed] = None

@@ -88,7 +88,7 @@ class RingJoiner:
                     self._join([address])
                     return True
             except ClusterError as error:
-                log.info("could not rejoin the last ring: %s", error)
+                log.info("could not rejoin the previous ring: %s", error)
         return False
 
     def _create_ring(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
@@ -122,7 +122,7 @@ class RingJoiner:
                 raise IncompatibleSeed(
                     f"cannot join {error}. To run the same version everywhere, {hint}"
                 ) from None
-            raise Refused(f"none of the nodes to join answers: {error}") from None
+            raise Refused(f"cannot reach any of the nodes to join: {error}") from None
         self._check_compatible(seed, remote)
         return remote.cluster_id
 

@@ -204,9 +204,10 @@ def _start_monitoring(config: NodeConfig) -> MonitoringServer | None:
 def _describe_access(own_credentials: Credentials) -> str:
     if isinstance(own_credentials, Certificates):
         return (
-            f"for holders of certificates; its own is valid until {own_credentials.loaded.expires}"
+            "clients need a certificate; the node's certificate is valid until "
+            f"{own_credentials.loaded.expires}"
         )
-    return "for this user's processes on this machine"
+    return "accepts only local connections from this user"
 
 
 def _wait_for_lifeline(stop: threading.Event) -> None:

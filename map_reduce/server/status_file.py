@@ -156,7 +156,7 @@ class StatusFileWriter:
         except (OSError, RuntimeError) as error:
             # There is no home directory, the disk is full, or the folder is not writable.
             self._failed = True
-            log.info("the jobs of this script cannot be shown to other programs: %s", error)
+            log.info("cannot publish this script's job status for the dashboard: %s", error)
 
     def close(self) -> None:
         """Write the final status. Call this before the script's node is closed."""

@@ -840,8 +840,8 @@ def connect(
         if error.untrusted:
             raise
         raise NoNodeError(
-            f"no node answers: {error}. Start it; if it is frozen, restart it; or use another "
-            "address"
+            f"cannot reach any node: {error}. Start it; if it is frozen, restart it; or use "
+            "another address"
         ) from None
     return Session(
         peers=peers,

@@ -69,7 +69,7 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
     """Start a ring in the background, and return once it is ready.
 
     Raises:
-        NoNodeError: the ring did not start. The message includes the path of the log.
+        NoNodeError: the cluster did not start. The message includes the path of the log.
     """
     path = cluster_file_path()
     check_no_cluster_running(path)
@@ -94,7 +94,7 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
             os.kill(process.pid, signal.SIGTERM)
         raise
     print(
-        f"a ring of {nodes} nodes is running in the background; ServerInterface() finds it "
+        f"the {nodes}-node cluster is running in the background; ServerInterface() finds it "
         f"through {path}"
     )
     print(f"log: {log_path}; stop it with: map-reduce stop")
@@ -117,15 +117,17 @@ def check_no_cluster_running(path: Path) -> None:
         session = connect(addresses, transport)
     except NoNodeError as error:
         if error.other_protocol:
-            raise ConfigError(f"{path} names a cluster that is still running. {error}") from None
+            raise ConfigError(
+                f"{path} points to a cluster that is still running. {error}"
+            ) from None
         # The cluster in the file is no longer running.
         return
     finally:
         transport.close()
     raise ConfigError(
-        f"a ring of {len(addresses)} is already running (cluster {session.cluster_id}, listed in "
-        f"{path}); stop it with map-reduce stop, or choose another file with "
-        f"the environment variable {FILE_VARIABLE}"
+        f"a cluster of size {len(addresses)} is already running (cluster {session.cluster_id}, "
+        f"listed in {path}); stop it with map-reduce stop, or choose another file with the "
+        f"environment variable {FILE_VARIABLE}"
     )
 
 
@@ -137,7 +139,7 @@ def _await_cluster_file(path: Path, process: subprocess.Popen[bytes], log_path: 
             return
         if process.poll() is not None or time.monotonic() > deadline_s:
             tail = log_path.read_text(errors="replace").strip().splitlines()[-5:]
-            raise NoNodeError("\n".join(["the ring did not start:", *tail, f"log: {log_path}"]))
+            raise NoNodeError("\n".join(["the cluster did not start:", *tail, f"log: {log_path}"]))
         time.sleep(WATCH_INTERVAL_S / 4)
 
 

@@ -246,7 +246,7 @@ class Tunnel:
                     self._reported.clear()
                 self._changed.notify_all()
         if isinstance(way, Login):
-            log.info("the nodes are reached through ssh to %s", way.name)
+            log.info("connecting to the nodes through an ssh tunnel to %s", way.name)
         elif way is None and self._found_s > -math.inf and not self._is_closed:
             self._warn_of_problems()
 

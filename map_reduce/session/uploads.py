@@ -140,7 +140,7 @@ class Uploads:
         try:
             return self._peers.send(node.address, message, timeout_s)
         except ClusterError as error:
-            log.info("%s takes no part in an upload: %s", node, error)
+            log.info("skipping node %s for an upload: %s", node, error)
             return None
 
     def _signal_liveness(self, member: Member) -> bool:

@@ -13,5 +13,5 @@ def test_detected_format_details_are_reported_in_one_line(tmp_path):
     command = [sys.executable, "-m", "map_reduce", "run", tmp_path / "sales.csv", *flags]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.splitlines()[1] == "Bonn\t2\t1242.0"
-    (notice,) = [line for line in done.stderr.splitlines() if "recognised" in line]
-    assert all(part in notice for part in ("'City' as 'city'", "decimal commas", "2 lines above"))
+    (notice,) = [line for line in done.stderr.splitlines() if ": inferred " in line]
+    assert all(part in notice for part in ("'City' as 'city'", "decimal commas", "2 lines before"))

@@ -178,7 +178,7 @@ def _files(working_folder):
 )
 def test_commands_print_expected_output_and_warnings(shell, arguments, expected, says):
     assert shell(arguments) == expected
-    messages = [line for line in shell.messages.splitlines(True) if "recognised" not in line]
+    messages = [line for line in shell.messages.splitlines(True) if ": inferred " not in line]
     assert says in "".join(messages) if says else not messages
 
 

@@ -44,7 +44,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StallingNo
 
 
 def test_use_accepts_complete_ring(node: StallingNode) -> None:
-    assert "the ring of 1 node " in use._save_cluster([str(node.address)], None, None, 1, "")
+    assert "cluster of 1 node " in use._save_cluster([str(node.address)], None, None, 1, "")
 
 
 def test_timeout_aborts_polling_of_slow_nodes(
@@ -52,7 +52,7 @@ def test_timeout_aborts_polling_of_slow_nodes(
 ) -> None:
     monkeypatch.setattr(use, "COMPLETE_S_MAX", 0.3)  # less than the timeout of one request
     node.answers.clear()
-    with pytest.raises(ClusterError, match=r"not complete after 0\.3 s: its nodes are too slow"):
+    with pytest.raises(ClusterError, match=r"not complete after 0\.3 s: its nodes did not respond"):
         use._save_cluster([str(node.address)], None, None, 1, "")
     assert node.held <= 1  # Ignoring the deadline would cause a retry with a longer timeout.
     assert not (tmp_path / "cluster.json").exists()

@@ -97,4 +97,4 @@ def test_few_splits_are_not_blamed_on_compression():
 def test_explanation_sums_uploaded_copied_and_shuffled_bytes():
     figures = Figures(uploaded_bytes=1000, copied_bytes=4000, shuffle_moved_bytes=500)
     text = " ".join(str(explain_from_metrics(figures, Progress("done"), combines=None)).split())
-    assert "moved 5.5 kB uploaded 1 kB, copied 4 kB, shuffled 500 B" in text
+    assert "traffic 5.5 kB uploaded 1 kB, replicated 4 kB, shuffled 500 B" in text

@@ -37,12 +37,12 @@ def test_word_count_runs_from_host_and_from_container(
     cluster: Cluster,
 ) -> None:
     output = cluster.start(3)
-    assert "finds the ring of 3" in output
+    assert "uses this cluster of 3" in output
     assert "python examples/word_count.py --file examples/sample.txt" in output
     assert counted_words(cluster) == ["      942  words, 290 of them distinct"]
     in_container = cluster.script("run_client", "test", "examples/word_count.py", "--file", SAMPLE)
     assert "942  words, 290 of them distinct" in in_container
-    assert "ring of 3, whole" in cluster.script("run_container", "test", "ring")
+    assert "3 nodes, healthy" in cluster.script("run_container", "test", "ring")
 
     again = cluster.script("batch_run", "test", "2", "--no-build", check=False)
     assert "a cluster 'test' with 3 containers runs already" in again
@@ -50,7 +50,7 @@ def test_word_count_runs_from_host_and_from_container(
     one = cluster.container(1)
     assert docker("inspect", "--format", "{{.Config.User}}", one) == "node"
     check = ("exec", one, "map-reduce", "ping")
-    assert "is in its ring, with 2 successors" in docker(*check)
+    assert "is a ring member, with 2 successors" in docker(*check)
     stopped = docker("stop", cluster.container(2))  # A graceful stop needs no failure detection.
     assert stopped == cluster.container(2)
     ping = lambda: docker(*check, check=False)  # noqa: E731  it fails, since a node is missing
@@ -134,7 +134,7 @@ def test_log_following_survives_node_restarts_and_stops_with_script(
         while seen != {"test-1", "test-2"}:
             line = run.stdout.readline()  # type: ignore[union-attr]
             assert line, "the script has ended"
-            if " is up (for holders of certificates" in line:
+            if " is up (clients need a certificate" in line:
                 seen.add(line.split(" | ")[0])
 
     see_both()
@@ -177,7 +177,7 @@ def test_unused_subnet_is_chosen_unless_subnet_is_specified(cluster: Cluster) ->
     cluster.environ["MR_NETWORK"] = "map-reduce-test-second"
     output = cluster.script("batch_run", "test", "1", "--no-build")
     assert "Making the network map-reduce-test-second (172.28.0.0/16)" in output
-    assert "the ring of 2" in cluster.script("batch_scale", "test", "2")
+    assert "this cluster of 2" in cluster.script("batch_scale", "test", "2")
     cluster.script("batch_kill", "test", "--network")
 
     cluster.environ["MR_SUBNET"] = "172.18.0.0/16"
@@ -236,10 +236,10 @@ def test_running_nodes_pick_up_renewed_certificates(cluster: Cluster) -> None:
 @pytest.mark.slow
 def test_batch_scale_grows_and_shrinks_cluster(cluster: Cluster) -> None:
     cluster.start(1, "--cpus", "1")
-    assert "the ring of 3" in cluster.script("batch_scale", "test", "3")
+    assert "this cluster of 3" in cluster.script("batch_scale", "test", "3")
     limit = "{{.HostConfig.NanoCpus}}"
     assert docker("inspect", "--format", limit, cluster.container(3)) == "1000000000"
-    assert "the ring of 1" in cluster.script("batch_scale", "test", "1")
+    assert "this cluster of 1" in cluster.script("batch_scale", "test", "1")
     assert cluster.containers() == [cluster.container(1)]
     output = cluster.script("batch_scale", "other", "2", check=False)
     assert "no container of the cluster 'other' runs" in output

@@ -64,7 +64,7 @@ def test_cluster_from_manifest_survives_pod_replacement(
 ) -> None:
     (tmp_path / "deploy").symlink_to(MANIFEST.parent)
     output = cluster.run(first_commands(), cwd=tmp_path)
-    assert "the ring is ideal" in output
+    assert "the ring is consistent" in output
 
     one_dies = "sleep 2; kubectl delete pod map-reduce-1 --wait=false >&2"
     job = cluster.run(f"({one_dies}) & {RUN}").strip()

@@ -62,7 +62,7 @@ def test_node_starts_and_runs_job_in_pod_environment(pod: str) -> None:
     wait_until("it waits for its name", lambda: waits in inside(pod, "cat /tmp/log || true"))
     docker("network", "connect", "--alias", HOST, f"{NETWORK}-late", pod)
     ping = "map-reduce ping --certs /tmp/all/node || true"
-    wait_until("it is in its ring", lambda: "is in its ring" in inside(pod, ping))
+    wait_until("it is in its ring", lambda: "is a ring member" in inside(pod, ping))
 
     assert inside(pod, "ls /data") == "node"
     assert inside(pod, "stat --format %A /data/node").startswith("drwx--")

@@ -39,7 +39,7 @@ def test_readme_snippet_prints_documented_output(tmp_path):
     assert eval(second[len(prefix) :]) == EXPECTED
     assert str(EXPECTED) in README
     (announcement,) = done.stderr.splitlines()
-    assert "no cluster" in announcement
+    assert "running locally" in announcement
 
 
 @pytest.mark.parametrize("command", ["node", "cluster", "status", "run", "stop"])

@@ -143,7 +143,7 @@ def test_backslashes_in_cli_regex_are_preserved(text):
         ("wrods", r"did you mean 'words'\?"),
         ("fields", r"did you mean 'fields\(7\)'\?"),
         ("feilds(3)", r"did you mean 'fields\(7\)'\?"),
-        ("sum", "a ready-made function: words, lower_words"),
+        ("sum", "a built-in function: words, lower_words"),
         ("fields(city)", r"strings in quotes, as in fields\(7\)"),
         ("matches(a:b)", r"strings in quotes, as in matches\('error'\)"),
         ("fields(7", "write FILE.py:NAME or MODULE:NAME"),

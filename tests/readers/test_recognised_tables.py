@@ -214,7 +214,7 @@ def test_job_reports_detected_format_once_and_counts_empty_cells(server, save, c
     assert job.counters == {"rows without a value in 'amount'": 1}
     pairs = server.read(files).filter(bool).map(AMOUNTS)
     assert pairs.collect() == pairs.take(5) == [("Köln", 1200), ("Oslo", 7.5)]
-    [line] = [line for line in capsys.readouterr().err.splitlines() if "recognised in" in line]
+    [line] = [line for line in capsys.readouterr().err.splitlines() if ": inferred " in line]
     assert all(
         word in line for word in ("CSV", "skip_lines=", "cp1252", "'City'", "decimal commas")
     )

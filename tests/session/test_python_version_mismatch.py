@@ -49,8 +49,8 @@ def test_ring_with_different_python_version_is_skipped_or_rejected(
             "a": 1
         }
     output = capsys.readouterr().err
-    assert "runs its own node" in output
-    assert "names a cluster that runs Python 3.99" in output
+    assert "running locally" in output
+    assert "points to a cluster that runs Python 3.99" in output
     with pytest.raises(
         ConfigError, match=r"\(the address given\).* Run this program with Python 3.99"
     ):
@@ -65,8 +65,8 @@ def test_ring_with_other_python_version_can_be_inspected(
     address: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["ring"]) == main(["ping", "--address", address]) == main(["jobs"]) == 0
-    assert "a ring of 2" in capsys.readouterr().out
+    assert ": 2 nodes, " in capsys.readouterr().out
     assert main(["doctor"]) == 1
-    assert f"to give them Python {PYTHON}, run `map-reduce stop`" in capsys.readouterr().out
+    assert f"to switch them to Python {PYTHON}, run `map-reduce stop`" in capsys.readouterr().out
     assert main(["cluster", "--nodes", "1", "--detach"]) == 2
     assert "stop it with map-reduce stop" in capsys.readouterr().err

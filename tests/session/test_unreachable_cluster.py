@@ -29,7 +29,7 @@ def test_fallback_notice_explains_ssh_failure(
     with pytest.warns(MapReduceWarning):
         ServerInterface(slots=1).close()
     notice = capsys.readouterr().err
-    assert "runs its own node" in notice
+    assert "running locally" in notice
     assert "a: ssh failed (Network is unreachable)" in notice
 
 

@@ -87,7 +87,7 @@ class Merger:
         try:
             path, index_bytes = builder.write(self._scratch)
         except OSError as error:
-            log.info("stored answers were not merged: %s", error)
+            log.info("cannot merge cached call results: %s", error)
             return False
         names = [part.name for part in parts]
         name = ResultFileName(

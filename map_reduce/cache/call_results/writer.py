@@ -62,7 +62,7 @@ class CallResultWriter:
             journal = msgpack_decoder(UndecodedJournal).decode(path.read_bytes())
             rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
         except (OSError, *NOT_DECODABLE) as error:
-            log.info("the answers in a journal were not cached: %s", error)
+            log.info("cannot cache the call results in a journal: %s", error)
             return
         self.add(journal.tokens, rows)
 

@@ -114,7 +114,7 @@ class PackageChoice:
                 self.chosen = {**wheels, **self.chosen, **sources}
                 sent.append(extra)
         if sent:
-            self.notes.append(f"the nodes get the extras {', '.join(sent)}")
+            self.notes.append(f"sending the extras {', '.join(sent)}")
 
     def add_all(self) -> None:
         """Select every package that is installed on this machine."""
@@ -139,9 +139,7 @@ class PackageChoice:
         if Path(sys.prefix, "conda-meta").exists():
             self.notes.append("not sent: conda's non-Python programs and libraries")
         count = len(self._installed.keys() & {*self._required, *self.chosen})
-        self.notes.append(
-            f"the nodes get {count} of the {len(self._installed)} packages on this machine"
-        )
+        self.notes.append(f"sending {count} of the {len(self._installed)} packages on this machine")
 
     def _find_conflicts(self, needs: Iterable[PackageRequirement]) -> Iterator[str]:
         """Yield a message for each requirement that conflicts with the requirements file."""

@@ -94,7 +94,7 @@ class Rollout:
         count = len(fleet.running)
         self._show(
             f"{count} node{'s are' if count > 1 else ' is'} up, and scripts on this machine use "
-            f"this cluster{'' if count > 2 else '; it needs three nodes to survive a loss'}"
+            f"this cluster{'' if count > 2 else '; it needs three nodes to survive a node failure'}"
         )
         return []
 
@@ -239,7 +239,7 @@ class Rollout:
             if not fleet.request(name, "install", wheels, release=setup.release):
                 fleet.report_progress(
                     name,
-                    "has no compiled extension, so jobs are slower there; install a C compiler "
+                    "has no C extension, so jobs are slower there; install a C compiler "
                     "and Python's headers on the host before the next upgrade",
                 )
         if plan.copy_certificates:

@@ -112,7 +112,7 @@ def decode_run_metadata(store: CacheStore, entry: CacheEntry, kind: type[Note]) 
         if (data := store.read(entry)) is not None:
             return msgpack_decoder(kind).decode(reveal(data))
     except (ConfigError, *NOT_DECODABLE) as error:
-        log.info("the note %s about an earlier run cannot be read: %s", entry.key, error)
+        log.info("cannot read the metadata %s of an earlier run: %s", entry.key, error)
     return None
 
 
@@ -126,7 +126,7 @@ def save_run_metadata(
             path.write_bytes(conceal(msgspec.msgpack.encode(note), known_secrets()))
             store.put(key, name, path, owner)
     except OSError as error:
-        log.info("this run of %s cannot be noted: %s", owner.label, error)
+        log.info("cannot save the metadata of this run of %s: %s", owner.label, error)
 
 
 def _key(job_name: str, feed: CachedFeed) -> str:

@@ -34,7 +34,7 @@ def describe_cache_failures(session: Session, since_s: float) -> str:
         try:
             states = session.cache_requests.states(probe)
         except ClusterError as error:
-            log.info("cannot ask the nodes about the cache: %s", error)
+            log.info("cannot query the nodes' cache status: %s", error)
     age_s_max = time.monotonic() - since_s
     failures = sorted(
         f"{member}: {state.failure}"

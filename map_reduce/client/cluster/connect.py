@@ -31,14 +31,14 @@ def open_cluster(
     """
     discovered = find_cluster(address)
     if discovered is None:
-        raise NoNodeError(f"no cluster is known here; {HOW_TO_START}")
+        raise NoNodeError(f"no cluster is configured; {HOW_TO_START}")
     try:
         return connect_to_location(discovered, address, certs, silent_s_max=silent_s_max)
     except NoNodeError as error:
         if discovered.binding or error.untrusted or error.ssh_problems:
             raise
         raise NoNodeError(
-            f"{discovered.source} names a cluster, but no node answers at "
+            f"{discovered.source} points to a cluster that is unreachable at "
             f"{' or '.join(map(str, discovered.addresses))}. Start its nodes, or start a new "
             "cluster on this machine: map-reduce cluster"
         ) from error

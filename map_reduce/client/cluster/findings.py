@@ -119,7 +119,7 @@ def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
         *_, last = group = [*same]
         yield from map(str, group)
         if last.advice:
-            yield f"  to do: {last.advice}"
+            yield f"  fix: {last.advice}"
 
 
 def diagnose_ring(

@@ -93,8 +93,7 @@ class JobPoller:
             pause.wait(pause_s)
             pause_s = min(1.5 * pause_s, RETRY_S_MAX)
         raise Refused(
-            f"job {self._job_id}: the nodes that know it are still reading its record; try again "
-            "in a few seconds"
+            f"job {self._job_id}: the nodes are still loading its state; try again in a few seconds"
         )
 
     def _poll_round(self, message: GetJob) -> JobStatus | None:
@@ -129,10 +128,12 @@ class JobPoller:
             return None
         if answered and not silent:
             raise JobLostError(
-                f"no node knows job {self._job_id} any more: its results were released or have "
+                f"job {self._job_id} no longer exists: its results were released or have "
                 "expired. Submit the job again"
             )
-        problem = "the nodes that may know it do not answer" if answered else "no node answers"
+        problem = (
+            "cannot reach the nodes that may store it" if answered else "cannot reach any node"
+        )
         error_type = Unreachable if silent else NotListening
         raise error_type(f"job {self._job_id}: {problem}; {'; '.join(problems)}")
 
@@ -182,7 +183,7 @@ class JobPoller:
             if isinstance(reply, Done):
                 return True
         if not answered:
-            raise Unreachable(f"job {self._job_id}: no node answers; {'; '.join(problems)}")
+            raise Unreachable(f"job {self._job_id}: cannot reach any node; {'; '.join(problems)}")
         return False
 
     def _iter_candidate_nodes(self, named_masters: list[Address]) -> Iterator[Address]:

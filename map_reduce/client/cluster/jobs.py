@@ -76,7 +76,7 @@ def list_cluster_jobs(session: Session, *, patient: bool = True) -> list[JobInfo
     """Query all nodes for their jobs. Raises ClusterError if no node responds."""
     nodes, silent = fetch_node_statuses(session, patient=patient, with_job_bytes=True)
     if not nodes:
-        raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
+        raise ClusterError(f"cannot reach any node: {'; '.join(silent.values())}")
     answering = {str(member) for member in nodes}
     sizes: Counter[str] = Counter()
     for node in nodes.values():
@@ -158,7 +158,7 @@ def find_job(session: Session, prefix: str) -> str:
 
 def _unknown_job_error(prefix: str) -> JobLostError:
     return JobLostError(
-        f"the cluster has no job whose id begins with {prefix!r}: it was released, its results "
+        f"no job on the cluster matches {prefix!r}: it was released, its results "
         "have expired, or it belongs to another cluster. `map-reduce jobs` lists the jobs, and "
         "`map-reduce show` also shows past ones"
     )

@@ -98,7 +98,7 @@ class Outage:
         return JobLostError(
             f"{text}. Its nodes accept connections, so they are overloaded or frozen, and may "
             "still have the job. Check the load on their machines; `map-reduce ring` shows which "
-            "of them answer"
+            "nodes respond"
         )
 
 

@@ -10,6 +10,7 @@ from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.reporting.formatting import address_column_width, format_cluster
 from map_reduce.messages import RingView
 from map_reduce.messages.identifiers import Member
+from map_reduce.util.plurals import format_count
 
 FLAWS_SHOWN_MAX = 20
 
@@ -68,15 +69,15 @@ def format_ring_report(report: RingReport, health: ClusterHealth | None = None) 
     health = health or ClusterHealth.of_ring(report)
     numbers = {place.member: str(n) for n, place in enumerate(report.census.places, 1)}
     numbers |= {silent.member: f"x{n}" for n, silent in enumerate(report.census.silent, 1)}
-    state = "whole" if health.healthy else "with problems"
+    state = "healthy" if health.healthy else "has problems"
     if not report.whole or any(problem.word == "nodes" for problem in health.problems):
-        state = "NOT WHOLE"
-    size = len(report.census.ring())
-    lines = [f"{format_cluster(report.cluster_id)}: a ring of {size}, {state}", ""]
+        state = "degraded"
+    size = format_count(len(report.census.ring()), "node")
+    lines = [f"{format_cluster(report.cluster_id)}: {size}, {state}", ""]
     width = address_column_width(numbers)
     lines.append(
-        f"{'':>4} {'address':<{width}}{'id':<10}{'arc':>6}{'keys':>8}{'short':>7}"
-        f"{'held':>8}{'MB':>9}  {'pred':<5}successors"
+        f"{'':>4} {'address':<{width}}{'id':<10}{'range':>6}{'owned':>8}{'at risk':>9}"
+        f"{'stored':>8}{'MB':>9}  {'pred':<5}successors"
     )
     for place in report.census.places:
         lines.append(_format_row(report, place, numbers, width))
@@ -90,7 +91,7 @@ def format_ring_report(report: RingReport, health: ClusterHealth | None = None) 
         *(f"warning: {text}" for text in report.warnings),
     ]
     if health.healthy and not report.warnings:
-        lines.append("no problems: all nodes answer, and the ring is ideal")
+        lines.append("no problems: all nodes respond, and the ring is consistent")
     return health.above("\n".join(lines))
 
 
@@ -99,12 +100,12 @@ def _format_row(report: RingReport, place: RingView, numbers: dict[Member, str],
     blocks = "?" if entry["blocks_held"] is None else str(entry["blocks_held"])
     megabytes = "?" if entry["bytes_held"] is None else f"{entry['bytes_held'] / 1e6:.1f}"
     predecessor = "-" if place.predecessor is None else _label(place.predecessor, numbers)
-    successors = "cut off" if place.cut_off else _format_successors(place, numbers)
+    successors = "isolated" if place.cut_off else _format_successors(place, numbers)
     if place.standing != "member":
         successors = f"not a member: {place.standing}"
     return (
         f"{numbers[place.member]:>4} {entry['address']:<{width}}{entry['id'][:8]:<10}"
-        f"{entry['arc_share']:>6.1%}{entry['keys_owned']:>8}{entry['keys_short_of_copies']:>7}"
+        f"{entry['arc_share']:>6.1%}{entry['keys_owned']:>8}{entry['keys_short_of_copies']:>9}"
         f"{blocks:>8}{megabytes:>9}  {predecessor:<5}{successors}"
     )
 
@@ -133,19 +134,22 @@ def _format_copies(report: RingReport) -> list[str]:
     copies = min(report.replicas, len(report.health.arcs))
     if report.health.short:
         least = "" if all(arc.exact for arc in report.health.arcs) else "at least "
-        text = f"data: {least}{report.health.short} of {blocks} blocks have too few copies"
+        text = f"data: {least}{report.health.short} of {blocks} blocks are under-replicated"
     elif not report.health.arcs:
-        text = "data: not counted, because no node serves requests"
+        text = "data: replication is unknown, because no node is serving requests"
     elif not blocks:
         text = "data: no blocks are stored"
     else:
         text = f"data: all blocks ({blocks:,}) are on {copies} node{'s' if copies != 1 else ''}"
-    lines = [text, *(f"data: not counted: {problem}" for problem in report.health.problems)]
+    lines = [
+        text,
+        *(f"data: cannot check replication: {problem}" for problem in report.health.problems),
+    ]
     records = report.records
     if records.records:
-        text = f"records of jobs: {len(records.short)} of {records.records} have too few copies"
+        text = f"job records: {len(records.short)} of {records.records} are under-replicated"
         if records.blocked:
-            text += f"; {len(records.blocked)} have lost most of their copies"
+            text += f"; {len(records.blocked)} have lost their quorum"
         lines.append(text)
     return lines
 
@@ -155,8 +159,8 @@ def _format_suspicions(report: RingReport) -> list[str]:
         f"{place.member} {verb} {', '.join(map(str, members))}"
         for place in report.census.places
         for verb, members in (
-            ("gets no answer from", place.suspects),
-            ("has given up on", place.dead),
+            ("gets no response from", place.suspects),
+            ("has marked as dead:", place.dead),
         )
         if members
     ]

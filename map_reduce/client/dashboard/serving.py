@@ -65,13 +65,15 @@ def serve(
         except NoNodeError as error:
             if error.untrusted or not is_cluster_unspecified(address):
                 raise
-            print("No cluster is known here: the page shows what runs inside your scripts.")
+            print("No cluster is configured, so the dashboard shows local jobs.")
         else:
             cleanup.callback(session.close)
             cluster = ClusterSource(session, format_cluster(session.cluster_id))
         server = DashboardServer(ScriptSource(cluster), port=port, reached_by=host_names)
         cleanup.callback(server.close)
-        print(f"Open the page with this one-time link (Ctrl-C to stop):\n\n    {server.link()}\n")
+        print(
+            f"Open the dashboard with this one-time link (Ctrl-C to stop):\n\n    {server.link()}\n"
+        )
         sys.stdout.flush()
         if browser and can_open_gui_browser():
             cleanup.enter_context(open_in_browser(server.link()))

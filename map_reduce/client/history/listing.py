@@ -146,7 +146,7 @@ def format_job_list(
             )
             if not jobs:
                 raise
-            note = f"{error}\n\nthese jobs ran inside scripts:\n\n"
+            note = f"{error}\n\nthese jobs ran locally:\n\n"
         else:
             with session, explain_outage_errors(session):
                 jobs = all_jobs(session, past_max) if past_max else _list_stored_jobs(session)
@@ -155,7 +155,10 @@ def format_job_list(
         return msgspec.json.format(msgspec.json.encode(jobs), indent=1).decode()
     more = ""
     if sum(not job.kept for job in jobs) == LISTED_MAX == past_max:
-        more = f"\n\nonly the last {LISTED_MAX} jobs without results are listed; --all lists all"
+        more = (
+            f"\n\nshowing only the last {LISTED_MAX} jobs without stored results; use --all "
+            "for more"
+        )
     width = shutil.get_terminal_size().columns
     return health.above(note + _format_table(jobs, width) + more if jobs else "no jobs")
 
@@ -180,7 +183,7 @@ def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
 def _format_job_cells(job: JobInfo) -> dict[str, str]:
     results = ""
     if job.phase == "done":
-        results = "kept" if job.kept else "gone"
+        results = "stored" if job.kept else "deleted"
     return {
         "job": short_id(job.id),
         "name": printable(job.title or job.name),
@@ -208,7 +211,7 @@ def _format_job_details(job: JobInfo) -> str:
         else format_percent_done(job.fraction, job.remaining_s, job.stages),
         format_position(job.stages),
         "" if job.calls is None else format_calls(job.calls),
-        f"waits for {job.waits_for}" if job.waits_for else "",
-        f"its master is {job.master}" if job.master and job.phase not in ENDED else "",
+        f"waiting for {job.waits_for}" if job.waits_for else "",
+        f"master: {job.master}" if job.master and job.phase not in ENDED else "",
     ]
     return "; ".join(filter(None, details))

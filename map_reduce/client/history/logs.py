@@ -99,7 +99,9 @@ class JobLog:
                 self.silent.append(str(member.address))
                 problems.append(str(error))
         if len(problems) == len(members):
-            raise ClusterError(f"no node could show what the job printed: {'; '.join(problems)}")
+            raise ClusterError(
+                f"cannot fetch the job's output from any node: {'; '.join(problems)}"
+            )
         fetched.sort(key=lambda entry: entry[0])
         return [
             LogLine(task_label(line), line.number + 1, str(address), at_s, line.text)
@@ -167,7 +169,7 @@ def _print_from_cluster(
             sys.stdout.flush()
         if job_log.silent:
             nodes = ", ".join(job_log.silent)
-            print(f"map-reduce: the output of {nodes} is missing: no answer", file=sys.stderr)
+            print(f"map-reduce: the output of {nodes} is missing: no response", file=sys.stderr)
 
 
 def _print_from_script(prefix: str) -> bool:
@@ -180,7 +182,7 @@ def _print_from_script(prefix: str) -> bool:
         print(printable(line.expandtabs()))
     sys.stdout.flush()
     print(
-        "map-reduce: this job ran inside a script, so its tasks printed on the script's terminal. "
+        "map-reduce: this job ran locally, so its output went to the script's terminal. "
         "Only the last lines of a failed task are kept",
         file=sys.stderr,
     )

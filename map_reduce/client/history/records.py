@@ -301,8 +301,8 @@ def _resolve_prefix(
 
 def _unknown_job_error(prefix: str) -> JobLostError:
     return JobLostError(
-        f"no job is known whose id begins with {prefix!r}. `map-reduce jobs --all` lists the "
-        "known jobs; with --scripts, it lists jobs that ran inside scripts"
+        f"no job matches {prefix!r}. `map-reduce jobs --all` lists the "
+        "known jobs; with --scripts, it lists jobs that ran locally"
     )
 
 

@@ -94,7 +94,7 @@ class ClusterHistory:
             if reply is not None and len(reply.lines) == len(message.job_ids):
                 break
         if reply is None:
-            raise ClusterError(f"no node answers: {'; '.join(problems)}")
+            raise ClusterError(f"cannot reach any node: {'; '.join(problems)}")
         return reply
 
 

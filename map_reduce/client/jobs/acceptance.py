@@ -78,7 +78,7 @@ def _poll_until_accepted(
             waited_s = time.monotonic() - start_s
             if not session.waits_for_slow_nodes(start_s) and waited_s >= ACCEPT_S_MAX:
                 raise ClusterError(
-                    f"job {birth.name} did not begin within {waited_s:.0f} s: no node could "
+                    f"job {birth.name} did not start within {waited_s:.0f} s: no node could "
                     f"write its record, which is stored on {_format_addresses(birth.members)}; "
                     "check these nodes with `map-reduce ring`, then submit the job again"
                 )
@@ -107,7 +107,7 @@ def _has_master(poller: JobPoller, hold_s: float) -> bool:
         return poller.status(hold_s=hold_s, begun=False).epoch > 0
     except ClusterError as error:
         # The nodes that should know the job are unreachable, or have not received it yet.
-        log.info("not accepted yet: %s", error)
+        log.info("the job has not been accepted yet: %s", error)
         return False
 
 
@@ -115,7 +115,7 @@ def _is_written(session: Session, record: Record) -> bool:
     try:
         state = session.records.read(record, within_s=READ_S_MAX)
     except ClusterError as error:
-        log.info("not accepted yet: %s", error)
+        log.info("the job has not been accepted yet: %s", error)
         return False
     return state.deleted or state.version > 0
 

@@ -113,7 +113,7 @@ class EarlierJobs:
     def _report_job(self, status: JobStatus) -> None:
         job = f"job {short_id(status.job_id)}"
         self._print_once(
-            f"waiting for {job}, which an earlier run of the same work left running, to reuse its "
+            f"waiting for {job}, which an earlier run started for the same work, to reuse its "
             "results. To cancel that job and continue here: "
             f"{_format_cancel_command(self._session, status.job_id)}"
         )
@@ -275,7 +275,7 @@ def _find_predecessors(
     replies = map_concurrently(session.query_status, session.listed_members())
     nodes = [reply for reply in replies if isinstance(reply, NodeStatus)]
     if not nodes:
-        raise Unreachable(f"no node answers: {'; '.join(map(str, replies))}")
+        raise Unreachable(f"cannot reach any node: {'; '.join(map(str, replies))}")
     listed = _parse_claims((name for node in nodes for name in node.claims), work_key)
     # The nodes' view can be stale, so use the session's own state for its claims.
     own = session.claims.copy()

@@ -97,7 +97,7 @@ def _cancel_all(session: Session, fallback: str) -> None:
                 cancelled.append(job)
     except ClusterError as error:
         # The node was closed in the meantime, which stopped its jobs.
-        fallback = f"interrupted; the node in this process stopped, and so did its jobs ({error})"
+        fallback = f"interrupted; the local node and its jobs were stopped ({error})"
     if cancelled:
         verb = "is" if len(cancelled) == 1 else "are"
         print_notice(f"interrupted; {_format_jobs(cancelled)} {verb} cancelled")

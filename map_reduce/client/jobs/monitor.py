@@ -127,7 +127,7 @@ class JobMonitor:
         try:
             self._session.check_usable()
         except ClusterError as error:
-            raise JobLostError(f"job {self._job_id} cannot be watched: {error}") from error
+            raise JobLostError(f"job {self._job_id} cannot be monitored: {error}") from error
         status = self._poller.status(first_part, tally, hold_s=hold_s, position=position)
         has_ended = status.progress.phase in ENDED
         self.timer.record_reply(has_ended, self._poller.asked_s, time.monotonic())
@@ -311,7 +311,7 @@ class JobMonitor:
             )
         return (
             f"the ServerInterface of job {self._job_id} was closed. The job is still running: "
-            f'ServerInterface().attach("{short_id(self._job_id)}") follows it'
+            f'ServerInterface().attach("{short_id(self._job_id)}") reconnects to it'
         )
 
     def _unpin_inputs(self, *, were_read: bool = False) -> None:

@@ -680,7 +680,11 @@ class _Submission:
         try:
             self._session.peers.request(owner.address, SubmitJob(self.job_id, ref), Done)
         except ClusterError as error:
-            log.info("job %s: the nodes that have it will start it: %s", self.job_id, error)
+            log.info(
+                "job %s: the nodes that store its specification will start it: %s",
+                self.job_id,
+                error,
+            )
         else:
             self._owner = owner
 

@@ -117,7 +117,7 @@ def _describe_read_in_thread_error(
         reason = "call limits on Dask, Ray or Spark"
         remedy = "use a map-reduce cluster"
     elif maps.is_ready_made(function):
-        reason = "a ready-made map"
+        reason = "a built-in map function"
         remedy = "pass your own function"
     else:
         reason = "the cache but no call limits"

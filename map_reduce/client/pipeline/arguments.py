@@ -103,9 +103,8 @@ def choose_step_policy(
         policy = CallPolicy()
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
-            f"{name_call(method, function)}: a ready-made function never waits, so it takes none "
-            "of concurrency, rate, retry, version, dedupe, calls_max and default; remove these "
-            "arguments"
+            f"{name_call(method, function)}: a built-in function does not accept concurrency, "
+            "rate, retry, version, dedupe, calls_max or default; remove these arguments"
         )
     return policy
 

@@ -210,7 +210,7 @@ class PipelineCache:
         sentences = _summarize(lineage, feeds, is_forecast=True)
         sentences += (
             self._describe_change(calls)
-            or f"{calls.name}: would reuse the calls that have succeeded"
+            or f"{calls.name}: would reuse the results of successful calls"
             for calls in self._calls.values()
             if calls.stage not in lineage.reused
         )

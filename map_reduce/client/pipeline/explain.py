@@ -19,7 +19,7 @@ from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.reducers.ready_made import MEAN, SUM
 from map_reduce.util.plurals import format_count
 
-_BROADCAST = "; broadcast if it fits in the memory of each worker, or else more stages follow"
+_BROADCAST = "; broadcast if it fits in each worker's memory, otherwise joined in extra stages"
 
 
 class PlanText(str):
@@ -77,9 +77,14 @@ def describe_plan(
             broadcast = "; broadcast to every worker"
         lines.append(f"  {_describe_output(stage.output, label == len(labels))}{broadcast}")
         if stage.later is not None and (shown := _list_visible_operations(stage.later.operations)):
-            lines.append(f"    in its reduce tasks, unless slow: {', '.join(map(_name, shown))}")
+            lines.append(
+                f"    fused into the reduce tasks, unless slow: {', '.join(map(_name, shown))}"
+            )
     if reason is not None:
-        lines += ["tasks are divided only for slow records", f"  because {reason.cause}"]
+        lines += [
+            "running tasks are divided only if their records are slow",
+            f"  because {reason.cause}",
+        ]
     if reuse:
         lines += ["cache", *(f"  {sentence}" for sentence in reuse)]
     return PlanText("\n".join(lines))
@@ -107,7 +112,7 @@ def with_last_run(planned: PlanText, last: LastRun | None) -> PlanText:
     job_s = status.progress.elapsed_s
     heading = (
         f"last run, {status.progress.phase} after {format_duration(last.preparation_s + job_s)}: "
-        f"{format_duration(last.preparation_s)} for preparing the input and for earlier jobs, "
+        f"{format_duration(last.preparation_s)} for input preparation and upstream jobs, "
         f"{format_duration(job_s)} for this job"
     )
     hints = _suggest_broadcasts(status.progress.stages)
@@ -166,10 +171,10 @@ def _describe_operation(operation: plan.ItemOperation) -> str:
     count_calls = partial(format_count, noun="call")
     rate = "1 call" if policy.rate_per_s == 1 else f"{policy.rate_per_s or 0:g} calls"
     limits = [f"{count_calls(policy.concurrency)} in flight"] if policy.concurrency else []
-    limits += [f"{rate} a second"] if policy.rate_per_s else []
-    limits += [f"{count_calls(policy.retry.attempts)} for an item"] if policy.retry else []
-    limits += [] if policy.calls_max is None else [f"{count_calls(policy.calls_max)} in all"]
-    once = ", once for equal items" if policy.dedupe else ""
+    limits += [f"{rate} per second"] if policy.rate_per_s else []
+    limits += [f"{count_calls(policy.retry.attempts)} per item"] if policy.retry else []
+    limits += [] if policy.calls_max is None else [f"{count_calls(policy.calls_max)} in total"]
+    once = ", once per distinct item" if policy.dedupe else ""
     limit_text = f", with at most {' and '.join(limits)}" if limits else ""
     return f"{_name(operation)}{once}{limit_text}"
 
@@ -181,12 +186,12 @@ def _name(part: plan.ItemOperation | plan.StageOutput) -> str:
 
 def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
     if _name(output) == steps.HELPER:
-        return "put the items in a fixed order, for their random numbers"
+        return "order the items, to make random numbers reproducible"
     if isinstance(output, plan.StorePairs):
-        return f"store with the keys of {_name(output)}"
+        return f"store the items by key for {_name(output)}"
     if isinstance(output, plan.StoreBest):
         return (
-            f"store the best {format_count(output.count, 'item')} of each task, for {_name(output)}"
+            f"store the top {format_count(output.count, 'item')} of each task, for {_name(output)}"
         )
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         return f"store the first {format_count(output.limit, 'item')} of each task"

@@ -54,13 +54,13 @@ def find_job_reason(job: Job, progress: Progress) -> Reason | None:
         )
     if reducers_depend_on_boundaries(job.reduce, job.combine):
         return Reason(
-            "the result of your combiner can depend on where tasks end",
+            "the result of your combiner can depend on task boundaries",
             f"Use a plain reduce function without a combiner, and {PASS_OPTION} to startup()",
         )
     if job.options.divide_by_time:
         return None
     return Reason(
-        "startup() keeps its tasks the same in every run",
+        "startup() uses the same task boundaries in every run",
         f"If your functions keep no state between records, {PASS_OPTION} to startup()",
     )
 

@@ -133,8 +133,8 @@ def print_stored_output_notice(session: Session, job_id: str) -> None:
 
         session.notices.add("kept lines")
         print_notice(
-            "your functions have printed lines, which stay on the nodes. To see "
-            f"them: map-reduce logs {short_id(job_id)}{session.flags}"
+            "the printed output of your functions is stored on the nodes. To see it: map-reduce "
+            f"logs {short_id(job_id)}{session.flags}"
         )
 
 
@@ -191,7 +191,7 @@ class LiveOutput:
                     except (OSError, ValueError) as error:
                         # The stream is closed, or is a pipe without a reader.
                         self._broken.append(stream)
-                        log.info("the output of tasks is no longer shown: %s", error)
+                        log.info("stopped streaming task output: %s", error)
                         raise
 
     def _write(self, stream: TextIO, job_id: str, lines: Sequence[WrittenLine]) -> None:

@@ -57,7 +57,11 @@ class DiskManifest:
         except (BlockingIOError, FileNotFoundError):
             is_held = False
         except OSError as error:
-            log.info("%s has no lock, as on some network file systems: %s", self._path, error)
+            log.info(
+                "cannot lock %s; some network file systems do not support locks: %s",
+                self._path,
+                error,
+            )
             is_held = True
         if not is_held:
             self.close()

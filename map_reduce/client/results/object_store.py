@@ -172,7 +172,11 @@ class StoreDestination(SaveLocation):
                 )
         except Exception as error:  # noqa: BLE001
             # The results are valid without the marker file.
-            log.info("no later save can overwrite %s: %s", self, self._describe(error))
+            log.info(
+                "cannot mark %s as saved output, so later saves cannot overwrite it: %s",
+                self,
+                self._describe(error),
+            )
 
     def _key(self, name: str) -> str:
         return f"{self._path}/{name}"
@@ -293,7 +297,8 @@ class StoreFile(StoreDestination):
         if overwrites and not self._is_s3:
             raise OutputError(
                 f"{self} cannot be overwritten as a single file, because only local disks and S3 "
-                "keep the mark of an earlier save; omit either single_file=True or mode='overwrite'"
+                "keep the marker of an earlier save; omit either single_file=True or "
+                "mode='overwrite'"
             )
 
     def check(self) -> None:

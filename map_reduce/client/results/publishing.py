@@ -45,8 +45,8 @@ PART = re.compile(
 """Matches the relative path of a saved part file. Other programs use such names too."""
 
 UNMARKED = (
-    "it lacks the mark that save leaves: a version before 0.4.0 or another program wrote it, or it "
-    "was changed or copied since then"
+    "it is not marked as the output of save(): a version before 0.4.0 or another program wrote "
+    "it, or it was changed or copied since then"
 )
 """Explanation, for error messages, of why a file without a save marker is not replaced."""
 
@@ -158,7 +158,8 @@ class SaveLocation(Destination):
             while not self._manifest.acquire():
                 if self._mode != "append" or time.monotonic() > until_s:
                     raise OutputError(
-                        f"results are already being saved in {self}; save again when that has ended"
+                        f"results are already being saved in {self}; try again when that save has "
+                        "finished"
                     )
                 log.info("waiting for another save in %s", self)
                 time.sleep(0.2)
@@ -231,8 +232,8 @@ class SaveLocation(Destination):
         if names and (name := self._find_unmarked(names)):
             raise OutputError(
                 f"{self} contains {name}, which was not replaced because {UNMARKED}. Nothing was "
-                "deleted. If you do not need its files, delete the folder once: what save writes "
-                "there afterwards can be overwritten. Or choose another folder"
+                "deleted. If you do not need its files, delete the folder once: files that are "
+                "saved there afterwards can be overwritten. Or choose another folder"
             )
 
     @contextlib.contextmanager

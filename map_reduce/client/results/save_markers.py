@@ -51,7 +51,11 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
             replace_file(new, marker_path)
         except OSError as error:
             # The results are valid without the marker file.
-            log.info("no later save can overwrite %s: %s", target, error)
+            log.info(
+                "cannot mark %s as saved output, so later saves cannot overwrite it: %s",
+                target,
+                error,
+            )
 
 
 def find_unmarked(target: Path, paths: Iterable[Path]) -> Path | None:

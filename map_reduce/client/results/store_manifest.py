@@ -33,7 +33,7 @@ All releases ignore files with such a name.
 """
 
 _LOST = (
-    "another save has taken the folder over, because this one was silent for too long or the store "
+    "another save has taken the folder over, because this save's lock expired or the store "
     "has no conditional writes"
 )
 
@@ -155,4 +155,4 @@ class StoreManifest:
                     "pipe_file", f"{self._folder}/{HEARTBEAT}", os.urandom(8)
                 ).wait()
             except Exception as error:  # noqa: BLE001  the next heartbeat might succeed
-                log.info("a heartbeat of a save has failed: %s", type(error).__name__)
+                log.info("cannot renew the lock on the output folder: %s", type(error).__name__)

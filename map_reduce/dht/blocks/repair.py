@@ -227,7 +227,7 @@ class BlockRepair:
                 log.warning(text)
             if report.repair_pass is not None and report.repair_pass.problems:
                 log.info(
-                    "restoring copies failed and will be tried again: %s",
+                    "re-replication failed and will be retried: %s",
                     "; ".join(report.repair_pass.problems[:5]),
                 )
         return report

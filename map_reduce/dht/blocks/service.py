@@ -210,7 +210,7 @@ class RingBlocks:
     def _pause_or_raise(self, error: Unreachable, deadline_s: float) -> None:
         if time.monotonic() >= deadline_s or self._closing.wait(STORE_RETRY_S):
             raise error
-        log.info("storing a block failed and will be tried again: %s", error)
+        log.info("storing a block failed and will be retried: %s", error)
 
     def try_get_many(self, refs: Sequence[BlockRef]) -> dict[BlockRef, bytes]:
         """Download blocks to a client in one round trip, and return those that were received.

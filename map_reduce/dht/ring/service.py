@@ -116,7 +116,7 @@ class RingService:
                     timeout_s = max(timeout_s, min(2 * timeout_s, HANDSHAKE_TIMEOUT_S))
                 if self._clock.now_s() - started_s > limit_s or self._closing.is_set():
                     raise
-                log.info("not joined yet: %s", error)
+                log.info("cannot join the ring yet: %s", error)
             self._closing.wait(JOIN_RETRY_S)
 
     def leave(self) -> None:

@@ -164,7 +164,7 @@ class CallResultLookup:
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  user classes can raise anything
-                log.info("a stored answer cannot be used: %r", error)
+                log.info("cannot use a cached call result: %r", error)
             key = replace(key, rejected=(*key.rejected, stored.id))
             [stored] = self._find([key])
         return None

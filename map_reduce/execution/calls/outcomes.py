@@ -145,7 +145,7 @@ class RecordCall:
         try:
             outcome = pickle.loads(row.pickled)
         except Exception as error:  # noqa: BLE001  user classes can raise anything
-            log.info("the stored outcome of a call does not unpickle: %r", error)
+            log.info("cannot unpickle a stored call result: %r", error)
             return False
         self.result, self.error = (None, outcome) if row.has_failed else (outcome, None)
         self.counters = row.counters

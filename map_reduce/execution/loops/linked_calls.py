@@ -50,7 +50,7 @@ def read_item(fed: ReceivedItem, loop: LoopFunction) -> Any:
     except MemoryError:
         raise
     except Exception as error:  # noqa: BLE001  user classes can raise anything
-        log.info("item %d keeps the form in which it has arrived: %r", fed.number, error)
+        log.info("cannot serialize item %d again; using its original bytes: %r", fed.number, error)
         return fed.read().values[0]
 
 

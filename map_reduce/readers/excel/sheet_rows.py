@@ -132,7 +132,7 @@ class _SheetText(ConvertedText):
             (number, self._names), *sample = sample[titles:]
             self.columns = _name_columns(self._names, sample)
             if titles:
-                self.findings.append(f"names in row {number + 1}, below a title (skip_lines=)")
+                self.findings.append(f"a header in row {number + 1}, below a title (skip_lines=)")
         self._sample = sample
         self._rows = chain(sample, filled)
 

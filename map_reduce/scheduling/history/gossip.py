@@ -56,7 +56,7 @@ class HistoryGossip:
                 fetch_missed(peer, cursor, self._history.has_final_outcome), self._peers.ask
             )
         except ClusterError as error:
-            log.info("%s did not send its past jobs: %s", peer.address, error)
+            log.info("%s did not send its job history: %s", peer.address, error)
             return
         self._history.add(news.lines)
         self._cursors[peer] = news.cursor

@@ -564,7 +564,7 @@ class JobMaster:
         """Find out which members of the record are unresponsive. Log only the first failure."""
         assert self.state.journal is not None
         if not self._is_waiting:
-            log.info("job %s waits for its record: %s", self.job_id, error)
+            log.info("job %s is waiting for its stored state: %s", self.job_id, error)
         silent = yield from self.state.journal.find_unresponsive_members()
         with self._lock:
             self._is_waiting, self.state.waiting_for = True, silent

@@ -260,7 +260,9 @@ class MasterRegistry:
             elif job.ended_s is None:
                 continue
             elif now_s > self._retention.expires_s(job.result_ttl_s, job.final_phase, job.ended_s):
-                log.info("results of job %s were kept for %.0f s", job.job_id, now_s - job.ended_s)
+                log.info(
+                    "the results of job %s expired after %.0f s", job.job_id, now_s - job.ended_s
+                )
                 self._forget(job.job_id)
 
     def close(self) -> None:

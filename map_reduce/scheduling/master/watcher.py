@@ -363,7 +363,7 @@ class Watcher:
         elif step is WatchStep.TAKE:
             master = job.watch.lease.master
             epoch = job.watch.lease.epoch
-            log.info("job %s: its master %s does not answer, epoch %d", job_id, master, epoch)
+            log.info("job %s: its master %s is not responding (epoch %d)", job_id, master, epoch)
             self._take_over(job_id, job.spec, job.watch.lease)
 
     def _check_ended(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
@@ -429,7 +429,7 @@ class Watcher:
             yield from call(job_id, job, birth)
         except MapReduceError as error:
             if not job.failed:
-                log.info("job %s cannot be watched at the moment: %s", job_id, error)
+                log.info("job %s cannot be monitored at the moment: %s", job_id, error)
             failed = True
             silent: tuple[Address, ...] = ()
             if job.birth is not None:

@@ -174,7 +174,7 @@ class MasterReporter:
             self._driver.start(ThreadGroup.STORERS, as_steps(ended))
         else:
             # For example, a master that has restarted or been superseded responds with NoJob.
-            log.info("%s could not be reported yet: %s", attempt, answer)
+            log.info("cannot report %s to its master yet: %s", attempt, answer)
 
     def announce_free_capacity(self, *, again: bool = False) -> None:
         """Notify masters that this node has free capacity again, after it rejected their orders.

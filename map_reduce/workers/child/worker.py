@@ -393,7 +393,7 @@ class WorkerProcess:
         if self._functions is None:
             return "the functions of its job could not be loaded"
         if HEALTH.is_broken:
-            return "an error can have broken one of its connections or devices"
+            return "an error may have broken one of its connections or devices"
         if isinstance(outcome, MapOutput | ReduceOutput) and outcome.unconfirmed is not None:
             outcome = outcome.unconfirmed.failed
         if (
@@ -407,7 +407,7 @@ class WorkerProcess:
                 "new process"
             )
         if isinstance(outcome, Sampled) and outcome.cut_short:
-            return "a record of a sample was interrupted in it"
+            return "it was interrupted while processing a sample"
         return ""
 
     def _run_watcher(self) -> None:

@@ -686,7 +686,7 @@ class Slot:
         """Retire the worker if it must not be reused after this attempt."""
         assert self._worker is not None
         if last.recycle:
-            log.info("worker process %d is replaced: %s", self._worker.pid, last.recycle)
+            log.info("replacing worker process %d: %s", self._worker.pid, last.recycle)
         is_worn_out = self._has_reached_attempt_limit(self._worker) or self._worker.output.is_long
         if last.recycle or is_worn_out or task.is_last:
             with self._lock:

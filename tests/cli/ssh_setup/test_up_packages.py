@@ -179,7 +179,7 @@ def test_package_scope_selects_which_packages_are_sent(laptop):
     laptop.install("unused")
     laptop.install("fsspec", "aiohttp; extra == 'http'")
     assert laptop.send("none") == (set(), "")
-    assert laptop.send("extras") == ({"openpyxl", "xml"}, "the nodes get the extras excel")
+    assert laptop.send("extras") == ({"openpyxl", "xml"}, "sending the extras excel")
     assert laptop.send("all")[0] == {"openpyxl", "xml", "unused", "fsspec"}
 
 
@@ -220,7 +220,7 @@ def test_unsendable_packages_are_reported_and_others_are_sent(laptop, tmp_path, 
     assert "not sent: apple 1 has no files here that the hosts can use, and pip found no" in notes
     assert "not sent: linked 1 is from conda, and pip found no wheel" in notes
     (tmp_path / "pyarrow-1-py3-none-any.whl").unlink()
-    assert laptop.send("extras") == ({"pyarrow"}, "the nodes get the extras parquet")
+    assert laptop.send("extras") == ({"pyarrow"}, "sending the extras parquet")
 
 
 @pytest.mark.slow

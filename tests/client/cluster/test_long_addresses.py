@@ -52,4 +52,4 @@ def test_ring_table_stays_aligned_with_long_addresses() -> None:
 
 def test_long_address_of_unresponsive_node_is_followed_by_a_space() -> None:
     text = status_text(ClusterStatus("c", (NODES[SHORT],), (POD,)))
-    assert f"{POD}  does not answer" in text
+    assert f"{POD}  unreachable" in text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 from dataclasses import replace
 from typing import Any
@@ -61,14 +62,14 @@ def list_findings(
 def test_healthy_ring_has_no_findings() -> None:
     assert list_findings(WELL, complete=True) == []
     assert exit_status([]) == 0
-    assert format_ring_report(WELL).endswith("the ring is ideal")
+    assert format_ring_report(WELL).endswith("the ring is consistent")
 
 
 def test_ring_with_missing_node_is_not_reported_as_ideal() -> None:
     text = format_ring_report(WELL, ClusterHealth.of_ring(WELL, 3))
-    assert "ideal" not in text
-    assert text.startswith("problem with nodes (status 6): 2 of 3 nodes are in the ring\n  to do:")
-    assert "a ring of 2, NOT WHOLE" in text
+    assert "consistent" not in text
+    assert text.startswith("problem with nodes (status 6): 2 of 3 nodes are in the ring\n  fix:")
+    assert "2 nodes, degraded" in text
 
 
 def test_text_report_omits_rule_numbers() -> None:
@@ -193,6 +194,16 @@ def test_health_check_reports_jobs_waiting_for_lost_records(
 def test_invalid_wait_time_or_node_count_is_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"--(wait|nodes) must be .*, got (-1|nan|0)$"):
         ring(None, None, **wrong)
+
+
+def test_ping_json_keeps_its_wording_for_an_unreachable_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(contact, "CONNECT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(commands, "PING_S_MAX", 0.2)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        text, _ = ping(f"127.0.0.1:{frozen.getsockname()[1]}", None, as_json=True)
+    assert json.loads(text)["problems"][0]["text"].startswith("no node answers: ")
 
 
 def test_ping_times_out_on_frozen_node(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -110,7 +110,7 @@ def test_job_page_updates_until_job_finishes(browser: Any, script: Any, tmp_path
         fits(page)
         pipe.write_text(EVIL)
         page.locator(".state.done").wait_for()
-        page.get_by_text("Time line").wait_for()
+        page.get_by_text("Timeline").wait_for()
         assert page.locator("main img").count() == 0
         fits(page)
         page.reload()
@@ -182,7 +182,7 @@ def test_script_job_page_shows_printed_output_and_profile(browser: Any, script: 
             page.get_by_role("heading", name="Jobs").wait_for()
             job = script.startup([EVIL], named, total, name="busy", options=Options(profile=True))
             page.get_by_role("link", name="busy").click()
-            page.get_by_text("What its tasks print").click()
+            page.get_by_text("Task output").click()
             page.locator(".prints", has_text=EVIL).wait_for()
             page.locator("svg g", has_text=EVIL).first.wait_for()
             assert page.locator("main img").count() == 0
@@ -217,7 +217,7 @@ def test_two_runs_can_be_compared_after_their_results_are_released(
     for job in jobs:
         job.result()
     with opened(browser, f"{script.dashboard()}/job/{jobs[0].id}") as page:
-        page.get_by_role("link", name="side by side").click()
+        page.get_by_role("link", name="compare").click()
         page.locator(".stack .state.done").nth(1).wait_for()
         assert page.get_by_role("heading", name="twice").count() == 2
         fits(page)
@@ -235,7 +235,7 @@ def test_login_link_works_in_only_one_browser(browser: Any, script: Any) -> None
     context.set_default_timeout(WAIT_MS)
     page = context.new_page()
     page.goto(link)
-    page.get_by_text("This page needs a link").wait_for()
+    page.get_by_text("Access link required").wait_for()
     context.close()
 
 
@@ -304,7 +304,7 @@ def test_every_view_shows_cluster_problems_and_marks_stale_data(browser: Any, sc
             page.goto(f"{shown.address}#/{view}")
             page.locator(mark, has_text="b.example:9000").wait_for()
             assert re.match(r"2 of 3 nodes.*since.*2001", page.locator("#health").inner_text())
-            assert page.get_by_text("All is well").count() == 0
+            assert page.get_by_text("The cluster is healthy").count() == 0
         page.locator(".jobs").first.wait_for()
         source.is_down = True
         page.locator(".stale #problem", has_text="as of").wait_for()
@@ -353,7 +353,7 @@ def test_large_ring_page_is_searchable_and_has_bounded_element_count(browser: An
             circle = page.locator(".over-all")
             middle = circle.bounding_box()["height"] / 2
             circle.hover(position={"x": 20, "y": middle})
-            assert ":9000: not asked yet" in page.locator("#tip").inner_text()
+            assert ":9000: not queried yet" in page.locator("#tip").inner_text()
             fits(page)
     finally:
         shown.close()
@@ -366,7 +366,7 @@ def test_ring_page_updates_when_node_dies(browser: Any) -> None:
         ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,
         opened(browser, f"{server.dashboard()}/ring") as page,
     ):
-        page.get_by_text("All is well").wait_for()
+        page.get_by_text("The cluster is healthy").wait_for()
         assert page.locator(".node").count() == 4
         page.locator(".node").nth(1).press("Enter")
         page.get_by_role("cell", name="% of the data").wait_for()

@@ -144,7 +144,7 @@ def test_loops_that_need_jobs_run_in_windows_and_cannot_read_in_a_thread(fakes, 
     assert set_up(fakes, [1]) is not None
     for arguments, message in [
         ({"options": CACHED}, "the cache but no call limits.* add a limit"),
-        ({"function": abs}, "a ready-made map.* your own function"),
+        ({"function": abs}, "a built-in map.* your own function"),
         ({"retry": 1, "default": 0}, "call limits on Dask.* use a map-reduce cluster"),
     ]:
         assert set_up(fakes, [1, 2], **arguments) is None

@@ -24,7 +24,7 @@ def test_loop_over_unsized_input_shows_no_completion_percentage(server):
     next(results)
     (job,) = server.jobs()
     assert job.fraction == 0
-    assert format_percent_done(job.fraction, job.remaining_s, job.stages) == "open for more items"
+    assert format_percent_done(job.fraction, job.remaining_s, job.stages) == "accepting more items"
     results.close()
 
 

@@ -67,7 +67,7 @@ def test_changing_fused_steps_invalidates_cached_stage(sales, monkeypatch):
     monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
     counts = sales().count_by("shop")
     doubled = counts.map(lambda pair: ("all", 2 * pair[1]))
-    assert "in its reduce tasks" in doubled.explain()
+    assert "fused into the reduce tasks" in doubled.explain()
     assert doubled.count() == 3
     assert doubled.collect() == [("all", 8)] * 3
     assert doubled.reduce_by_key(reducers.sum).collect() == [("all", 24)]
@@ -78,7 +78,7 @@ def test_changing_fused_steps_invalidates_cached_stage(sales, monkeypatch):
 def test_costly_step_stays_cached_when_later_steps_use_other_columns(sales, calls):
     ask = calls.wrap("ask")
     rows = sales().filter(lambda row: ask(row["id"]) == 1).sort("id")
-    assert "all columns, for the cache, since filter(" in rows.select("price").explain()
+    assert "all columns, needed by the cache, since filter(" in rows.select("price").explain()
     assert rows.select("price").collect() == [{"price": 10}]
     assert rows.select("note").collect() == [{"note": "n1"}]
     assert calls.count("ask") == len(ROWS)
@@ -101,14 +101,14 @@ def test_cheap_steps_reuse_stages_cached_by_stable_plan(sales, calls):
 
 def test_cache_version_disables_column_pruning_of_stored_rows(sales):
     rows = sales(Options(cache=Cache(version="1"))).sort("id").select("price")
-    assert "all columns, for the version" in rows.explain()
+    assert "all columns, needed by the version" in rows.explain()
 
 
 def test_costly_step_reads_all_columns_even_if_pruned_stages_are_cached(sales):
     rows = sales().sort("price")
     rows.select("id").collect()
     searched = rows.filter(lambda row: any(row["id"] == one for one in (1, 2))).sort("id")
-    assert "all columns, for the cache, since filter(" in searched.select("id").explain()
+    assert "all columns, needed by the cache, since filter(" in searched.select("id").explain()
 
 
 def test_second_job_on_sorted_handle_reuses_cached_calls(server, sales, calls):

@@ -41,11 +41,11 @@ def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
     steps = read([1]).map(ask, concurrency=5, rate="600/min").map_batches(ask, 4, retry=2)
     text = steps.explain()
     assert (
-        "read stage 1\n    map(noted), with at most 5 calls in flight and 10 calls a second\n"
+        "read stage 1\n    map(noted), with at most 5 calls in flight and 10 calls per second\n"
         in text
     )
     assert "read stage 2\n    batches of 4\n" in text
-    assert "read stage 3\n    map_batches(noted), with at most 2 calls for an item\n" in text
+    assert "read stage 3\n    map_batches(noted), with at most 2 calls per item\n" in text
     assert "map(noted)" in repr(steps)
     assert calls.count("ask") == 0
 
@@ -146,7 +146,7 @@ def test_invalid_call_limits_are_rejected_when_step_is_defined(read):
     for write, kind, message in [
         (lambda: items.map(str, concurrency=0), ConfigError, "at least 1"),
         (lambda: items.filter(str, rate=10), ConfigError, "600/min"),
-        (lambda: items.flat_map(maps.words, retry=Retry()), ConfigError, "ready-made"),
+        (lambda: items.flat_map(maps.words, retry=Retry()), ConfigError, "built-in"),
         (lambda: items.reduce_by_key(double), FunctionError, "only map, flat_map"),
         (lambda: read([1], options=Options(rate="1/s")), ConfigError, r"map\(function, rate='1/s'"),
     ]:

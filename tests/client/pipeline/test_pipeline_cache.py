@@ -284,7 +284,7 @@ def test_iterator_is_cached_by_its_items_and_explain_does_not_consume_it(read, c
     def numbers():
         return read(iter(range(20)), options=CACHE).map(calls.wrap("negate", lambda n: -n))
 
-    assert "only a run can tell" in numbers().explain()
+    assert "unknown until the pipeline runs" in numbers().explain()
     assert run(calls, numbers().count) == (20, {"negate": 20})
     assert run(calls, numbers().count) == (20, {})
 

@@ -62,9 +62,9 @@ def price(row):
 def test_explain_shows_which_columns_are_read(sales, shops):
     cheap = sales.filter(lambda row: price(row) < 9)
     assert notes(cheap.count_by("city")) == ["2 of 5 columns: city, Unit Price"]
-    assert notes(cheap) == ["all columns, for collect()"]
-    assert notes(cheap.map(len)) == ["all columns, for map(len)"]
-    assert notes(cheap.persist().select("id")) == ["all columns, for persist()"]
+    assert notes(cheap) == ["all columns, needed by collect()"]
+    assert notes(cheap.map(len)) == ["all columns, needed by map(len)"]
+    assert notes(cheap.persist().select("id")) == ["all columns, needed by persist()"]
     assert notes(sales.join(shops, on="id").map(lambda pair: pair[1]["size"])) == [
         "1 of 5 columns: id",
         "2 of 4 columns: id, size",
@@ -169,7 +169,7 @@ def test_dict_union_is_pruned_only_if_result_is_unaffected(read, sales, shops):
     united = sales.join(others, left_on="id", right_on=lambda _: 1).map(lambda p: p[0] | p[1])
     assert united.map(lambda row: row["n"]).collect() == [5] * 5
     copies = sales.map(lambda row: {**row, "x": 1})
-    assert notes(copies) == ["all columns, for collect()"]
+    assert notes(copies) == ["all columns, needed by collect()"]
     assert notes(copies.select("id")) == ["1 of 5 columns: id"]
     assert " of " not in notes(copies.map(price, dedupe=True))[0]
 
@@ -194,7 +194,7 @@ def test_misspelled_column_error_also_considers_pruned_columns(sales, shops):
 
 
 SKIP = Options(on_bad_record="skip")
-STORED = "all columns, for on_bad_record: the rows are stored, and a bad one is shown whole"
+STORED = "all columns, needed by on_bad_record, which reports bad rows in full"
 
 
 @pytest.mark.long

@@ -107,7 +107,7 @@ def test_an_error_names_its_step_and_item(read):
 def test_explain_shows_steps_fused_into_reduce_tasks(read):
     lines = read(["ab"]).distinct().map(str.upper).count_by().explain().splitlines()
     assert [line.strip() for line in lines if "upper" in line] == [
-        "in its reduce tasks, unless slow: map(upper)"
+        "fused into the reduce tasks, unless slow: map(upper)"
     ]
 
 

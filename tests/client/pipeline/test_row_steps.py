@@ -281,7 +281,7 @@ def test_mixed_direction_sort_uses_one_shuffle_and_reports_original_keys(read):
     rows = read([{"a": 1, "b": "9"}, {"a": 1, "b": "100"}])
     ordered = rows.sort(["a", "b"], reverse=[False, True])
     assert ordered.explain().count("shuffle") == 1
-    assert "store the best 1 item of" in ordered.limit(1).explain()
+    assert "store the top 1 item of" in ordered.limit(1).explain()
     with pytest.warns(MapReduceWarning, match="""'9' ranks above '100'.*"b": int"""):
         assert [row["b"] for row in ordered.collect()] == ["9", "100"]
     with pytest.raises(BadKeyError, match=r"\('x', 1\)"):

@@ -297,7 +297,9 @@ def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
         server.read([0]).map(lambda n: 1 / n).save(path, single_file=True, mode="overwrite")
     assert path.read_text() == "second\n"
     path.write_text("mine")
-    with pytest.raises(OutputError, match=r"lacks the mark that save leaves: .* changed or copied"):
+    with pytest.raises(
+        OutputError, match=r"not marked as the output of save\(\): .* changed or copied"
+    ):
         server.read(["third"]).save(path, single_file=True, mode="overwrite")
 
 

@@ -83,7 +83,7 @@ def test_single_file_is_overwritten_only_if_written_by_save(s3, server):
         assert server.read([text]).save(address, **how) == [address]
     assert s3.files.cat("books/single/*") == {"books/single/a.txt": b"second\n"}
     s3.put("single/a.txt", b"mine")
-    with pytest.raises(OutputError, match="lacks the mark that save leaves"):
+    with pytest.raises(OutputError, match="not marked as the output of save"):
         server.read(["third"]).save(address, **how)
 
 

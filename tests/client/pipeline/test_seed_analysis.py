@@ -62,7 +62,7 @@ def total(rows, source, reducer=reducers.sum, by="k"):
 
 def sorts_by_places(pipeline):
     """Return the number of sorts that the seed adds to the plan."""
-    return pipeline.explain().count("in a fixed order") // 2
+    return pipeline.explain().count("order the items") // 2
 
 
 SUMS = {

@@ -213,4 +213,4 @@ def test_duration_of_last_run_includes_generators_and_earlier_jobs(read, monkeyp
     if persists:
         pipeline = pipeline.persist().map(abs)
     assert pipeline.collect() == [1]
-    assert f": {format_duration(12)} for preparing the input" in pipeline.explain()
+    assert f": {format_duration(12)} for input preparation" in pipeline.explain()

@@ -92,7 +92,7 @@ def test_idle_warning_is_disabled_if_user_chose_the_limit(options, inline, is_wa
 @pytest.mark.parametrize(
     ("combine", "by_time", "tasks", "expected"),
     [
-        (None, False, 2, "same in every run"),
+        (None, False, 2, "same task boundaries in every run"),
         (None, True, 2, None),
         (max, True, 2, "your combiner"),
         (None, True, 1, "input order"),

@@ -74,7 +74,7 @@ def test_ring_report_is_accurate_after_kill_pause_restart_and_leave():
         cluster.await_report(lambda report: report.census.cut_off() != (), "one is cut off", 60)
         broken = ring_command(cluster)
         assert broken.returncode == 1
-        assert "NOT WHOLE" in broken.stdout
+        assert "degraded" in broken.stdout
         assert "does not answer" in broken.stdout
         assert f"{third.address} is cut off" in broken.stdout
         told = json.loads(ring_command(cluster, "--json").stdout)

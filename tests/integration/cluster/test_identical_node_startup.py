@@ -85,7 +85,7 @@ class Alike:
     def await_ring_of(self, count: int) -> None:
         done = self.call("use", *self.addresses, "--nodes", str(count))
         assert done.returncode == 0, done.stderr
-        assert f"finds the ring of {count}" in done.stdout
+        assert f"uses this cluster of {count}" in done.stdout
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_nodes_started_with_same_command_form_one_ring_that_survives_restart(
     alike.await_ring_of(3)
     pinged = alike.call("ping", "--address", alike.addresses[1])
     assert pinged.returncode == 0, pinged.stderr
-    assert "is in its ring, with 2 successors" in pinged.stdout
+    assert "is a ring member, with 2 successors" in pinged.stdout
     assert '"cluster_id": "alike"' in alike.call("status", "--json").stdout
     with ServerInterface(alike.addresses[0], quiet=True) as server:
         job = server.startup(
@@ -122,7 +122,7 @@ def test_nodes_started_with_same_command_form_one_ring_that_survives_restart(
 
     forgotten = alike.call("use", "--forget")
     assert "forgot cluster alike" in forgotten.stdout
-    assert "no cluster is known" in alike.call("status").stderr
+    assert "no cluster is configured" in alike.call("status").stderr
 
 
 def test_restarted_node_rejoins_its_ring_regardless_of_join_address(

@@ -157,5 +157,5 @@ def test_unresponsive_members_count_as_lost_after_leaving_ring(
 def test_submission_times_out_if_nodes_are_unresponsive_but_not_lost(
     answers: dict[Replica, Replica | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(ClusterError, match=r"did not begin within .* node:1, node:2, node:3"):
+    with pytest.raises(ClusterError, match=r"did not start within .* node:1, node:2, node:3"):
         seen(answers, HERE, monkeypatch)

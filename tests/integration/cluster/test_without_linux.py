@@ -58,7 +58,7 @@ def test_job_runs_embedded_and_on_cluster_without_linux_features(tmp_path: Path)
     call(tmp_path, *command, "cluster", "--nodes", "2", "--detach")
     try:
         assert json.loads(call(tmp_path, "program.py")) == ANSWER
-        assert "the ring is ideal" in call(tmp_path, *command, "ring")
+        assert "the ring is consistent" in call(tmp_path, *command, "ring")
         assert "no problems" in call(tmp_path, *command, "doctor")
     finally:
         assert call(tmp_path, *command, "stop") == "stopped 2 nodes\n"

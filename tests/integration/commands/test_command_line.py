@@ -141,7 +141,7 @@ def test_user_errors_are_reported_in_one_line(folder, arguments, says):
     assert says in lines[-1]
     assert lines[-1].startswith("map-reduce: ")
     assert "Traceback" not in done.stderr
-    assert len(lines) == (2 if "no cluster, so" in lines[0] else 1)
+    assert len(lines) == (2 if "running locally" in lines[0] else 1)
 
 
 def test_detached_cluster_starts_runs_job_and_stops(folder, capsys):
@@ -185,7 +185,7 @@ def test_stale_cluster_file_does_not_prevent_run(folder):
         done = call("run", "text.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total",
                     folder=folder)  # fmt: skip
         assert done.returncode == 0
-        assert "none of its nodes answers" in done.stderr
+        assert "an unreachable cluster" in done.stderr
     finally:
         os.unlink(path)
 

@@ -62,7 +62,7 @@ def test_embedded_jobs_are_listed_in_history_afterwards(
         assert [job.phase for job in server.history()] == ["failed", "done"]
         record = server.record(failed.id[:20])
         assert isinstance(record.error, ValueError)
-        with pytest.raises(JobLostError, match="no job is known"):
+        with pytest.raises(JobLostError, match="no job matches"):
             server.record("0" * 64)
         with pytest.raises(ConfigError, match="specify a job by its id"):
             server.record("")
@@ -70,7 +70,7 @@ def test_embedded_jobs_are_listed_in_history_afterwards(
     capsys.readouterr()
     assert main(["jobs"]) == main(["show", done.id[:20]]) == main(["show", failed.id[:20]]) == 0
     output = capsys.readouterr().out
-    assert "jobs ran inside scripts" in output
+    assert "jobs ran locally" in output
     # Counter increments from bad records are discarded.
     assert "lines 1" in output
     assert "skipped    1 record or key" in output
@@ -78,7 +78,7 @@ def test_embedded_jobs_are_listed_in_history_afterwards(
     assert f"in a debugger: map-reduce replay {failed.id[:8]} --pdb" in output
     assert output.replace("\n", "").isprintable()
     assert main(["logs", failed.id[:20]]) == 0
-    assert "ran inside a script" in capsys.readouterr().err
+    assert "ran locally" in capsys.readouterr().err
     assert main(["jobs", "--scripts", "--json"]) == main(["show", "--json", done.id]) == 0
     list_jobs, _, shown = capsys.readouterr().out.partition("\n]\n")
     assert [job["kept"] for job in json.loads(list_jobs + "]")] == [False, False]
@@ -157,5 +157,5 @@ def test_old_nodes_without_history_support_are_tolerated(
 
     monkeypatch.setattr(ring.access.peers, "request", request)
     assert all_jobs(ring.access) == []
-    with pytest.raises(JobLostError, match="no job is known"):
+    with pytest.raises(JobLostError, match="no job matches"):
         find_cluster_record(ring.access, "0" * 64)

@@ -102,12 +102,12 @@ def test_fetch_release_and_cancel_accept_id_prefix(
         assert command("fetch", beginning) == "a\t1\nb\t2\n"
     command("fetch", beginning, "--output", tmp_path / "out", "--format", "csv")
     assert (tmp_path / "out" / "part-00000.csv").read_text() == "a,1\nb,2\n"
-    assert "had already ended: it is done" in command("cancel", beginning)
+    assert "is no longer running: its state is done" in command("cancel", beginning)
     assert server.attach(beginning).id == job.id
     assert "was released" in command("release", beginning)
     forgotten(server, job.id)
-    assert "has no job" in command("release", beginning, status=1)
-    with pytest.raises(JobLostError, match="has no job"):
+    assert "no job on the cluster matches" in command("release", beginning, status=1)
+    with pytest.raises(JobLostError, match="no job on the cluster matches"):
         server.attach(beginning)
 
 
@@ -225,7 +225,7 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
     (problem,) = told["problems"]
     expected = {"word": "nodes", "node": "", "text": "3 of 4 nodes are in the ring", "status": 6}
     assert problem.items() >= expected.items()
-    assert "complete with 3 nodes" in command("ring", "--accept")
+    assert "cluster size is now 3 nodes" in command("ring", "--accept")
     assert json.loads(command("ping", "--json")) == {
         "address": address,
         "healthy": True,
@@ -233,16 +233,14 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
         "problems": [],
         "seen_at_s": pytest.approx(time.time(), abs=WAIT_S),
     }
-    assert command("ping", "--alive") == f"{address} answers\n"
+    assert command("ping", "--alive") == f"{address} is reachable\n"
 
 
 @pytest.mark.parametrize("compiled", [None, object()])
 def test_doctor_reports_missing_c_extension(monkeypatch, compiled):
     native = SimpleNamespace(compiled=compiled, IS_FREE_THREADED=False)
     monkeypatch.setattr(doctor, "native", native)
-    told = [
-        line for line in doctor._check_machine(None) if "without the compiled part" in line.text
-    ]
+    told = [line for line in doctor._check_machine(None) if "without the C extension" in line.text]
     assert [line.status for line in told] == ([0] if compiled is None else [])
 
 
@@ -253,7 +251,7 @@ def test_doctor_reports_problems_with_suggested_fixes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     well = command("doctor")
-    assert "3 nodes answer" in well
+    assert "3 nodes are reachable" in well
     assert well.endswith("no problems\n")
     monkeypatch.setenv("MR_HOST", "192.0.2.1")
     monkeypatch.setenv("MR_DATA_FOLDER", str(tmp_path))
@@ -266,7 +264,7 @@ def test_doctor_reports_problems_with_suggested_fixes(
     assert f"chmod o-w {tmp_path}" in output
     assert "map-reduce certs issue NAME --host 192.0.2.1" in output
     assert "map-reduce cluster --nodes 3 --detach" in output
-    assert "MR_SLOT is not a setting\n         do: rename it to MR_SLOTS" in output
+    assert "MR_SLOT is not a setting\n         fix: rename it to MR_SLOTS" in output
     assert "3 to fix" in output
 
 

@@ -132,7 +132,7 @@ def nested(n):
     expected = "this ServerInterface was closed; create a new one", True, True, [9]
     assert done.stdout == f"{expected}\n", done.stderr
     # The script's two servers each print this notice once.
-    assert done.stderr.count("runs its own node") == 2
+    assert done.stderr.count("running locally") == 2
 
 
 def test_a_module_can_fall_back_when_its_cluster_is_unreachable(tmp_path):

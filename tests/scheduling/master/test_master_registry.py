@@ -191,7 +191,7 @@ def test_master_without_quorum_logs_once_and_job_finishes_after_recovery(
     assert {address.port for address in status.waiting_for} <= {1, 2, 3}
     assert status.waiting_for
     advance(run, 10)
-    assert caplog.text.count("waits for its record") == 1
+    assert caplog.text.count("is waiting for its stored state") == 1
     run.network.heal()
     advance(run, 30)
     assert {node.masters.epoch_of(run.cluster.spec.job_id) for node in run.nodes} == {OVER}

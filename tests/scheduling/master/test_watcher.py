@@ -195,7 +195,7 @@ def test_unreadable_job_record_is_logged_once_per_outage(world, caplog):
     for times in (1, 2):
         world.readable, world.epoch = False, None
         world.rounds(2 * LEASE_S)
-        assert caplog.text.count("cannot be watched at the moment: too few replicas") == times
+        assert caplog.text.count("cannot be monitored at the moment: too few replicas") == times
         world.readable, world.epoch = True, 1
         world.rounds(2 * LEASE_S)
 

@@ -76,8 +76,8 @@ export const newKey = async () => (await ask("link", { method: "POST" })).json()
 export const cancelJob = (id) => ask("cancel", { method: "POST", body: id });
 
 const OLD_S = 15;
-const SLOW = "The cluster is slow to answer.";
-const NO_ANSWER = "The dashboard does not answer: its program exited, or the connection was lost.";
+const SLOW = "The cluster is responding slowly.";
+const NO_ANSWER = "Cannot reach the dashboard: its process exited, or the connection was lost.";
 
 /**
  * Poll a query while the page is visible. Returns a function that stops the polling.
@@ -161,7 +161,7 @@ function roughly(seconds, round) {
 }
 
 export function left(span) {
-  if (!span) return "too early to estimate the time";
+  if (!span) return "estimating the remaining time";
   // Round outwards, so that the displayed range contains the estimated one.
   const [low, high] = [roughly(span[0], Math.floor), roughly(span[1], Math.ceil)];
   if (low.join() === high.join()) return `about ${low.join(" ")} left`;

@@ -78,7 +78,7 @@ export function timeline(line, now, phase, width, stageNames = {}) {
   };
   const ticks = secondsSteps(end / 1000, width / 90);
   return s("svg", {
-    width, height: height + 22, role: "img", "aria-label": `Time line of ${many(rows, "slot")} over ${time(end / 1000)}`,
+    width, height: height + 22, role: "img", "aria-label": `Timeline of ${many(rows, "slot")} over ${time(end / 1000)}`,
     onpointermove: pick, onpointerdown: pick, onpointerleave: (event) => say(event, ""),
   },
   s("path", { class: "lane", d: ground }),
@@ -104,7 +104,7 @@ export function curve(points, end, width, label) {
   const pick = (event) => {
     const ms = ((event.clientX - event.currentTarget.getBoundingClientRect().left) / width) * end;
     const near = points.reduce((a, b) => (Math.abs(b[0] - ms) < Math.abs(a[0] - ms) ? b : a));
-    say(event, `${short(near[1])} ${label}, ${time(near[0] / 1000)} after the beginning`);
+    say(event, `${short(near[1])} ${label}, ${time(near[0] / 1000)} after the start`);
   };
   return s("svg", {
     width, height: height + 20, role: "img", "aria-label": `At most ${short(most)} ${label}`,

@@ -122,7 +122,7 @@ function confirmCancel(job) {
       await cancelJob(job.id);
       dialog.close();
     } catch (error) {
-      outcome.textContent = `The job was not cancelled. ${sentence(error.message || "open the page by a new link")}`;
+      outcome.textContent = `The job was not cancelled. ${sentence(error.message || "open the page with a new link")}`;
       target.disabled = false;
     }
   };
@@ -150,7 +150,7 @@ function drawTrouble(about) {
   const { nodes, waits } = about;
   return [
     nodes.length > 0 && h("p", {}, h("strong", {}, `This job has used ${nodes.length > 1 ? "nodes that have" : "a node that has"} a problem: `), user(nodes.join(", ")), ". Work that is lost there runs again on other nodes."),
-    waits.length > 0 && h("p", {}, h("strong", {}, "This job cannot continue until more of these nodes answer: "), user(waits.join(", ")), ". They store its state."),
+    waits.length > 0 && h("p", {}, h("strong", {}, "This job cannot continue until more of these nodes are reachable: "), user(waits.join(", ")), ". They store its state."),
   ];
 }
 
@@ -176,7 +176,7 @@ function drawFailure(about) {
   return [
     h("p", { class: "what" }, user(failure.what)),
     (failure.on || failure.tries) && h("p", { class: "note" }, user([failure.on.replace(/^on node/, "On node"), failure.tries].filter(Boolean).join(". "))),
-    failure.where && [h("h3", {}, "The record"), h("pre", { class: "record" }, user(failure.where))],
+    failure.where && [h("h3", {}, "Failed record"), h("pre", { class: "record" }, user(failure.where))],
     failure.frames.length > 0 && [
       h("h3", {}, "Your code"),
       failure.frames.map((frame) => h("pre", { class: "frame" }, user(`${frame.file}:${frame.line}, in ${frame.function}`), frame.source && h("b", {}, user(frame.source)))),
@@ -185,10 +185,10 @@ function drawFailure(about) {
       h("h3", {}, "What to do next"),
       failure.notes.map((note) => h("p", {}, user(note))), failure.advice && h("p", {}, failure.advice),
     ],
-    failure.output && [h("h3", {}, "What this task printed last"), h("pre", { class: "record" }, user(failure.output))],
+    failure.output && [h("h3", {}, "Last task output"), h("pre", { class: "record" }, user(failure.output))],
     failure.replays && [h("h3", {}, "Debug this record"), commandLine(`map-reduce replay ${id.slice(0, 8)} --pdb`)],
     command && [h("h3", {}, "Run it again"), commandLine(command)],
-    h("details", {}, h("summary", {}, "The whole message"), h("pre", {}, user(failure.text))),
+    h("details", {}, h("summary", {}, "Full error message"), h("pre", {}, user(failure.text))),
   ];
 }
 
@@ -196,7 +196,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const share = ([done, total]) => (phase === "done" ? 1 : total ? done / total : 0);
   const mapped = progress.bytes_total && share(progress.maps) < 1 ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
-  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waiting for a node to start it" : progress.is_open ? "open for more items" : left(span);
+  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waiting for a node to start it" : progress.is_open ? "accepting more items" : left(span);
   const { calls, items } = progress;
   const hasLaterStages = pipeline && pipeline.current < pipeline.count;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
@@ -212,16 +212,16 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
       position,
       h("strong", {}, what, span && hasLaterStages && " in this stage")),
     [["First failure: ", items?.first], ["First retry: ", items?.first_retried]].map(([kind, error]) => error && h("p", { class: "calls" }, h("strong", { class: "ill" }, kind), user(error))),
-    calls && !over && h("p", { class: "calls" }, h("strong", {}, `${calls.per_s < 100 ? calls.per_s.toFixed(1) : count(calls.per_s)} calls a second`),
+    calls && !over && h("p", { class: "calls" }, h("strong", {}, `${calls.per_s < 100 ? calls.per_s.toFixed(1) : count(calls.per_s)} calls per second`),
       ` · ${count(calls.started)} so far, ${count(calls.in_flight)} in flight`, calls.waiting > 0 && `, ${count(calls.waiting)} held back by the rate limit`),
-    tasks?.waiting > 0 && h("p", { class: "note" }, `${many(tasks.waiting, "task")} ${tasks.waiting === 1 ? "waits" : "wait"}: `, user(tasks.why)),
+    tasks?.waiting > 0 && h("p", { class: "note" }, `${many(tasks.waiting, "task")} ${tasks.waiting === 1 ? "is waiting" : "are waiting"}: `, user(tasks.why)),
   ];
 }
 
 function drawSteps(about) {
   if (!about) return [];
   const { rows, gaps } = about;
-  const columns = [["step", "wide text"], ["items in", "n"], ["items out", "n"], ["time", "n"], ["share", "n"]].slice(0, rows[0][0] === null ? 3 : 5);
+  const columns = [["step", "wide text"], ["items in", "n"], ["items out", "n"], ["time", "n"], ["% of time", "n"]].slice(0, rows[0][0] === null ? 3 : 5);
   const cells = ([share, [number, taken, given, took, shareText, name]]) => [
     user(number ? `${number}. ${name}` : name), taken || null, given || null, took || null,
     h("div", { class: "share" }, h("div", { class: "took" }, h("i", { "--part": share })), h("span", {}, shareText)),
@@ -250,7 +250,7 @@ function drawTimeline(about) {
   const kinds = new Set(line.spans.map((span) => span[5]));
   const chart = timeline(line, end, phase, wide, stages);
   return chart && [
-    h("h2", {}, "Time line", h("small", {}, "each bar is a task, and each row a slot that runs one task at a time", masters > 1 && "; since another node took the job over")),
+    h("h2", {}, "Timeline", h("small", {}, "each bar is a task, and each row a slot that runs one task at a time", masters > 1 && "; since another node took the job over")),
     h("div", {}, chart),
     legend(
       ...[["map", "finished map task"], ["reduce", "finished reduce task"], ["failed", "failed or lost"], ["stopped", "stopped or moved"]].filter(([kind]) => kinds.has(kind)),
@@ -274,7 +274,7 @@ function pace(marks, end) {
 
 function drawPace(about) {
   return about && [
-    h("h2", {}, "Throughput", h("small", {}, "records a second")), curve(about.points, about.end, about.half, "records a second"),
+    h("h2", {}, "Throughput", h("small", {}, "records per second")), curve(about.points, about.end, about.half, "records per second"),
     about.busy && [h("h2", { class: "next" }, "Busy slots"), curve(about.busy, about.end, about.half, "busy slots")],
   ];
 }
@@ -286,10 +286,10 @@ function drawPartitions(about) {
   const skew = Math.max(...sizes) / mean;
   const name = (at) => (per > 1 ? `partitions ${at * per} to ${at * per + per - 1}` : `partition ${at}`);
   return [
-    h("h2", {}, stage ? `Partitions of stage ${stage}` : "Partitions", h("small", {}, `the largest has ${skew.toFixed(1)} times the mean`)),
+    h("h2", {}, stage ? `Partitions of stage ${stage}` : "Partitions", h("small", {}, `the largest is ${skew.toFixed(1)} times the mean`)),
     bars(sizes, half, size, name),
-    legend(["map", "data for one group of keys"], ["dashed", "mean"]),
-    !stage && reduce.count > 0 && h("p", { class: "note" }, `They make ${many(reduce.count, "reduce task")}, ${reduce.count > 1 ? `of ${size(reduce.median)} at the median and ${size(reduce.largest)} at most` : `of ${size(reduce.largest)}`}.`),
+    legend(["map", "partition size"], ["dashed", "mean"]),
+    !stage && reduce.count > 0 && h("p", { class: "note" }, `The partitions are read by ${many(reduce.count, "reduce task")}, ${reduce.count > 1 ? `with a median input of ${size(reduce.median)} and a maximum of ${size(reduce.largest)}` : `with an input of ${size(reduce.largest)}`}.`),
   ];
 }
 
@@ -298,10 +298,10 @@ function drawSlow(about) {
   const shown = about.slow.filter((task, at) => at < 3 || task.why !== "runs").slice(0, 6);
   return [
     h("h2", {}, "Slowest tasks"),
-    table([["task", "one"], ["time so far", "n"], ["similar tasks took", "n"], ["input read", "n"], ["why it is not done", "text"], ["node", "address"]],
+    table([["task", "one"], ["elapsed", "n"], ["typical duration", "n"], ["input read", "n"], ["status", "text"], ["node", "address"]],
       shown.map((task) => [
-        [task.name, task.first > 0 && h("small", {}, `its part from record ${count(task.first)} on`)], time(task.for_s), task.expected_s === null ? null : time(task.expected_s),
-        task.done === null ? null : percent(task.done), user(task.why === "runs" ? "runs normally" : task.why), user(task.node)])),
+        [task.name, task.first > 0 && h("small", {}, `from record ${count(task.first)}`)], time(task.for_s), task.expected_s === null ? null : time(task.expected_s),
+        task.done === null ? null : percent(task.done), user(task.why === "runs" ? "running normally" : task.why), user(task.node)])),
   ];
 }
 
@@ -316,17 +316,17 @@ function drawCost({ at, report, explanation, progress, memory, over }) {
   const told = over || report.attempts > 0;
   const busy = over && report.busy_workers >= 0.05 && `${report.busy_workers.toFixed(1)} of ${many(report.workers, "worker")} busy on average`;
   return [
-    h("h2", {}, "What it costs", !over && told && h("small", {}, "shuffle, disk and processor time are those of finished tasks", asOf(at))),
+    h("h2", {}, "Resource usage", !over && told && h("small", {}, "shuffle, disk and CPU time cover finished tasks only", asOf(at))),
     h("dl", { class: "figures" },
       figure("time", time(progress.elapsed_s), busy),
       figure("records read", short(progress.records)),
       !calls && report.calls > 0 && figure("calls", count(report.calls), `${count(report.calls_retried)} retried`),
       figure("input read", size(report.read_bytes || progress.bytes_done)),
       told && figure("shuffled", size(report.shuffled_bytes), "from map to reduce"),
-      memory > 0 && figure("memory", size(memory), "of all workers, at most"),
-      told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "it did not fit in memory" : "everything fit in memory"),
-      told && figure("processor time", time(report.cpu_s), shares !== "" && shares),
-      told && figure("tasks restarted", count(report.repeated), `of ${many(report.attempts, "start")}`)),
+      memory > 0 && figure("memory", size(memory), "peak, across all workers"),
+      told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "data that did not fit in memory" : "everything fit in memory"),
+      told && figure("CPU time", time(report.cpu_s), shares !== "" && shares),
+      told && figure("tasks restarted", count(report.repeated), `of ${many(report.attempts, "attempt")}`)),
     report.cache && h("p", { class: "next" }, h("strong", {}, "Cache: "), user(report.cache)),
     explanation.advice.length > 0 && h("ul", { class: "advice" }, explanation.advice.map((line) => h("li", {}, line))),
   ];
@@ -342,17 +342,17 @@ function drawProfile(about) {
     own.set(last, (own.get(last) ?? 0) + seconds);
     all += seconds;
   }
-  if (all < PROFILE_S_MIN) return [h("h2", {}, "Where the time goes"), h("p", { class: "note" }, `Your functions have run for less than ${time(PROFILE_S_MIN)}, which is too short for a profile.`)];
+  if (all < PROFILE_S_MIN) return [h("h2", {}, "Profile"), h("p", { class: "note" }, `Your functions have run for less than ${time(PROFILE_S_MIN)}, which is too short for a profile.`)];
   const most = [...own].filter(([, seconds]) => seconds > all / 200).sort((a, b) => b[1] - a[1]).slice(0, 5);
   return [
-    h("h2", {}, "Where the time goes", h("small", {}, "each box is a function, as wide as its time; below it are those that it calls")), flame(stacks, about.wide),
+    h("h2", {}, "Profile", h("small", {}, "each box is a function, with its callees below it; the width shows the time spent")), flame(stacks, about.wide),
     h("table", { class: "next" }, most.map(([name, seconds]) => h("tr", {}, h("td", { class: "n" }, `${Math.round((100 * seconds) / all)} %`), h("td", { class: "wide" }, user(name))))),
   ];
 }
 
 function drawCounters(about) {
   return about && [
-    h("h2", {}, "Counters", about.state !== "done" && h("small", {}, "of finished tasks only, so they lag behind the records read", asOf(about.at))),
+    h("h2", {}, "Counters", about.state !== "done" && h("small", {}, "from finished tasks only, so they lag behind the records read", asOf(about.at))),
     h("table", {}, about.counters.map(([name, value]) => h("tr", {}, h("td", { class: "wide" }, user(name)), h("td", { class: "n" }, count(value))))),
   ];
 }
@@ -365,7 +365,7 @@ function drawRuns(about) {
     h("div", { class: "scroll" }, h("table", {}, about.runs.map((run) => h("tr", {},
       h("td", { class: "one" }, h("a", { href: `#/job/${run.id}` }, clock(run.ended_at_s))), h("td", {}, state(run.state)),
       h("td", { class: "n" }, time(run.time_s)), h("td", { class: "wide" }, h("div", { class: "took" }, h("i", { "--part": run.time_s / most }))),
-      h("td", { class: "one" }, h("a", { href: `#/compare/${about.id}/${run.id}` }, "side by side")))))),
+      h("td", { class: "one" }, h("a", { href: `#/compare/${about.id}/${run.id}` }, "compare")))))),
   ];
 }
 
@@ -385,16 +385,16 @@ function prints(id) {
         show({ lines: values.lines });
         if (atEnd) lines.scrollTop = lines.scrollHeight;
       }
-      note.textContent = problem || [!values.lines.length && "No output yet, or it is no longer stored.", values.before > 0 && `${many(values.before, "line")} before these: ${values.rest}`, values.silent?.length > 0 && `No answer from ${values.silent.join(", ")}`].filter(Boolean).join(" ");
+      note.textContent = problem || [!values.lines.length && "No output yet, or it is no longer stored.", values.before > 0 && `${many(values.before, "earlier line")} not shown. To see all output: ${values.rest}`, values.silent?.length > 0 && `No response from ${values.silent.join(", ")}`].filter(Boolean).join(" ");
     });
-  } }, h("summary", {}, "What its tasks print"), note, lines));
+  } }, h("summary", {}, "Task output"), note, lines));
 }
 
 /** Show two jobs side by side. */
 export function compareView(main, one, other, told) {
   const sides = [h("div", { class: "stack" }), h("div", { class: "stack" })];
   main.replaceChildren(h("div", { class: "columns" }, sides));
-  document.title = "Two runs · map-reduce";
+  document.title = "Compare runs · map-reduce";
   const scale = { most: 0, views: [] };
   const ends = [jobView(sides[0], one, told, scale), jobView(sides[1], other, told, scale)];
   return () => ends.forEach((end) => end());

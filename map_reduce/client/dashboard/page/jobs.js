@@ -10,13 +10,13 @@ export function jobsView(main, told) {
   const now = h("span", { class: "note" });
   const sought = h("input", { type: "search", placeholder: "Name, owner, state or id", "aria-label": "Find a job", oninput: () => show() });
   main.replaceChildren(h("div", { class: "title" }, h("h1", {}, "Jobs"), sought, now), running, over, empty);
-  const parts = [part(running, list("Running", "progress")), part(over, list("Ended", "ended")), part(empty, drawEmpty)];
+  const parts = [part(running, list("Running", "progress")), part(over, list("Finished", "finished")), part(empty, drawEmpty)];
   document.title = "Jobs · map-reduce";
   let values = null;
   const show = () => {
     if (!values) return;
     const { jobs, nodes, slots, busy, silent, scripts, more } = values;
-    now.textContent = [nodes > 0 && many(nodes, "node"), silent > 0 && `${count(silent)} of them not answering`, nodes > 0 && `${count(busy)} of ${many(slots, "task slot")} busy`, scripts > 0 && `${many(scripts, "script")} with jobs inside`].filter(Boolean).join(", ");
+    now.textContent = [nodes > 0 && many(nodes, "node"), silent > 0 && `${count(silent)} unreachable`, nodes > 0 && `${count(busy)} of ${many(slots, "task slot")} busy`, scripts > 0 && `${many(scripts, "script")} with local jobs`].filter(Boolean).join(", ");
     const words = sought.value.toLowerCase().split(/\s+/);
     const found = jobs.filter((job) => words.every((word) => matches(job, word)));
     const at = (ended) => found.filter((job) => ENDED.includes(job.state) === ended);
@@ -47,13 +47,13 @@ function drawJob(job) {
     state(job.state),
     ENDED.includes(job.state)
       ? h("span", { class: "n" }, job.ended_at_s && moment(job.ended_at_s * 1000))
-      : job.is_open ? h("span", { class: "n" }, "open for more items")
+      : job.is_open ? h("span", { class: "n" }, "accepting more items")
       : h("span", { class: "n done-so-far" }, h("span", { class: "bar" }, h("i", { "--part": job.fraction })), percent(job.fraction),
         job.items && h("small", { class: job.items.count > 0 && "ill" }, job.items.counts)),
     h("span", { class: "n" }, time(job.time_s))));
 }
 
 const drawEmpty = ({ is, searched }) => is && (searched ? h("p", {}, `None of the latest ${many(searched, "job")} matches.`) : [
-  h("p", {}, "No job yet. This one counts words:"),
+  h("p", {}, "No jobs yet. Try a word count:"),
   h("pre", {}, "map-reduce run '*.txt' --map words --reduce sum --top 10"),
 ]);

@@ -36,10 +36,10 @@ function showDoor() {
   close = () => {};
   showHealth([]);
   main.replaceChildren(h("section", { class: "card" },
-    h("h1", {}, "This page needs a link"),
+    h("h1", {}, "Access link required"),
     h("p", {}, "A link works once, in one browser. To get another one:"),
     h("pre", {}, "map-reduce dashboard"),
-    h("p", {}, "or server.dashboard() in Python, or the button Link above, in a browser where the page is open.")));
+    h("p", {}, "or server.dashboard() in Python, or the Link button above, in a browser where the page is open.")));
 }
 
 function show() {
@@ -84,7 +84,7 @@ document.getElementById("share").addEventListener("click", async () => {
     const link = `${location.origin}${location.pathname}#${await newKey()}${location.hash.slice(1)}`;
     const field = h("input", { readonly: true, value: link, "aria-label": "The link" });
     document.getElementById("link")?.remove();
-    const box = h("section", { class: "card", id: "link" }, h("p", {}, "Opens this page once, in another browser that reaches this address:"), field);
+    const box = h("section", { class: "card", id: "link" }, h("p", {}, "One-time link for another browser that can reach this address:"), field);
     main.prepend(box);
     field.select();
   } catch (error) {

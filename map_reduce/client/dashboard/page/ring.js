@@ -13,7 +13,7 @@ const ROWS_MAX = 100;
 const NUMBERED_MAX = 24;
 const SEARCH_MIN = 12;
 const FULL = 0.9;
-const STATES = { member: "up", silent: "no answer", suspected: "slow to answer", outside: "joining", left: "leaving" };
+const STATES = { member: "up", silent: "unreachable", suspected: "slow to respond", outside: "joining", left: "leaving" };
 
 const point = (at, radius) => [Math.sin(at * 2 * Math.PI) * radius, -Math.cos(at * 2 * Math.PI) * radius].map((one) => one.toFixed(2)).join(" ");
 
@@ -43,7 +43,7 @@ export function ringView(main, told) {
   const parts = [part(picture, (values) => members(values.ring).length > 0 && [drawRing(values, choose), drawLegend(values.ring)]), part(about, drawAbout), part(rows, (values) => drawTable(values, choose))];
   const show = () => {
     if (!ring) return;
-    const verdict = !ring.health ? "" : ring.health.healthy ? " All is well." : ` The cluster has ${many(ring.health.problems.length, "problem")}: see above.`;
+    const verdict = !ring.health ? "" : ring.health.healthy ? " The cluster is healthy." : ` The cluster has ${many(ring.health.problems.length, "problem")}: see above.`;
     now.textContent = `${many(members(ring).length, "node")} up.${verdict}`;
     sought.hidden = ring.nodes.length < SEARCH_MIN;
     parts[0]({ ring, chosen });
@@ -71,7 +71,7 @@ function drawRing({ ring, chosen }, choose) {
     return s("path", {
       class: `arc${copy ? " copy" : ""}${chosen === owner.address ? " own" : ""}`, "--at": owner.at, "--fade": 0.75 - 0.13 * copy,
       d: sector(node.at - node.share + gapOf(node), node.at - gapOf(node), outer - thick, outer),
-    }, s("title", {}, copy ? `${node.address} keeps copies of the data of ${owner.address}` : `${node.address} is responsible for ${(100 * node.share).toFixed(1)} % of the data`));
+    }, s("title", {}, copy ? `${node.address} stores replicas for ${owner.address}` : `${node.address} is responsible for ${(100 * node.share).toFixed(1)} % of the data`));
   }));
   return s("svg", { viewBox: "-232 -232 464 464", width: 380, role: "group", "aria-label": `A ring of ${many(owners.length, "node")}`, class: chosen ? "chosen" : "" },
     arcs,
@@ -84,9 +84,9 @@ function drawLegend(ring) {
   const isLarge = ring.nodes.length > COPIES_DRAWN_MAX;
   return legend(
     ["spectrum", "a node's share of the data"],
-    !isLarge && ring.replicas > 1 && ["spectrum pale", "copies, further inside"],
+    !isLarge && ring.replicas > 1 && ["spectrum pale", "replicas (inner arcs)"],
     isLarge ? ["", "longer rays are busier nodes"] : ["hoop", "busy slots"],
-    ["map dot", "a running job, at the node that manages it"], ["stopped dot", "an ended job"]);
+    ["map dot", "a running job, at the node that manages it"], ["stopped dot", "a finished job"]);
 }
 
 /**
@@ -121,7 +121,7 @@ function drawMany(ring, owners, chosen, choose) {
   };
   const tell = (event) => {
     const node = under(event);
-    say(event, `${node.address}: ${node.known ? `${node.busy} of ${many(node.slots, "slot")} busy` : node.why || "not asked yet"}`);
+    say(event, `${node.address}: ${node.known ? `${node.busy} of ${many(node.slots, "slot")} busy` : node.why || "not queried yet"}`);
   };
   return [
     [...arcs.values()].map(([, at, ways]) => s("path", { class: "arc", "--at": at, d: ways.join("") })),
@@ -164,11 +164,11 @@ function drawAbout({ ring, chosen }) {
     if (!members(ring).length) return [];
     const copies = ring.replicas === 1 ? "on one node only" : `on ${ring.replicas} nodes`;
     return [
-      h("h2", {}, "Where the data is"),
+      h("h2", {}, "Data placement"),
       h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 2 ? ", so they survive if one fails." : ". If a node fails, jobs can be lost."),
-      ring.short > 0 && h("p", {}, `${count(ring.short)} of ${many(ring.blocks, "piece")} of data have too few copies. The nodes are making them.`),
-      !ring.copies_known && h("p", {}, "To count the copies in a cluster of this size, run ", h("code", {}, "map-reduce ring"), "."),
-      h("p", { class: "note" }, "Choose a node to see its jobs, its last warnings, and which nodes have copies of its data."),
+      ring.short > 0 && h("p", {}, `${count(ring.short)} of ${many(ring.blocks, "block")} are under-replicated. The nodes are restoring the replicas.`),
+      !ring.copies_known && h("p", {}, "To check replication in a cluster of this size, run ", h("code", {}, "map-reduce ring"), "."),
+      h("p", { class: "note" }, "Choose a node to see its jobs, its recent warnings, and which nodes store its replicas."),
     ];
   }
   const row = (name, ...value) => h("tr", {}, h("th", {}, name), h("td", {}, value));
@@ -177,11 +177,11 @@ function drawAbout({ ring, chosen }) {
     node.why && h("p", {}, user(sentence(node.why))),
     h("table", {},
       row("state", stateName(node)), row("responsible for", `${(100 * node.share).toFixed(1)} % of the data`),
-      row("stores", node.known ? `${size(node.bytes)}, with copies and temporary data` : "not known"),
+      row("stores", node.known ? `${size(node.bytes)}, including replicas and temporary data` : "unknown"),
       node.version && row("version", node.version),
       node.jobs.length > 0 && row("manages", node.jobs.map(([id, name, phase]) => h("div", {}, h("a", { href: `#/job/${id}` }, user(name)), " ", state(phase))))),
-    node.log && h("h2", {}, "Its last warnings"),
-    node.log?.length === 0 && h("p", { class: "note" }, "Its log has none."),
+    node.log && h("h2", {}, "Recent warnings"),
+    node.log?.length === 0 && h("p", { class: "note" }, "No warnings."),
     node.log?.map(([at, text]) => h("p", {}, h("span", { class: "note" }, `${new Date(at * 1000).toLocaleString()} `), user(text))),
   ];
 }
@@ -193,7 +193,7 @@ function meter(usage, text, warns = false) {
   return [text(usage, share), h("span", { class: `bar${warns && share >= FULL ? " full" : ""}` }, h("i", { "--part": share }))];
 }
 
-const COLUMNS = [["node", "address"], ["state", "one"], ["task slots", "meter"], ["processors", "meter"], ["memory", "meter"], ["disk", "meter"], ["stored", "n"]];
+const COLUMNS = [["node", "address"], ["state", "one"], ["task slots", "meter"], ["CPU", "meter"], ["memory", "meter"], ["disk", "meter"], ["stored", "n"]];
 
 function drawTable({ ring, chosen, sought }, choose) {
   const ill = illNodes(ring.health);

@@ -40,7 +40,7 @@ def report_findings(
     if new and not session.is_quiet:
         session.notices.update(f"{path}: {text}" for text in new)
         location = f"{path} and other files" if has_others else path
-        print_notice(f"recognised in {location}: {'; '.join(new)}")
+        print_notice(f"{location}: inferred {'; '.join(new)}")
 
 
 def describe_format(files: FileInput) -> list[str]:
@@ -56,7 +56,7 @@ def describe_detected_settings(format: TextFormat) -> list[str]:
     findings = []
     if lines := format.rows.title_lines:
         what = "1 line" if lines == 1 else f"{lines} lines"
-        findings.append(f"{what} above the names (skip_lines=, --skip-lines)")
+        findings.append(f"{what} before the header (skip_lines=, --skip-lines)")
     if format.rows.guesses_encoding and format.encoding == "cp1252":
         findings.append("the encoding cp1252, for Western Europe (encoding=, --encoding)")
     return findings

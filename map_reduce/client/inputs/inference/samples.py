@@ -102,7 +102,9 @@ def adapt_inputs_to_samples(
     if differing := _find_other_spelling(samples):
         sources = [_allow_any_spelling(source) for source in sources]
         if fields is None:
-            findings["names that other files spell differently (header=, --header)"] = differing
+            findings["column names that other files spell differently (header=, --header)"] = (
+                differing
+            )
     if fields is not None and needs_mark:
         mark = _find_explicit_decimal_mark(sources) or _choose_mark(samples, [fields], findings)
         mark = mark or (EITHER if _has_stored_semicolon_csv(sources) else UNKNOWN)

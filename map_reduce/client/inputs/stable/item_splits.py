@@ -77,7 +77,7 @@ def describe_chunk(
     except MemoryError:
         raise
     except Exception as error:  # noqa: BLE001  a user's unpickling code can raise anything
-        log.info("the items from %d on are not cached: %r", chunk.first_index, error)
+        log.info("cannot cache item %d and later items: %r", chunk.first_index, error)
         return None
     paths = tuple(finder.find(items)) if finder else ()
     content = SplitContent(_digest(chunk, fingerprint), tokens=fingerprint.tokens, paths=paths)

@@ -85,7 +85,7 @@ def _use_database(action: Callable[[Connection], None]) -> None:
         # Imported lazily, because Python can be built without SQLite.
         import sqlite3
     except ImportError as error:
-        log.info("files are read again in each run: %s", error)
+        log.info("cannot cache file metadata, so each run reads the files again: %s", error)
         return
     path = cache_folder() / "files" / "memo.sqlite"
     timeout_s = 0 if path in _locked_databases else LOCK_WAIT_S

@@ -23,7 +23,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
 from map_reduce.util.user_warnings import no_warnings
 
-_BAD_RECORDS = "on_bad_record: the rows are stored, and a bad one is shown whole"
+_BAD_RECORDS = "on_bad_record, which reports bad rows in full"
 
 
 class _PlanReuse(NamedTuple):
@@ -116,9 +116,9 @@ def compile_plan(
 
     costly, only_compute = find_costly_steps(last)
     if costly:
-        reason = f"the cache, since {costly[0].name} at {costly[0].place} can be costly"
+        reason = f"the cache, since {costly[0].name} at {costly[0].place} can be expensive"
     elif persists:
-        reason = "the cache, since the steps after persist() can be costly"
+        reason = "the cache, since the steps after persist() can be expensive"
     usual = make(reason)
     has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
     reads_head = has_limit and find_head(usual.plan.stages) == 0
@@ -129,7 +129,7 @@ def compile_plan(
     # (docs/decisions/0058-the-cache-has-two-plans.md).
     # Suppress warnings here, because the actual run issues them.
     with no_warnings():
-        other = make("" if reason else "the entries that the cache has")
+        other = make("" if reason else "the existing cache entries")
         stable, tuned = (usual, other) if reason else (other, usual)
         if stable.plan == tuned.plan and not any(source.unread for source in tuned.sources):
             return usual
@@ -239,7 +239,7 @@ def _explain_stable_options(options: Options) -> str:
     """Return why a cached run's options require the stable plan, or "" if they do not."""
     assert options.caching is not None
     if options.caching.version is not None:
-        return "the version of the cache, whose entries outlast edits"
+        return "the versioned cache, whose entries stay valid after code changes"
     # The stage boundaries determine which items are skipped along with a bad one.
     return "" if options.skip is None else _BAD_RECORDS
 

@@ -43,7 +43,7 @@ from map_reduce.util.schema import UNKNOWN, Schema
 
 LISTED_CHARACTERS_MAX = 300
 
-_SELECT_FIRST = "to read fewer, put select(…) with the columns that you need before that"
+_SELECT_FIRST = "to read fewer, put select(…) with the columns that you need before that step"
 _NAME_COLUMNS = f'{_SELECT_FIRST}, or let its function use the row only as in row["name"]'
 
 Need = dict[KeyPath, tuple[str, str]]
@@ -95,7 +95,7 @@ class PrunedSource(PipelineSource):
     def describe_columns(self, feed: plan.Feed) -> tuple[str, ...]:
         if self._whole_for and not feed.unread:
             return (
-                f"all columns, for {self._whole_for}",
+                f"all columns, needed by {self._whole_for}",
                 "to read fewer, put select(…) with the columns that you need after the read",
             )
         return self._note
@@ -358,7 +358,9 @@ class _Pruner:
         need = {path: by for read in reads for path, by in self.needs[read].items()}
         for path, (by, hint) in need.items():
             if not _is_column(path):
-                return PrunedSource(source, (), *filter(None, (f"all columns, for {by}", hint)))
+                return PrunedSource(
+                    source, (), *filter(None, (f"all columns, needed by {by}", hint))
+                )
         is_alone = len(reads[0].sources) == 1
         names = self._columns[reads[0]] if is_alone else source.schema(with_types=False).names
         unread = _select_unused_columns(names, need)
