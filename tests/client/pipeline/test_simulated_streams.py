@@ -23,7 +23,7 @@ RECORDS = 60
 class RandomLabels(NamedTuple):
     pipeline: object
 
-    def wrong(self, items, counters):
+    def find_mismatch(self, items, counters):
         numbers = [number for number, _ in items]
         return None if numbers == [*range(RECORDS)] else f"the result has the records {numbers}"
 
