@@ -247,7 +247,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         )
     if report.is_client_blocked:
         yield CheckResult(
-            "too few data ports (MR_BULK_PORT) are reachable to run a job",
+            "too few bulk data ports are reachable to run a job",
             EXIT_STATUSES["ring"],
             "open the ports listed in the warnings",
         )

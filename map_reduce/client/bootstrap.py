@@ -44,7 +44,7 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
 
         return open_engine(address)
     if address_equals(INLINE, address):
-        return _start_inline(), "running inline: functions are called sequentially in this process"
+        return _start_inline(), "inline: functions are called sequentially in this process"
     found = _discover(address)
     ignored = ""
     if found is not None:

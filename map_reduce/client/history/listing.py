@@ -183,7 +183,7 @@ def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
 def _format_job_cells(job: JobInfo) -> dict[str, str]:
     results = ""
     if job.phase == "done":
-        results = "stored" if job.kept else "deleted"
+        results = "kept" if job.kept else "deleted"
     return {
         "job": short_id(job.id),
         "name": printable(job.title or job.name),

@@ -54,7 +54,7 @@ class StepEstimate(NamedTuple):
         if self.items is None or self.cached is None or self.calls is None:
             earlier = " and ".join(self.depends_on)
             return f"{self.name}: the number of calls is not known until {earlier} has run"
-        different = "" if self.different is None else f", {self.different:,} distinct"
+        different = "" if self.different is None else f", {self.different:,} different"
         cached = f"{self.cached:,} {'is' if self.cached == 1 else 'are'} in the cache"
         time = f"; about {_round_time(self.duration_s)} at this rate" if self.duration_s else ""
         bound = "at most " if self.is_limited and self.calls else ""

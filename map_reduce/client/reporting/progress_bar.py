@@ -286,7 +286,7 @@ def _describe(name: str, progress: Progress) -> tuple[str, float, str]:
             per_s = (items.total - items.done) / left_s
         parts.append(f"{format_approximate_number(per_s)}/s")
     if left_s is None:
-        parts.append(f"{format_time(round(progress.elapsed_s))} elapsed")
+        parts.append(f"{format_time(round(progress.elapsed_s))} so far")
     else:
         parts.append(f"{format_time(math.ceil(left_s))} left")
     return ", ".join(parts), min(1.0, fraction), printable(stage.name if stage else name)

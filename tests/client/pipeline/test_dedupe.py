@@ -172,11 +172,12 @@ def test_estimate_reports_known_call_counts_without_calling(server, calls):
     lengths = server.read(WORDS).map(calls.of(len), rate="1/min", dedupe=True)
     other = server.read([1]).map(abs, retry=2)
     assert str(lengths.map(str, retry=2).concat(other).estimate()).splitlines() == [
-        "logged: 7 items, 4 distinct; 0 are in the cache, so 4 calls; about 4 minutes at this rate",
+        "logged: 7 items, 4 different; 0 are in the cache, so 4 calls; about 4 minutes at this "
+        "rate",
         "str: the number of calls is not known until logged has run",
         "abs: 1 item; 0 are in the cache, so 1 call",
     ]
-    assert "7 items, 4 distinct; 0 are in the cache, so at most 4 calls" in str(
+    assert "7 items, 4 different; 0 are in the cache, so at most 4 calls" in str(
         lengths.persist().limit(2).estimate()
     )
     assert calls.take() == []

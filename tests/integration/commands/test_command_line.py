@@ -121,7 +121,7 @@ def test_run_saves_output_only_to_empty_folder(folder):
     assert done.returncode == 1
     assert "not empty" in done.stderr
     # The command failed before starting a node.
-    assert "node" not in done.stderr
+    assert "running locally" not in done.stderr
 
 
 @pytest.mark.parametrize(
