@@ -16,7 +16,6 @@ from map_reduce.engines.size import await_reply
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, with_article
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address
-from map_reduce.scheduling.jobs.partitioning import REDUCE_TASK_BYTES_MAX
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, RemoteWorkers
 from map_reduce.session.cluster import Session
@@ -122,7 +121,7 @@ def open_engine(target: Any) -> tuple[Session, str]:
                 f"the engine's workers run map-reduce {worker.version} and Python "
                 f"{worker.python}, but this process runs {VERSION} and {PYTHON}; {INSTALL_HINT}"
             )
-        task_bytes_max = min(getattr(engine, "task_bytes_max", 0), REDUCE_TASK_BYTES_MAX)
+        memory_bytes = getattr(engine, "slot_memory_bytes", 0)
         cluster = ClusterConfig.from_environment()
         config = NodeConfig.from_environment()
         scratch = ScratchFolder()
@@ -130,14 +129,11 @@ def open_engine(target: Any) -> tuple[Session, str]:
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
         # From here on, the pool and its node are responsible for closing the engine and the folder.
         undo.pop_all()
-    remote = RemoteWorkers(
-        lambda: pool.size.slots, pool.sees, pool.watch_size, pool.has, task_bytes_max
-    )
-    workers = NodeWorkers(scratch, pool, remote)
+    remote = RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.watch_size, pool.has)
     where = target if isinstance(target, str) else type(engine).__name__
     config = dataclasses.replace(config, slots=min(pool.slots, host.SLOTS_MAX))
-    session = embed_with_workers(workers, cluster, config)
-    session.task_bytes_max = task_bytes_max
+    session = embed_with_workers(NodeWorkers(scratch, pool, remote), cluster, config)
+    session.slot_memory_bytes = memory_bytes
     # This request starts the full node, which follows the engine's size. A loop would not start it.
     session.members()
     slots = format_count(pool.size.slots, "slot")

@@ -16,14 +16,19 @@ import contextlib
 import logging
 import uuid
 from collections import deque
+from itertools import chain
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import distributed
 
+from map_reduce.engines.size import BUSY_WARNING
 from map_reduce.errors import ClusterError
 
 IMPORT_S_MAX = 10.0
+
+BUSY_POLLS = 20
+"""Number of polls without a new task before checking whether other work occupies all slots."""
 
 PLACEHOLDERS_PER_SLOT = 30
 """By default, Dask requests one thread per ten tasks of unknown duration. This triples its size."""
@@ -44,6 +49,8 @@ class DaskCluster:
         self._restrictions: WeakKeyDictionary[Any, list[str]] = WeakKeyDictionary()
         self._backlog_samples: deque[bool] = deque(maxlen=3)
         self._placeholders: list[Any] = []
+        self._is_closed = False
+        self._polls_since_submit = 0
 
     def survey(self) -> dict[str, int]:
         """Check any new workers, and return the thread count of each worker that has map-reduce."""
@@ -81,6 +88,7 @@ class DaskCluster:
             self._excluded.clear()
             if not self.survey() and self._excluded:
                 raise ClusterError("no Dask worker can import map_reduce")
+        self._polls_since_submit = 0
         workers = [*self._usable] if self._excluded else None
         future = self.client.submit(
             eval, expression, None, variables, key=f"{name}-{uuid.uuid4()}", workers=workers
@@ -98,9 +106,8 @@ class DaskCluster:
         slots = sum(self._usable.values())
         self._backlog_samples.append(calls > slots)
         # A single sample neither grows the cluster nor withdraws the request.
-        if sum(self._backlog_samples) < 2:
-            self._placeholders = []
-        else:
+        has_backlog = sum(self._backlog_samples) >= 2
+        if has_backlog:
             self._placeholders += self.client.map(
                 int,
                 range(
@@ -110,3 +117,12 @@ class DaskCluster:
                 pure=False,
                 resources={"map_reduce_backlog": 1},
             )
+        # Check this last, because another thread can close the engine during the submission.
+        if self._is_closed or not has_backlog:
+            self._placeholders = []
+        self._polls_since_submit += 1
+        if calls and self._polls_since_submit == BUSY_POLLS:
+            # The script's own slow tasks are no reason to warn.
+            keys = chain(*self.client.processing().values())
+            if sum("map_reduce" not in str(key) for key in keys) >= slots:
+                _log.warning(BUSY_WARNING)

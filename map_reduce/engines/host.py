@@ -216,10 +216,9 @@ class AttemptHost:
     def stop(self, attempt: AttemptId) -> None:
         """Cancel an attempt if it is running on this host."""
         with self._changed:
-            for future in [
-                other for other, running in self._attempts.items() if running == attempt
-            ]:
-                future.cancel()
+            for future, running in self._attempts.items():
+                if running == attempt:
+                    future.cancel()
 
     def folder(self, hosted: HostedAttempt, name: str) -> Path:
         with self._changed:
@@ -339,19 +338,14 @@ def _check_inputs(hosted: HostedAttempt, inputs: Sequence[bytes]) -> Failed | No
     """Return a failure if the engine recomputed lost input and got different data, else None."""
     if not all(map(is_intact, inputs, (gap.checksums for gap in hosted.gaps))):
         return make_lost_part_failure(hosted.order)
-    changed = _changed_sources(hosted, inputs)
-    return make_lost_sources_failure(changed) if changed else None
-
-
-def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Source]:
-    """Return the map outputs that the engine has recomputed with different contents."""
     work = hosted.order.work
     if not isinstance(work, ReduceWork):
-        return []
+        return None
     read = zip(
         work.sources, inputs[len(inputs) - len(work.sources) :], hosted.checksums, strict=True
     )
-    return [source for source, data, checksums in read if not is_intact(data, checksums)]
+    changed = [source for source, data, checksums in read if not is_intact(data, checksums)]
+    return make_lost_sources_failure(changed) if changed else None
 
 
 def make_lost_sources_failure(sources: Sequence[Source]) -> Failed:
@@ -419,11 +413,6 @@ def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> N
 def stop(attempt: AttemptId) -> None:
     """Cancel an attempt if it is running in this process."""
     HOST.stop(attempt)
-
-
-def keep(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Store the argument in the engine for later calls."""
-    return b"", argument
 
 
 def greet(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:

@@ -48,6 +48,8 @@ def link(cache: Path, key: str, path: Path) -> bool:
             # The files are unpickled, so another user's folder must never be trusted.
             if scratch.lstat().st_uid == user_id():
                 os.link(scratch / FOLDER / key, path)
+                # The file must outlive the other process, since Ray stops idle processes.
+                add(cache, key, path)
                 return True
     return False
 

@@ -41,13 +41,6 @@ from map_reduce.system.files import discard_file
 SCATTERED_BYTES_MIN = 1 << 20
 """Minimum size of an argument that is sent directly to a worker, bypassing the scheduler."""
 
-MEMORY_PER_TASK_BYTE = 32
-"""Ratio of a thread's memory to a task's input.
-
-Stored results can fill 70 % of a worker's memory. The rest must hold several copies of the input
-and output of each running task and transfer.
-"""
-
 COPY_S_MAX = 600.0
 
 Results = tuple[bytes, bytes]
@@ -101,11 +94,11 @@ class DaskEngine(DaskCluster):
         return frozenset(self.survey())
 
     @property
-    def task_bytes_max(self) -> int:
-        """Target maximum input size of a task, or 0 if the workers have no memory limit."""
+    def slot_memory_bytes(self) -> int:
+        """The smallest memory limit per thread, or 0 if a worker has no limit."""
         workers = self.client.scheduler_info()["workers"].values()
         memory = (each["memory_limit"] // each["nthreads"] for each in workers)
-        return min(memory, default=0) // MEMORY_PER_TASK_BYTE
+        return min(memory, default=0)
 
     @classmethod
     def at(cls, where: Any) -> DaskEngine:
@@ -201,6 +194,7 @@ class DaskEngine(DaskCluster):
         return future
 
     def close(self) -> None:
+        self._is_closed = True
         self._placeholders = []
         if self._owned:
             self.client.close()

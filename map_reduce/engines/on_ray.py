@@ -70,10 +70,7 @@ class RayEngine:
         if ray.is_initialized() and not address:
             return cls()
         try:
-            if address:
-                ray.init(f"ray://{address}", log_to_driver=False)
-            else:
-                ray.init(log_to_driver=False)
+            ray.init(f"ray://{address}" if address else None, log_to_driver=False)
         except Exception as error:  # Ray raises many different exception types.
             where = f" at {address}" if address else ""
             raise NoNodeError(

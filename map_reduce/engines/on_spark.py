@@ -30,7 +30,8 @@ from py4j.protocol import Py4JError
 from pyspark import SparkContext, StorageLevel
 from pyspark.sql import SparkSession
 
-from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned, host
+from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned
+from map_reduce.engines.stored_objects import keep
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.local_files import SMALL_BYTES_MAX
 
@@ -235,7 +236,7 @@ class SparkBatch:
         """Persist the rows on disk. In the heap, they would leave too little space for tasks."""
         call = self._calls[0]
         # Without a checkpoint, the driver would send an upload again with each task that reads it.
-        is_upload = call.function is host.keep and len(call.argument) > SMALL_BYTES_MAX
+        is_upload = call.function is keep and len(call.argument) > SMALL_BYTES_MAX
         if not (call.is_replicated or is_upload) or self._engine.context._jsc.sc().isLocal():
             return rows.persist(StorageLevel.DISK_ONLY)
         rows.persist(StorageLevel.DISK_ONLY_2).localCheckpoint()

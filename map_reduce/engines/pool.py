@@ -44,7 +44,7 @@ from map_reduce.engines.stage_parts import (
     make_lost_part_failure,
     with_part_name,
 )
-from map_reduce.engines.stored_objects import StoredBytes, probe
+from map_reduce.engines.stored_objects import StoredBytes, keep, probe
 from map_reduce.engines.worker_retries import SiteRegistry, SiteSearch
 from map_reduce.errors import BlockMissingError, ClusterError, Refused
 from map_reduce.messages import (
@@ -81,17 +81,11 @@ MISSES_MAX = 2
 """Number of cache misses after which an attempt is sent with all of its files."""
 
 JOIN_WAIT_S = 10.0
-STALL_WARNING_S = 20.0
 _log = logging.getLogger(__name__)
 
 
 class UploadNeeded(Exception):
-    """Raised if shared input must be uploaded to the engine before an attempt can start."""
-
-    def __init__(self, name: str, path: Path) -> None:
-        super().__init__(name)
-        self.name = name
-        self.path = path
+    """Raised with the name and path of shared input that an attempt needs in the engine."""
 
 
 class EnginePool:
@@ -201,11 +195,11 @@ class EnginePool:
             if self._closed:
                 return
             self._closed = True
-            submitted = {task: future for task, future in self._tasks.items() if future is not None}
+            for task, future in self._tasks.items():
+                if future is not None:
+                    self._events.put(partial(_cancel, task, future))
             self._tasks.clear()
         self.size.close()
-        for task, future in submitted.items():
-            self._events.put(partial(_cancel, task, future))
         self._events.put(None)
         self._thread.join(JOIN_WAIT_S)
         self._copier.close()
@@ -238,17 +232,10 @@ class EnginePool:
     def _run(self) -> None:
         pause_s = getattr(self._engine, "batch_pause_s", BATCH_PAUSE_S)
         since_s = 0.0
-        stall_s: float | None = STALL_WARNING_S
         while True:
             try:
-                event = self._events.get(timeout=pause_s if self._batch else stall_s)
+                event = self._events.get(timeout=pause_s if self._batch else None)
             except Empty:
-                if self._tasks and not self._batch:
-                    _log.warning(
-                        "waiting for the engine: all slots are busy, or the tasks are slow"
-                    )
-                    # Warn only once, because slow tasks can be normal.
-                    stall_s = None
                 self._send_batch()
                 continue
             if event is None:
@@ -271,7 +258,7 @@ class EnginePool:
         calls = []
         # Clear the list in place, because queued events refer to its append method.
         batch = [*self._batch]
-        self._batch[:] = []
+        self._batch.clear()
         for task in batch:
             if task.stopped:
                 continue
@@ -289,7 +276,7 @@ class EnginePool:
                     calls.append(call)
                     tasks.append(task)
             except UploadNeeded as needed:
-                self._upload(needed, task)
+                self._upload(task, *needed.args)
             except Exception as error:  # noqa: BLE001  the attempt needs an outcome
                 self._report_engine_error(task, error)
         if not tasks:
@@ -332,17 +319,19 @@ class EnginePool:
             input_cache.compute_key(name, path, has_gaps=path in gapped) for name, path in shared
         ]
         can_omit = self._misses.get(task, 0) < MISSES_MAX and task not in self._failures
-        cached = set(filter(None, keys)) if can_omit else set()
-        omitted = {key for key in cached if self._sends[key] >= self.size.slots}
+        cached = set(filter(None, keys))
+        omitted = {key for key in cached if can_omit and self._sends[key] >= self.size.slots}
         uploads = [file for file, key in zip(shared, keys, strict=True) if key not in omitted]
         passed: tuple[bytes, ...] = ()
         if local.split is not None:
             assert isinstance(work, MapWork | WholeWork)
             keys.append("")
             block = get_largest_block_name(work.split)
-            if block and not block.startswith(order.attempt.job_id):
-                # The items are a dataset or another job's result. The name starts with their
-                # owner's id, so that releasing them also frees the upload.
+            # Several tasks read a divided split, a dataset or another job's result. An engine
+            # without replication may store uploads in this process, which would save nothing.
+            is_divided = getattr(work, "first", 0) and self._copier.can_replicate
+            if block and (is_divided or not block.startswith(order.attempt.job_id)):
+                # The name starts with the owner's id, so releasing the owner frees the upload.
                 chunks = digest_of(msgspec.msgpack.encode(get_split_chunks(work.split)))
                 uploads.append((block + chunks.hex(), local.split))
             else:
@@ -356,7 +345,10 @@ class EnginePool:
                 part = self._kept[gap.name]
                 slices.append(whole := part.slice())
                 gaps.append(host.HostedGap(number, gap.offset, part.checksums(whole)))
-        slices += itertools.starmap(self._uploaded_slice, uploads)
+        for name, path in uploads:
+            if name not in self._kept:
+                raise UploadNeeded(name, path)
+            slices.append(self._kept[name].slice())
         self._sends.update(cached - omitted)
         if isinstance(work, ReduceWork):
             for source in work.sources:
@@ -389,25 +381,19 @@ class EnginePool:
         is_replicated = hosted.keeps_part and not is_shuffled
         return EngineCall(host.attempt, argument, tuple(slices), stop, is_replicated)
 
-    def _uploaded_slice(self, name: str, path: Path) -> Slice:
-        """Return a slice of uploaded shared data. Raise UploadNeeded if it is not uploaded yet."""
-        if name not in self._kept:
-            raise UploadNeeded(name, path)
-        return self._kept[name].slice()
-
-    def _upload(self, needed: UploadNeeded, task: Assignment) -> None:
+    def _upload(self, task: Assignment, name: str, path: Path) -> None:
         """Upload shared input, and hold the task back until the upload has finished."""
-        waiting = self._awaiting_upload.setdefault(needed.name, [])
+        waiting = self._awaiting_upload.setdefault(name, [])
         waiting.append(task)
         if len(waiting) > 1:
             return
         try:
-            data = needed.path.read_bytes()
-            future = self._engine.submit([EngineCall(host.keep, data)])[0]
+            data = path.read_bytes()
+            future = self._engine.submit([EngineCall(keep, data)])[0]
         except Exception as error:  # noqa: BLE001  an engine can raise anything
-            self._upload_failed(needed.name, error)
+            self._upload_failed(name, error)
             return
-        self._when_done(future, self._upload_done, needed.name, len(data))
+        self._when_done(future, self._upload_done, name, len(data))
 
     def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:

@@ -11,13 +11,14 @@ from map_reduce.engines import Engine, Returned
 
 POLL_S = 1.0
 BUSY_WARNING_S = 10.0
+BUSY_WARNING = "all slots are busy or still starting; waiting for a free slot on the engine"
 _log = logging.getLogger(__name__)
 
 
 def await_reply(future: Future[Returned]) -> bytes:
     """Return the reply of a short call. Wait for as long as other work occupies the engine."""
     if not wait([future], BUSY_WARNING_S).done:
-        _log.warning("all slots are busy or still starting; waiting for a free slot on the engine")
+        _log.warning(BUSY_WARNING)
     return future.result().told
 
 

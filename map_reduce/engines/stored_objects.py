@@ -65,10 +65,11 @@ def probe(engine: Engine, stored: Iterable[StoredBytes]) -> None:
     """
     to_probe = [each for each in stored if each.probe is None or each.probe.done()]
     if to_probe:
-        calls = [EngineCall(_do_nothing, b"", (each.slice(0, 0),)) for each in to_probe]
+        calls = [EngineCall(keep, b"", (each.slice(0, 0),)) for each in to_probe]
         for each, future in zip(to_probe, engine.submit(calls), strict=True):
             each.probe = future
 
 
-def _do_nothing(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    return b"", b""
+def keep(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
+    """Store the argument in the engine for later calls."""
+    return b"", argument

@@ -504,7 +504,6 @@ def _build_masters(
             backups=bool(cluster.backups),
             allowance_lease_s=math.inf if base.is_embedded else QUOTA_LEASE_S,
             reaches_attempts=local.remote_workers is None,
-            task_bytes_max=getattr(local.remote_workers, "task_bytes_max", 0),
             replicas=cluster.replicas,
         ),
         changes=base.changes,

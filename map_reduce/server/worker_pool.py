@@ -52,14 +52,12 @@ class RemoteWorkers(NamedTuple):
         follow: registers a callback, which receives the number of attempts that the workers should
             run concurrently. It is called immediately, and after each change.
         has: returns whether the named part of a stage's output is stored on the workers.
-        task_bytes_max: the target maximum input size of a task, or 0 for no limit.
     """
 
     slots: Callable[[], int]
     sees: Callable[[Sequence[FileStamp]], FileVisibility]
     follow: Callable[[Callable[[int], None]], None]
     has: Callable[[str], bool] = lambda name: False
-    task_bytes_max: int = 0
 
 
 class NodeWorkers(NamedTuple):

@@ -207,8 +207,8 @@ class Session:
         """The claims on this script's unfinished cached jobs, by job id."""
         self.loop_capacities: dict[Member, LoopCapacity] = {}
         """The slot and GPU counts that each node reported most recently."""
-        self.task_bytes_max = 0
-        """The target maximum input size of a task, if an engine's memory limits it."""
+        self.slot_memory_bytes = 0
+        """The memory limit of one of an engine's slots, or 0 if it is unknown."""
         self._lock = threading.Lock()
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
         self._closers.callback(self.flush)

@@ -12,8 +12,9 @@ from engines_here import Threads
 from waiting import eventually
 
 from map_reduce import ServerInterface
-from map_reduce.engines import EngineCall, Slice, connect, host, size
+from map_reduce.engines import EngineCall, Slice, connect, size
 from map_reduce.engines.connect import resolve_engine
+from map_reduce.engines.stored_objects import keep
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.util.scratch import remove_abandoned
 
@@ -148,7 +149,7 @@ def join(argument, inputs):
 def test_dask_shuffle_needs_no_task_per_map_reduce_pair():
     with dask_cluster(n_workers=2, processes=False, protocol="tcp") as cluster:
         engine = resolve_engine(cluster.scheduler_address)
-        maps = engine.submit([EngineCall(host.keep, bytes(range(20)))] * 20)
+        maps = engine.submit([EngineCall(keep, bytes(range(20)))] * 20)
         kept = [future.result(WAIT_S).kept for future in maps]
         reads = [tuple(Slice(each, n, n + 1) for each in kept) for n in range(20)]
         reduces = engine.submit([EngineCall(join, b"", slices) for slices in reads])

@@ -12,7 +12,7 @@ import pytest
 from changing_engines import CHANGING, WAIT_S
 from engines_here import Threads
 from msgspec.structs import replace
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce import ServerInterface
 from map_reduce.engines import host, input_cache
@@ -79,8 +79,8 @@ def check_models(meter, server):
         for predict in predictors:
             assert list(server.map(predict, range(4))) == [*map(predict, range(4))]
         reads.append(meter.reads)
-    # A later round can send the models again if the engine has added or replaced a process.
-    assert min(reads) == 0
+    # Ray stops idle processes, whose cached files are then deleted.
+    assert (min(reads) if type(meter.engine).__name__ == "RayEngine" else max(reads[1:])) == 0
 
 
 def check_persisted_items(meter, server):
@@ -125,6 +125,31 @@ def test_alternating_models_are_written_once(threads, monkeypatch):
 @pytest.mark.long
 def test_persisted_items_are_uploaded_once(threads):
     check_persisted_items(*threads)
+
+
+@pytest.mark.long
+def test_divided_tasks_share_one_upload_of_their_split(tmp_path):
+    path = tmp_path / "lines.txt"
+    path.write_text(f"{'x' * (SIZE_BYTES // 100)}\n" * 100)
+    meter = Meter(Threads())
+    meter.has_disk = False
+    meter.replicate = lambda kept: kept
+    with ServerInterface(meter, quiet=True) as server:
+        assert server.read(path).map(lambda line: take_time(0.1)).collect() == [None] * 100
+    assert meter.reads > 1
+    assert meter.uploads < 2.5
+
+
+@pytest.mark.long
+def test_model_is_not_resent_after_repeated_misses(threads, monkeypatch):
+    meter, server = threads
+    numbers = server.read([0]).map(make_predictor())
+    monkeypatch.setattr("map_reduce.engines.pool.MISSES_MAX", 1)
+    for link in (input_cache.link, input_cache.link, lambda *args: False, input_cache.link):
+        monkeypatch.setattr(input_cache, "link", link)
+        meter.reads = 0
+        numbers.collect()
+    assert meter.reads == 0
 
 
 @pytest.mark.long
@@ -184,6 +209,15 @@ def test_cache_evicts_only_unused_files(cache, tmp_path):
             path.unlink()
     assert (cache / "0").exists()
     assert len(os.listdir(cache)) <= input_cache.FILES_MAX + 2
+
+
+def test_cached_file_outlives_process_that_received_it(cache, tmp_path):
+    other = tmp_path / f"{PREFIX}other" / input_cache.FOLDER
+    other.mkdir(parents=True)
+    (other / "key").touch()
+    assert input_cache.link(cache, "key", tmp_path / "first")
+    (other / "key").unlink()
+    assert input_cache.link(cache, "key", tmp_path / "second")
 
 
 def test_cache_is_shared_only_with_processes_of_same_user(cache, tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ from engines_here import Threads
 
 from map_reduce import ServerInterface
 from map_reduce.engines import Returned, host
+from map_reduce.engines.stored_objects import keep
 from map_reduce.errors import ClusterError, ConfigError
 from map_reduce.util.scratch import remove_abandoned
 
@@ -30,7 +31,7 @@ class Losing(Threads):
 
     def __init__(self, losses):
         super().__init__()
-        self.left = {host.attempt: losses, host.keep: losses}
+        self.left = {host.attempt: losses, keep: losses}
 
     def run(self, call):
         if self.left.get(call.function, 0):

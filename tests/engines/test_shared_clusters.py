@@ -11,11 +11,12 @@ from unittest import mock
 
 import pytest
 from changing_engines import dask_cluster
-from engines_here import need
-from waiting import eventually, take_time
+from engines_here import Threads, need
+from waiting import Gate, eventually, take_time
 
-from map_reduce import ServerInterface
-from map_reduce.engines import EngineCall, Slice, connect, host, pool, size
+from map_reduce import Options, ServerInterface
+from map_reduce.engines import EngineCall, Slice, connect, size
+from map_reduce.engines.stored_objects import keep
 from map_reduce.errors import ClusterError
 from map_reduce.util.scratch import remove_abandoned
 
@@ -32,7 +33,6 @@ def _remove_folders_of_killed_workers():
 def test_script_waits_for_busy_engine_and_says_so(monkeypatch, caplog, tmp_path):
     monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
     monkeypatch.setattr(size, "BUSY_WARNING_S", 0.05)
-    monkeypatch.setattr(pool, "STALL_WARNING_S", 0.05)
     (tmp_path / "lines.txt").write_text("a\nb\n")
 
     def occupy_until_warning():
@@ -43,10 +43,45 @@ def test_script_waits_for_busy_engine_and_says_so(monkeypatch, caplog, tmp_path)
         other_work = occupy_until_warning()
         with ServerInterface(executor, quiet=True) as server:
             other_work.result()
-            for source in (["a", "b"], tmp_path / "lines.txt"):
-                other_work = occupy_until_warning()
-                assert server.read(source).map(str.upper).collect() == ["A", "B"]
-                other_work.result()
+            other_work = occupy_until_warning()
+            assert server.read(tmp_path / "lines.txt").map(str.upper).collect() == ["A", "B"]
+            other_work.result()
+
+
+@pytest.mark.engines
+def test_dask_counts_as_busy_only_with_other_programs_tasks(caplog, tmp_path):
+    with dask_cluster(n_workers=1, processes=False, protocol="tcp") as cluster:
+        engine = connect.resolve_engine(cluster)
+        gate = Gate(tmp_path / "gate")
+
+        def warns():
+            future = engine.evaluate("map_reduce", "wait()", wait=gate.waiter())
+            eventually(lambda: future.key in cluster.scheduler.tasks)
+            for _ in range(50):
+                engine.follow_backlog(1)
+            return caplog.text.count("all slots are busy")
+
+        assert warns() == 0
+        other_work = engine.client.submit(gate.waiter())
+        assert warns() == 1
+        gate.open()
+        other_work.result()
+        engine.close()
+
+
+@pytest.mark.engines
+def test_closing_removes_dask_placeholders_despite_late_poll():
+    with (
+        dask_cluster(n_workers=1, processes=False, protocol="tcp") as cluster,
+        cluster.get_client() as client,
+    ):
+        engine = connect.resolve_engine(client)
+        for _ in range(3):
+            engine.follow_backlog(engine.slots + 1)
+        eventually(lambda: cluster.scheduler.tasks)
+        engine.close()
+        engine.follow_backlog(0)
+        eventually(lambda: not client.futures and not cluster.scheduler.tasks)
 
 
 @pytest.fixture
@@ -129,7 +164,7 @@ def test_dask_loads_spilled_output_once_and_deletes_its_file():
     with dask_cluster(n_workers=1, processes=False, protocol="tcp") as cluster:
         worker = cluster.workers[0]
         engine = connect.resolve_engine(cluster)
-        kept = engine.submit([EngineCall(host.keep, data)])[0].result(WAIT_S).kept
+        kept = engine.submit([EngineCall(keep, data)])[0].result(WAIT_S).kept
         [key] = kept.keys
         worker.data.fast.evict(key)
         worker.data.disk.data.load = mock.Mock(wraps=worker.data.disk.data.load)
@@ -143,17 +178,30 @@ def test_dask_loads_spilled_output_once_and_deletes_its_file():
 
 
 @pytest.mark.engines
-def test_dask_tasks_are_sized_for_the_memory_per_thread(tmp_path):
+def test_dask_reports_memory_per_thread():
+    with dask_cluster(n_workers=1, processes=False, protocol="tcp", memory_limit="4GB") as cluster:
+        engine = connect.resolve_engine(cluster)
+        assert engine.slot_memory_bytes == cluster.workers[0].memory_manager.memory_limit
+        engine.close()
+
+
+@pytest.mark.long
+def test_memory_limit_changes_tasks_only_if_allowed_or_unavoidable(tmp_path):
     path = tmp_path / "lines.txt"
     path.write_text("".join(f"{os.urandom(5000).hex()}\n" for _ in range(2000)))
-    with (
-        dask_cluster(n_workers=1, memory_limit="1GiB") as cluster,
-        pytest.MonkeyPatch.context() as patch,
-    ):
-        patch.setattr("map_reduce.engines.on_dask.MEMORY_PER_TASK_BYTE", 512)
-        with ServerInterface(cluster, quiet=True) as server:
-            job = server.startup(path, lambda n, line: [(n, line)], lambda n, lines: len(lines))
-            assert len(job.result(WAIT_S)) == 2000
-            progress = job._monitor.status().progress
-    assert progress.map_tasks_total >= 9
-    assert progress.reduce_tasks_total >= 4
+
+    def run(memory_bytes):
+        engine = Threads()
+        engine.slot_memory_bytes = memory_bytes
+        folder = tmp_path / str(memory_bytes)
+        with ServerInterface(engine, quiet=True) as server:
+            batches = server.read(path).map_batches(lambda batch: [len(batch)], size=77).collect()
+            server.read(path).sort().save(folder / "fixed", "text")
+            divided = server.read(path, options=Options(divide_by_time=True))
+            divided.sort().save(folder / "divided", "text")
+        return batches, len(os.listdir(folder / "fixed")), len(os.listdir(folder / "divided"))
+
+    batches, fixed_files, divided_files = zip(*map(run, (0, 32 << 20, 10 << 20)), strict=True)
+    assert batches[0] == batches[1] == batches[2]
+    assert fixed_files[0] == fixed_files[1] < fixed_files[2]
+    assert divided_files[0] < divided_files[1]

@@ -4,8 +4,9 @@ import pytest
 from changing_engines import WAIT_S, spark_session
 from waiting import eventually
 
-from map_reduce.engines import EngineCall, Slice, host
+from map_reduce.engines import EngineCall, Slice
 from map_reduce.engines.connect import resolve_engine
+from map_reduce.engines.stored_objects import keep
 
 
 @pytest.mark.engines
@@ -18,7 +19,7 @@ def test_spark_shuffles_small_calls_in_one_task_and_stores_output_on_disk():
         context = session.sparkContext
         engine = resolve_engine(session)
         stored = [
-            engine.submit([EngineCall(host.keep, data)])[0].result(WAIT_S).kept
+            engine.submit([EngineCall(keep, data)])[0].result(WAIT_S).kept
             for data in (b"abc", b"xyz")
         ]
         slices = [tuple(Slice(kept, n, n + 1) for kept in stored) for n in range(3)]

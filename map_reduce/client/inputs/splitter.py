@@ -116,7 +116,7 @@ class InputSplitter:
             not on ``slots`` or ``numbered``, and the content of each split is described.
         counter: used to count the lines of large files on the nodes. If None, this process counts
             them.
-        is_awaited, hides_splits: as in ``PipelineStages``.
+        is_awaited, hides_splits, task_bytes_max: as in ``PipelineStages``.
     """
 
     def __init__(
@@ -131,6 +131,7 @@ class InputSplitter:
         counter: FunctionCheck | None = None,
         is_awaited: bool = False,
         hides_splits: bool = False,
+        task_bytes_max: int = 0,
     ) -> None:
         self._session = session
         self._slots = slots
@@ -141,6 +142,7 @@ class InputSplitter:
         self._counter = counter
         self._is_awaited = is_awaited
         self._hides_splits = hides_splits
+        self._task_bytes_max = task_bytes_max
         # Total size of the files in all inputs.
         self._file_bytes = 0
         # The nodes that have access to all files so far, not counting uploaded files.
@@ -339,7 +341,7 @@ class InputSplitter:
             from map_reduce.client.inputs.files import text_splits
 
             cuts = text_splits.FileSplitPlanner(
-                files, self._slots, self._file_bytes, self._session.task_bytes_max
+                files, self._slots, self._file_bytes, self._task_bytes_max
             )
             contents = ()
             readers = self._find_readers(cuts.stamps, cuts.parts())

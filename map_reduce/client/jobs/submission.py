@@ -163,7 +163,7 @@ class PipelineStages(NamedTuple):
         plan_cache: returns the cache plan, if the cache is enabled. It receives the splits, the
             job's id, a function that stores an input block, and a function that stores a block
             that outlives the job.
-        is_hidden, source_names, streams, has_loop, begins_small, had_gpus: as in
+        is_hidden, source_names, streams, has_loop, begins_small, had_gpus, task_bytes_max: as in
             :class:`StagePlan`.
         hides_splits: whether the result is independent of the input's split boundaries.
         is_awaited: whether the script blocks until the job finishes, so that its files stay in
@@ -185,6 +185,7 @@ class PipelineStages(NamedTuple):
     is_awaited: bool = False
     hides_splits: bool = False
     had_gpus: bool = False
+    task_bytes_max: int = 0
     identify_code: Callable[[SplitInput], str] | None = None
     list_keys: Callable[[SplitInput, CachePlan], Mapping[str, bool]] | None = None
 
@@ -256,6 +257,7 @@ def submit(
             counter=check,
             is_awaited=stages is not None and stages.is_awaited,
             hides_splits=stages is not None and stages.hides_splits,
+            task_bytes_max=stages.task_bytes_max if stages else 0,
         )
         keep_sample = job.sort and not is_cached
         sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
@@ -275,6 +277,7 @@ def submit(
                 has_loop=stages.has_loop,
                 begins_small=stages.begins_small,
                 had_gpus=stages.had_gpus,
+                task_bytes_max=stages.task_bytes_max,
             )
             if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
                 # Imported lazily, because few jobs make calls.

@@ -92,7 +92,6 @@ class Ledger:
         self.reduce_planned = False
         # Minimum number of reduce tasks per slot, or 0 for no minimum.
         self.reduces_per_slot = 0
-        self.task_bytes_max = 0
         # Number of reduce tasks that were replaced when the partitions were redistributed.
         self.replaced = 0
         # The end of each reduce task's partition range, by task index.
@@ -205,7 +204,7 @@ class Ledger:
 
     def _choose_boundaries(self, slots: int, per_slot_min: int) -> tuple[int, ...]:
         useful = reduce_tasks_max(
-            sum(self.partition_bytes), slots, len(self.maps), self.task_bytes_max
+            sum(self.partition_bytes), slots, len(self.maps), self.stage.task_bytes_max
         )
         ranges = group_partitions(self.partition_bytes, max(useful, per_slot_min * slots))
         return tuple(last for _, last in ranges)

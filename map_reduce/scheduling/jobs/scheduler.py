@@ -215,7 +215,6 @@ class SchedulerLimits(Struct, frozen=True, kw_only=True):
             script, which can starve the embedded node's threads.
         reaches_attempts: whether a running attempt can be sent a new quota. False on an engine.
         replicas: the cluster's replication factor, which determines the nodes that store a block.
-        task_bytes_max: the target maximum input size of a reduce task on an engine, or 0.
     """
 
     attempts_max: int
@@ -229,7 +228,6 @@ class SchedulerLimits(Struct, frozen=True, kw_only=True):
     allowance_lease_s: float = QUOTA_LEASE_S
     reaches_attempts: bool = True
     replicas: int = 5
-    task_bytes_max: int = 0
 
 
 class JobScheduler:
@@ -267,7 +265,6 @@ class JobScheduler:
 
         self.phase = JobPhase.WAITING
         self.ledger = Ledger(stage, epoch)
-        self.ledger.task_bytes_max = limits.task_bytes_max
         self.nodes = NodeTable(limits.replicas, zlib.crc32(spec.job_id.encode()), near)
         self._known_readers = frozenset(spec.readers)
         self.retry_policy = RetryPolicy(spec.rules, limits.attempts_max, self.ledger, self.nodes)

@@ -58,7 +58,7 @@ class StageTasks(NamedTuple):
         label: the stage number that users see, or 0 if the stage is not shown.
         is_intermediate: whether the output can have fewer replicas, or stay in an engine. Such
             output is read only by later stages.
-        streams, has_loop, begins_small: as in ``StagePlan``.
+        streams, has_loop, begins_small, task_bytes_max: as in ``StagePlan``.
         step_items: the step's item count before deduplication, or 0 if it is not deduplicated.
         saved_items: the number of the stage's items that earlier reduce tasks have already saved.
         has_default: as in ``Stage``.
@@ -80,6 +80,7 @@ class StageTasks(NamedTuple):
     has_loop: bool = False
     step_items: int = 0
     begins_small: bool = False
+    task_bytes_max: int = 0
     saved_items: int = 0
     has_default: bool = False
     batched_items: int | None = None

@@ -37,7 +37,6 @@ class Hosts:
     """
 
     uses_engine = is_quiet = False
-    task_bytes_max = 0
 
     def __init__(self, letters):
         self.letters = letters

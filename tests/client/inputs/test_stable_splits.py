@@ -68,7 +68,6 @@ class Cluster:
     def __init__(self, sees_files=True):
         self.blocks = {}
         self.cluster = SimpleNamespace(items_per_chunk=16)
-        self.task_bytes_max = 0
         self.peers = SimpleNamespace(request=lambda *_: FileVisibility(sees_files))
 
     def with_retries(self, call):
