@@ -122,7 +122,7 @@ def set_variable_hint(*names: str) -> str:
     hint = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
     if origin not in ("up", "embedded", "slurm") and any(map(looks_secret, names)):
         which = "its name" if len(names) == 1 else "their names"
-        hint += f", and add {which} to MR_WORKER_VARIABLES there, which lets secrets through"
+        hint += f", and add {which} to MR_WORKER_VARIABLES there, to pass secrets to workers"
     return hint
 
 

@@ -70,7 +70,7 @@ ROW = {"a": [1]}
 
 @pytest.fixture
 def path(tmp_path, monkeypatch):
-    # A stalled machine must not defer the steps after a shuffle.
+    # Freeze the clock, because reduce tasks defer steps that seem slow to the next stage.
     monkeypatch.setattr(later_steps, "time", SimpleNamespace(perf_counter=float))
     return tmp_path / "out"
 

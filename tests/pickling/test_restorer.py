@@ -79,7 +79,8 @@ def start_worker(sandbox, source, change, *, is_used=True, shared=()):
     return Restorer(graph), importlib.import_module("rules"), references
 
 
-# The module, the script's change, and assertions for the worker. `old` has the imported values.
+# Each case has the source of a module, code with which the script modifies it, and assertions to
+# run in the worker. In the assertions, `old` has the values as they were after the import.
 CASES = {
     "atoms": (
         "a = 1; b = 0.0; c = 'x'; gone = 1; none = None",

@@ -245,7 +245,7 @@ class ClusterSource:
     def cancel(self, job_id: str) -> None:
         """Cancel a job. Raises JobLostError, ClusterError."""
         if not JobPoller(self._session, job_id, None).send(CancelJob(job_id)):
-            raise JobLostError("no node knows this job any more")
+            raise JobLostError("this job no longer exists")
 
     def _recent_health(self) -> ClusterHealth:
         """Return the cluster health that all views share, surveying the ring if it is stale."""
@@ -435,7 +435,7 @@ class JobViewCache:
         """
         past = find_past_job(self._history, self._job_id)
         if past is None:
-            raise JobLostError("no node knows this job any more")
+            raise JobLostError("this job no longer exists")
         past = msgspec.structs.replace(past, command=self._command or past.command)
         timeline = self._timeline or past.timeline
         self._ended = job_page_view(past, None, replicas=self._replicas, timeline=timeline)

@@ -148,7 +148,7 @@ class CallStreamJournal:
             tokens, rows = read(path)
             self._unsent += ((tokens, row) for row in rows)
         except (OSError, *NOT_DECODABLE) as error:
-            log.info("a journal of %s cannot be read: %s", self._lane, error)
+            log.info("cannot read a call journal of %s: %s", self._lane, error)
         finally:
             discard_file(path)
 

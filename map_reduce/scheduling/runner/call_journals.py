@@ -76,7 +76,7 @@ class CallJournals:
             if is_wanted():
                 self._blocks.put_file(ref, path)
         except (MapReduceError, OSError) as error:
-            log.info("a journal of %s was not stored: %s", attempt, error)
+            log.info("cannot store a call journal of %s: %s", attempt, error)
         discard_file(path)
 
     def fetch(self, attempt: AttemptId, work: MapWork, folder: Path) -> tuple[Path, ...]:
