@@ -45,8 +45,11 @@ class Changing(NamedTuple):
 
 def dask_cluster(**how):
     need("distributed")
+    import dask
     from distributed import LocalCluster
 
+    # By default, the cluster closes a worker that takes more than 15 s to restart.
+    dask.config.set({"distributed.deploy.lost-worker-timeout": "1h"})
     return LocalCluster(threads_per_worker=1, host="127.0.0.1", dashboard_address=None, **how)
 
 
