@@ -79,8 +79,8 @@ def check_models(meter, server):
         for predict in predictors:
             assert list(server.map(predict, range(4))) == [*map(predict, range(4))]
         reads.append(meter.reads)
-    # Ray stops idle processes, whose cached files are then deleted.
-    assert (min(reads) if type(meter.engine).__name__ == "RayEngine" else max(reads[1:])) == 0
+    # A real engine can add a worker, or stop an idle process along with its cached files.
+    assert (max(reads[1:]) if isinstance(meter.engine, Threads) else min(reads)) == 0
 
 
 def check_persisted_items(meter, server):
