@@ -178,10 +178,14 @@ def test_dask_loads_spilled_output_once_and_deletes_its_file():
 
 
 @pytest.mark.engines
-def test_dask_reports_memory_per_thread():
-    with dask_cluster(n_workers=1, processes=False, protocol="tcp", memory_limit="4GB") as cluster:
+@pytest.mark.parametrize("has_nanny", [False, True])
+def test_dask_reports_only_enforced_memory_limit(has_nanny):
+    with dask_cluster(
+        n_workers=1, processes=has_nanny, protocol="tcp", memory_limit="4GB"
+    ) as cluster:
         engine = connect.resolve_engine(cluster)
-        assert engine.slot_memory_bytes == cluster.workers[0].memory_manager.memory_limit
+        limit_bytes = cluster.workers[0].memory_manager.memory_limit
+        assert engine.slot_memory_bytes == (limit_bytes if has_nanny else 0)
         engine.close()
 
 
