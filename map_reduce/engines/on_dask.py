@@ -97,8 +97,7 @@ class DaskEngine(DaskCluster):
     def slot_memory_bytes(self) -> int:
         """The smallest memory limit per thread, or 0 if a worker has no limit."""
         workers = self.client.scheduler_info()["workers"].values()
-        # Only a nanny enforces the limit. Without one, large tasks can finish, so they must stay.
-        memory = (each["memory_limit"] // each["nthreads"] for each in workers if each["nanny"])
+        memory = (each["memory_limit"] // each["nthreads"] for each in workers)
         return min(memory, default=0)
 
     @classmethod

@@ -178,19 +178,15 @@ def test_dask_loads_spilled_output_once_and_deletes_its_file():
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize("has_nanny", [False, True])
-def test_dask_reports_only_enforced_memory_limit(has_nanny):
-    with dask_cluster(
-        n_workers=1, processes=has_nanny, protocol="tcp", memory_limit="4GB"
-    ) as cluster:
+def test_dask_reports_memory_per_thread():
+    with dask_cluster(n_workers=1, processes=False, protocol="tcp", memory_limit="4GB") as cluster:
         engine = connect.resolve_engine(cluster)
-        limit_bytes = cluster.workers[0].memory_manager.memory_limit
-        assert engine.slot_memory_bytes == (limit_bytes if has_nanny else 0)
+        assert engine.slot_memory_bytes == cluster.workers[0].memory_manager.memory_limit
         engine.close()
 
 
 @pytest.mark.long
-def test_memory_limit_changes_tasks_only_if_allowed_or_unavoidable(tmp_path):
+def test_memory_limit_changes_tasks_only_if_allowed(tmp_path):
     path = tmp_path / "lines.txt"
     path.write_text("".join(f"{os.urandom(5000).hex()}\n" for _ in range(2000)))
 
@@ -207,5 +203,5 @@ def test_memory_limit_changes_tasks_only_if_allowed_or_unavoidable(tmp_path):
 
     batches, fixed_files, divided_files = zip(*map(run, (0, 32 << 20, 10 << 20)), strict=True)
     assert batches[0] == batches[1] == batches[2]
-    assert fixed_files[0] == fixed_files[1] < fixed_files[2]
+    assert fixed_files[0] == fixed_files[1] == fixed_files[2]
     assert divided_files[0] < divided_files[1]
