@@ -111,15 +111,15 @@ def known_secrets() -> Secrets:
     They come from its current environment, its initial environment, and the jobs that it has
     received, in that order.
     """
-    # This runs for every bad record, so bypass os.environ, which would decode every variable each
-    # time.
-    encoded = tuple(getattr(os.environ, "_data", os.environ).items())
-    return (*_select_secrets(encoded), *_received_secrets)
+    # This runs for every bad record and journaled call, so bypass os.environ, which would decode
+    # every variable each time.
+    encoded = getattr(os.environ, "_data", os.environ).copy()
+    return (*_select_secrets(tuple(encoded), tuple(encoded.values())), *_received_secrets)
 
 
 @functools.lru_cache(maxsize=1)
-def _select_secrets(encoded: tuple[tuple[bytes, bytes], ...]) -> Secrets:
-    now = ((os.fsdecode(name), os.fsdecode(value)) for name, value in encoded)
+def _select_secrets(names: tuple[bytes, ...], values: tuple[bytes, ...]) -> Secrets:
+    now = zip(map(os.fsdecode, names), map(os.fsdecode, values), strict=True)
     secrets = (
         (name, value.strip().encode("utf-8", "surrogatepass"))
         for name, value in (*now, *_read_initial_environment().items())

@@ -23,8 +23,9 @@ from map_reduce.execution.diagnostics.error_text import (
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord
-from map_reduce.pickling import dumps
+from map_reduce.pickling import PROTOCOL, dumps
 from map_reduce.pickling.exceptions import pickle_exception
+from map_reduce.pickling.markers import ATOMS
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
 
@@ -176,6 +177,9 @@ def digest_origin(origin: Origin) -> bytes:
 def _pickle_result(result: Any) -> bytes:
     """Pickle a result, or return b"" if that fails. A later step may still make it picklable."""
     try:
+        # Creating our pickler takes much longer than pickling a string or a number.
+        if type(result) in ATOMS:
+            return pickle.dumps(result, PROTOCOL)
         return dumps(result)
     except Exception as error:  # noqa: BLE001  user classes can raise anything
         log.debug("the result of a call is not journaled: %r", error)

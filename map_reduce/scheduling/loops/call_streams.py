@@ -331,13 +331,15 @@ class CallStreamScheduler(LoopScheduler):
         capacities = {
             lane: self._count_capacity(lane) for lane in self._streams.values() if lane.takes_items
         }
+        has_exclusions = any(node.is_excluded for node in self.nodes.values())
         while not self._is_ending and (task := self.ledger.peek()) is not None:
             if task.known_bad:
                 self._skip(task, task.known_bad[0])
                 continue
             if not task.moved and self._awaits_moved_item():
                 break
-            if (lane := self._choose_stream(task, capacities)) is None:
+            lane = self._choose_stream(task, capacities, has_exclusions=has_exclusions)
+            if lane is None:
                 self._open_streams(task)
                 break
             self.ledger.pop()
@@ -370,7 +372,7 @@ class CallStreamScheduler(LoopScheduler):
         return any(self._last_moved in lane.items for lane in self._streams.values())
 
     def _choose_stream(
-        self, task: MapTask, capacities: Mapping[_OpenCallStream, int]
+        self, task: MapTask, capacities: Mapping[_OpenCallStream, int], *, has_exclusions: bool
     ) -> _OpenCallStream | None:
         is_suspect = self._is_suspect(task)
         lanes = [
@@ -378,7 +380,7 @@ class CallStreamScheduler(LoopScheduler):
             for lane, capacity in capacities.items()
             if len(lane.items) < capacity and lane.is_isolated == is_suspect
         ]
-        if task.avoid or any(node.is_excluded for node in self.nodes.values()):
+        if task.avoid or has_exclusions:
             nodes = self._choose_nodes(task)
             lanes = [lane for lane in lanes if lane.attempt.node in nodes]
         if self._errors.is_urgent(task):
