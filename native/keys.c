@@ -3,6 +3,7 @@
 #include "keys.h"
 #include "dates.h"
 #include "decimals.h"
+#include "library_types.h"
 #include "lines.h"
 
 /* Maximum encoded size of a tuple key. Longer tuples are left to pickle, which writes a string only once if many
@@ -48,7 +49,7 @@ is_canonical_part(PyObject *part, int depth)
         return 1;
     }
     if (depth == DEPTH_MAX || !(PyFrozenSet_CheckExact(part) || behaves_like_tuple(part))) {
-        return 0;
+        return is_library_key(part);
     }
     PyObject *member, *members = PyObject_GetIter(part);
     if (members == NULL) {

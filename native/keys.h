@@ -21,7 +21,8 @@ typedef struct {
  * this check is for keys that remain Python objects. */
 int is_plain_key(PyObject *key);
 
-/* Like is_plain_key(), but also accept frozensets and named tuples of such keys. This can trigger the GC. */
+/* Like is_plain_key(), but also accept the keys of library_types.h, and frozensets and named tuples of accepted keys.
+ * This can trigger the GC, and hashing an accepted key can run Python code. */
 int is_canonical_key(PyObject *key);
 
 /* Encode a key as a pickle item. Return 1 on success, 0 if the key is unsupported (it may have been partly written),

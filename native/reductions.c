@@ -6,6 +6,7 @@
 
 #include "reductions.h"
 #include "fragments.h"
+#include "library_types.h"
 
 /* The numbers of the rules, as in type_rules.py. */
 enum { CUSTOM, DEFAULT, ATTRIBUTES, SLOTS, GET_STATE, ELEMENTS, BUFFER };
@@ -142,7 +143,10 @@ apply_rule(PyObject *context, PyObject *rule, PyObject *value)
         reduced = reduce_to_state(function, value, get_slot_state(value, detail));
     }
     else if (number == GET_STATE) {
-        PyObject *state = PyObject_CallMethodNoArgs(value, PyTuple_GET_ITEM(context, GET_STATE_NAME));
+        PyObject *state = get_uuid_state(value);
+        if (state == NULL && !PyErr_Occurred()) {
+            state = PyObject_CallMethodNoArgs(value, PyTuple_GET_ITEM(context, GET_STATE_NAME));
+        }
         reduced = reduce_to_state(function, value, state);
     }
     else if (number == ELEMENTS && attributes == NULL && PyTuple_Check(value)) {

@@ -275,7 +275,7 @@ def fits_group(key, value) -> bool:
 def fits_any(key, value) -> bool:
     if type(key) in (tuple, frozenset, Pair):
         return all(fits_any(part, value) for part in key)
-    return is_plain(key)
+    return is_plain(key) or type(key) is Level
 
 
 def fits_int(key, value) -> bool:
