@@ -75,8 +75,7 @@ def encode_groups(
         key_payloads = (
             payloads[partition] if payloads else list(map(groups.__getitem__, keys[partition]))
         )
-        for chunk in split_into_chunks(keys[partition], key_payloads):
-            yield partition, _encode_chunk(partition, *chunk), len(chunk[2])
+        yield from encode_chunks(partition, split_into_chunks(keys[partition], key_payloads))
         keys[partition] = []
         if payloads:
             payloads[partition] = []
@@ -175,20 +174,7 @@ def _chunk_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Chunk
         last = max(first + 1, bisect_right(ends, before + VALUES_MAX, first))
         subset = payloads[first:last]
         values = subset[0] if len(subset) == 1 else _concatenate(subset)
-        values_max = estimate_fitting_count(values, 0, VALUES_MAX)
-        keys_max = estimate_fitting_count(keys, first, last - first)
-        if keys_max < last - first:
-            values_max = min(values_max, keys_max)
-        if len(values) <= values_max:
-            is_whole = first == 0 and last == len(keys)
-            span = slice(first, last)
-            yield (
-                keys if is_whole else keys[span],
-                counts if is_whole else counts[span],
-                values,
-            )
-        else:
-            yield from _chunk_by_values(keys[first:last], counts[first:last], values, values_max)
+        yield from chunk_flat_groups(keys[first:last], counts[first:last], values)
         first = last
 
 
