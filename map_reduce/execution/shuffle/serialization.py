@@ -104,7 +104,10 @@ def load(
     try:
         if isinstance(data, bytes | memoryview):
             return pickle.loads(data, buffers=buffers)
-        return pickle.load(data, buffers=buffers)
+        # Imported lazily, because only later stages read stored items.
+        from map_reduce.util.unpickler import CachingUnpickler
+
+        return CachingUnpickler(data, buffers=buffers).load()
     except ModuleNotFoundError as error:
         raise kind(
             f"{description} cannot be unpickled: they need the module {error.name!r}, which is not "
