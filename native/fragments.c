@@ -18,6 +18,9 @@ static PyTypeObject *fragment_type;
 /* Number of fragments in this process. Without any, lists need not be searched. */
 static Py_ssize_t fragment_count;
 
+/* Whether this process has ever had a fragment. Spilled fragments are not counted above. */
+static int has_had_fragments;
+
 PyObject *
 new_fragment(PyObject *code, PyObject *imports)
 {
@@ -27,6 +30,7 @@ new_fragment(PyObject *code, PyObject *imports)
         fragment->imports = Py_NewRef(imports);
         fragment->item = NULL;
         fragment_count++;
+        has_had_fragments = 1;
     }
     return (PyObject *)fragment;
 }
@@ -59,6 +63,23 @@ has_fragments(PyObject *list)
     return 0;
 }
 
+/* Return 1 if any group in a list has a fragment, 0 if not, or -1 with an exception set. A group can be on disk. */
+static int
+groups_have_fragments(PyObject *groups)
+{
+    int found = 0;
+    for (Py_ssize_t at = 0; has_had_fragments && found == 0 && at < PyList_GET_SIZE(groups); at++) {
+        PyObject *value, *values = PyObject_GetIter(PyList_GET_ITEM(groups, at));
+        while (values != NULL && !found && (value = PyIter_Next(values)) != NULL) {
+            found = is_fragment(value);
+            Py_DECREF(value);
+        }
+        Py_XDECREF(values);
+        found = PyErr_Occurred() ? -1 : found;
+    }
+    return found;
+}
+
 static int
 write_code(OutBuffer *out, const char *code, size_t bytes)
 {
@@ -82,7 +103,7 @@ write_memo_opcode(OutBuffer *out, int is_fetch, Py_ssize_t slot)
 
 #define RECENT_COUNT 251
 
-/* Writes the opcodes of a list, which expect to find the loaded objects in the memo. */
+/* Writes the opcodes of the lists of keys and values, which expect to find the loaded objects in the memo. */
 typedef struct {
     OutBuffer out;
     PyObject *objects; /* the object for each memo index; None if the list's opcodes set it */
@@ -183,9 +204,29 @@ splice_value(Splicer *splicer, PyObject *value)
     return status < 0 ? -1 : write_opcode(&splicer->out, TUPLE);
 }
 
-/* Fill a zero-initialized splicer from a tuple of values. */
+/* Write an iterable as a list, by calling ``splice`` for each element. */
 static int
-splice_values(Splicer *splicer, PyObject *values)
+splice_list(Splicer *splicer, PyObject *iterable, int (*splice)(Splicer *, PyObject *))
+{
+    PyObject *value, *values = PyObject_GetIter(iterable);
+    int status = values == NULL ? -1 : write_code(&splicer->out, (const char[]){EMPTY_LIST, MARK}, 2);
+    while (status > 0 && (value = PyIter_Next(values)) != NULL) {
+        status = splice(splicer, value);
+        Py_DECREF(value);
+    }
+    Py_XDECREF(values);
+    return status < 0 || PyErr_Occurred() ? -1 : write_opcode(&splicer->out, APPENDS);
+}
+
+static int
+splice_group(Splicer *splicer, PyObject *group)
+{
+    return splice_list(splicer, group, splice_value);
+}
+
+/* Fill a zero-initialized splicer from a tuple of values. Unless ``keys`` is NULL, the values are their groups. */
+static int
+splice_values(Splicer *splicer, PyObject *keys, PyObject *values)
 {
     splicer->objects = PyList_New(0);
     splicer->slots = splicer->objects == NULL ? NULL : PyDict_New();
@@ -193,11 +234,10 @@ splice_values(Splicer *splicer, PyObject *values)
     for (int slot = 0; status > 0 && slot < LOCAL_SLOTS; slot++) {
         status = PyList_Append(splicer->objects, Py_None) < 0 ? -1 : 1;
     }
-    status = status < 0 ? -1 : write_code(&splicer->out, (const char[]){EMPTY_LIST, MARK}, 2);
-    for (Py_ssize_t at = 0; status > 0 && at < PyTuple_GET_SIZE(values); at++) {
-        status = splice_value(splicer, PyTuple_GET_ITEM(values, at));
+    if (status > 0) {
+        status = keys == NULL ? write_opcode(&splicer->out, EMPTY_LIST) : splice_list(splicer, keys, splice_object);
     }
-    return status < 0 ? -1 : write_opcode(&splicer->out, APPENDS);
+    return status < 0 ? -1 : splice_list(splicer, values, keys == NULL ? splice_value : splice_group);
 }
 
 static void
@@ -208,7 +248,7 @@ clear_splicer(Splicer *splicer)
     Py_XDECREF(splicer->slots);
 }
 
-/* Finish a pickle whose opcodes have pushed a mark and the splicer's objects. Its value is ([], values).
+/* Finish a pickle whose opcodes have pushed a mark and the splicer's objects. Its value is (keys, values).
  *
  * This consumes the buffer. ``status`` is the result of writing those opcodes. */
 static PyObject *
@@ -227,7 +267,6 @@ finish_splice(OutBuffer *out, int status, const Splicer *splicer)
         *at++ = POP;
     }
     *at++ = POP_MARK;
-    *at++ = EMPTY_LIST;
     memcpy(at, PyBytes_AS_STRING(splicer->out.bytes), list_bytes);
     at += list_bytes;
     *at++ = (char)TUPLE2;
@@ -265,16 +304,18 @@ write_pickled_objects(OutBuffer *out, PyObject *objects, PyObject *dumps)
 static PyObject *
 dump_fragments(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
-    if (!has_arguments(nargs, 2, 2) || !are_lists(args, 1)) {
+    if (!has_arguments(nargs, 2, 3) || !are_lists(args, 1)) {
         return NULL;
     }
-    if (!has_fragments(args[0])) {
-        Py_RETURN_NONE;
+    PyObject *keys = nargs == 3 ? args[2] : NULL;
+    int found = keys == NULL ? has_fragments(args[0]) : groups_have_fragments(args[0]);
+    if (found <= 0) {
+        return found < 0 ? NULL : Py_NewRef(Py_None);
     }
     Splicer splicer = {0};
     OutBuffer out;
     PyObject *values = PyList_AsTuple(args[0]), *data = NULL;
-    if (values != NULL && splice_values(&splicer, values) > 0 && init_out_buffer(&out) > 0) {
+    if (values != NULL && splice_values(&splicer, keys, values) > 0 && init_out_buffer(&out) > 0) {
         data = finish_splice(&out, write_pickled_objects(&out, splicer.objects, args[1]), &splicer);
     }
     clear_splicer(&splicer);
@@ -328,7 +369,8 @@ load_fragments(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t na
     }
     Splicer splicer = {0};
     PyObject *values = PyList_AsTuple(args[0]);
-    PyObject *items = values == NULL || splice_values(&splicer, values) < 0 ? NULL : load_spliced(&splicer, args[1]);
+    PyObject *items =
+        values == NULL || splice_values(&splicer, NULL, values) < 0 ? NULL : load_spliced(&splicer, args[1]);
     for (Py_ssize_t at = 0; items != NULL && at < Py_MIN(PyList_GET_SIZE(items), PyTuple_GET_SIZE(values)); at++) {
         remember_elements(PyTuple_GET_ITEM(values, at), PyList_GET_ITEM(items, at));
     }

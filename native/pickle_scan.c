@@ -10,8 +10,8 @@
 
 enum { UNKNOWN, PUSH, COMBINE, MODIFY, CALL, STORE, FETCH, DISCARD };
 
-/* The flags of a stack entry, which its containers inherit. */
-enum { NESTED = 1, COSTLY = 2, MUST_LOAD = 4 };
+/* The flags of a stack entry, which its containers inherit. NOT_PLAIN marks objects that values.h cannot write. */
+enum { NESTED = 1, COSTLY = 2, MUST_LOAD = 4, NOT_PLAIN = 8 };
 
 #define TO_MARK 255
 
@@ -58,7 +58,7 @@ static const Effect EFFECTS[256] = {
     [ADDITEMS] = {MODIFY, TO_MARK, MUST_LOAD, 0, 0},
     [BUILD] = {MODIFY, 1, 0, 0, 0},
     [REDUCE] = {CALL, 2, COSTLY, 0, 0},
-    [NEWOBJ] = {CALL, 2, COSTLY, 0, 0},
+    [NEWOBJ] = {CALL, 2, COSTLY | NOT_PLAIN, 0, 0},
     [MEMOIZE] = {STORE, 0, 0, 0, 0},
     [BINPUT] = {STORE, 0, 0, 1, 0},
     [LONG_BINPUT] = {STORE, 0, 0, 4, 0},
@@ -68,11 +68,11 @@ static const Effect EFFECTS[256] = {
     [POP_MARK] = {DISCARD, TO_MARK, MUST_LOAD, 0, 0},
 };
 
-enum { CREATED = -1, IS_MARK = -2 };
+enum { CREATED = -1, IS_MARK = -2, IS_SINGLE = -3 };
 
 typedef struct {
     int32_t start, flags;
-    int32_t source; /* the definition that was fetched, CREATED or IS_MARK */
+    int32_t source; /* the definition that was fetched, CREATED, IS_MARK, or IS_SINGLE for a new 1-tuple */
 } Entry;
 
 typedef struct {
@@ -82,6 +82,7 @@ typedef struct {
     int has_indices; /* whether an object has been stored at an explicit index */
     int is_closed;   /* whether the keys and the values have been combined into a tuple */
     int has_stopped;
+    int is_segment; /* whether a list of counts precedes the values */
 } Scanner;
 
 static inline uint64_t
@@ -178,6 +179,10 @@ add_values(Scanner *scanner, int32_t first, int32_t end)
     const Entry *stack = scanner->stack.elements;
     /* Values with keys might be shuffled, and pairs.h shuffles plain tuples and lists faster than fragments. */
     int32_t required_flags = stack[0].flags & NESTED ? COSTLY : NESTED;
+    /* Groups of plain values are written without a memo. Fragments would make their items share strings. */
+    if (scanner->is_segment) {
+        required_flags = NOT_PLAIN;
+    }
     for (int32_t at = first; at < scanner->stack.count; at++, scan->value_count++) {
         int32_t start = stack[at].start, next = at + 1 < scanner->stack.count ? stack[at + 1].start : end;
         int is_separable =
@@ -189,7 +194,7 @@ add_values(Scanner *scanner, int32_t first, int32_t end)
     return scan->spans.count > 0;
 }
 
-/* Handle an opcode that affects one of the two lowest stack entries, which should be the keys and the values. */
+/* Handle an opcode that affects one of the lowest stack entries, which should be the lists. */
 static int
 change_lists(Scanner *scanner, uint8_t opcode, int32_t base, int32_t offset)
 {
@@ -198,11 +203,14 @@ change_lists(Scanner *scanner, uint8_t opcode, int32_t base, int32_t offset)
     if (scanner->is_closed) {
         return 0;
     }
-    int are_lists = base == 1 && code[stack[0].start] == EMPTY_LIST && code[stack[1].start] == EMPTY_LIST;
-    if (are_lists && (opcode == APPEND || opcode == APPENDS)) {
-        return add_values(scanner, opcode == APPEND ? 2 : 3, offset);
+    int are_lists = base == 1 + scanner->is_segment;
+    for (int32_t at = 0; are_lists && at <= base; at++) {
+        are_lists = code[stack[at].start] == EMPTY_LIST;
     }
-    scanner->is_closed = base == 0 && opcode == TUPLE2;
+    if (are_lists && (opcode == APPEND || opcode == APPENDS)) {
+        return add_values(scanner, base + (opcode == APPEND ? 1 : 2), offset);
+    }
+    scanner->is_closed = base == 0 && opcode == (scanner->is_segment ? TUPLE3 : TUPLE2);
     return scanner->is_closed || scanner->scan->value_count == 0;
 }
 
@@ -220,7 +228,7 @@ merge_operands(Scanner *scanner, uint8_t opcode, int32_t offset)
         }
     }
     base -= effect->action == MODIFY;
-    int status = base < 0 ? 0 : base <= 1 ? change_lists(scanner, opcode, base, offset) : 1;
+    int status = base < 0 ? 0 : base <= 1 + scanner->is_segment ? change_lists(scanner, opcode, base, offset) : 1;
     if (status <= 0) {
         return status;
     }
@@ -239,11 +247,15 @@ merge_operands(Scanner *scanner, uint8_t opcode, int32_t offset)
         (opcode == BUILD && stack[top].source >= 0)) {
         flags |= MUST_LOAD;
     }
+    /* A call with one argument might create a date, which is plain. */
+    if (opcode == REDUCE && stack[top].source != IS_SINGLE) {
+        flags |= NOT_PLAIN;
+    }
     for (int32_t at = base; at <= top; at++) {
         flags |= stack[at].flags;
     }
     stack[base].flags = flags;
-    stack[base].source = CREATED;
+    stack[base].source = opcode == TUPLE1 ? IS_SINGLE : CREATED;
     scanner->stack.count = base + 1;
     return 1;
 }
@@ -318,9 +330,9 @@ read_frame(OutBuffer *code, PyObject *file)
 }
 
 int
-scan_pickle(PickleScan *scan, PyObject *file)
+scan_pickle(PickleScan *scan, PyObject *file, int is_segment)
 {
-    Scanner scanner = {.scan = scan};
+    Scanner scanner = {.scan = scan, .is_segment = is_segment};
     char protocol[2];
     int status = read_exactly(file, protocol, sizeof protocol);
     status = status <= 0 ? status : (uint8_t)protocol[0] == PROTO ? init_out_buffer(&scan->code) : 0;

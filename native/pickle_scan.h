@@ -1,4 +1,5 @@
-/* Reads a pickled (keys, values) tuple without loading it, and finds the bytes of each value.
+/* Reads a pickled (keys, values) tuple or a segment's (keys, counts, values) tuple without loading it, and finds the
+ * bytes of each value.
  *
  * The scanner follows the unpickler's stack, but an entry is only a range of bytes. It also records all uses of the
  * memo, which show the objects that values share.
@@ -42,7 +43,7 @@ typedef struct {
 
 /* Scan a file's next pickle into a zero-initialized struct. Return 1 on success, or -1 with an exception set. Return 0
  * if the pickle has another form, or if none of its first values is worth separating. */
-int scan_pickle(PickleScan *scan, PyObject *file);
+int scan_pickle(PickleScan *scan, PyObject *file, int is_segment);
 
 void clear_pickle_scan(PickleScan *scan);
 

@@ -106,7 +106,7 @@ write_imports(OutBuffer *out, const PickleScan *scan, int calls)
     return write_opcode(out, TUPLE) < 0 ? -1 : ensure_capacity(out, 3);
 }
 
-/* Return the pickle of ((keys, values), imported objects, (classes, functions)), or NULL with an exception set. */
+/* Return the pickle of (lists, imported objects, (classes, functions)), or NULL with an exception set. */
 static PyObject *
 pickle_skeleton(const PickleScan *scan)
 {
@@ -197,11 +197,12 @@ load_skeleton(const PickleScan *scan, PyObject *loads)
     PyObject *data = pickle_skeleton(scan);
     PyObject *skeleton = data == NULL ? NULL : PyObject_CallOneArg(loads, data);
     Py_XDECREF(data);
-    PyObject *lists, *keys, *values, *objects, *called, *result = NULL;
+    PyObject *lists, *values = NULL, *objects, *called, *result = NULL;
     if (skeleton != NULL && PyArg_ParseTuple(skeleton, "OOO", &lists, &objects, &called) &&
-        PyArg_ParseTuple(lists, "OO", &keys, &values) && insert_fragments(scan, values, objects) >= 0) {
-        result = PyTuple_Pack(3, keys, values, called);
+        (values = PySequence_GetItem(lists, -1)) != NULL && insert_fragments(scan, values, objects) >= 0) {
+        result = PyTuple_Pack(2, lists, called);
     }
+    Py_XDECREF(values);
     Py_XDECREF(skeleton);
     return result;
 }
@@ -209,11 +210,11 @@ load_skeleton(const PickleScan *scan, PyObject *loads)
 static PyObject *
 split_pickle(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
-    if (!has_arguments(nargs, 2, 2)) {
+    if (!has_arguments(nargs, 3, 3)) {
         return NULL;
     }
     PickleScan scan = {0};
-    int status = scan_pickle(&scan, args[0]);
+    int status = scan_pickle(&scan, args[0], args[2] == Py_True);
     if (status > 0) {
         select_spans(&scan);
         /* Splicing costs time for each loaded value, so it pays only if most values are fragments. */

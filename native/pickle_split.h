@@ -1,4 +1,4 @@
-/* Loads a pickled (keys, values) tuple, but leaves most values as fragments (fragments.h).
+/* Loads a pickled tuple of lists (pickle_scan.h), but leaves most values as fragments (fragments.h).
  *
  * Only the pickle's *skeleton* is loaded, in which None replaces each of those values. A value stays in the skeleton
  * if a later value refers to any part of it, so objects are shared exactly as in the whole pickle.

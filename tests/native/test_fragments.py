@@ -5,7 +5,7 @@ import pickle
 import random
 import sys
 import uuid
-from collections import Counter, namedtuple
+from collections import Counter, deque, namedtuple
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
@@ -17,6 +17,7 @@ from map_reduce.execution.pipeline import fragments
 from map_reduce.execution.pipeline.fragments import Fragment, load_fragments, read_fragments
 from map_reduce.execution.pipeline.later_steps import Deferred
 from map_reduce.execution.shuffle.pairs import Pairs
+from map_reduce.execution.shuffle.segments import Segment, split_segment
 from map_reduce.execution.shuffle.serialization import dump_lists, dumps
 from map_reduce.execution.shuffle.values_in_use import has_repeated_objects
 from map_reduce.util.native import compiled
@@ -126,6 +127,35 @@ def test_consecutive_pickles_with_several_frames_are_split(count):
     assert not file.read()
 
 
+@pytest.mark.parametrize("seed", range(8))
+def test_random_groups_equal_those_of_a_full_pass(seed):
+    rng = random.Random(seed)
+    earlier = []
+    data = dumps((["a", 2.5], [40, 60], [Box(make_value(rng, earlier)) for _ in range(100)]))
+    keys, counts, kept = split_segment(Segment.packed(data)).lists
+    assert counts == [40, 60]
+    assert count_fragments(kept)
+    loaded = pickle.loads(data)[2]
+    # Like a spilled group, a deque is not a list.
+    actual = compiled.dump_fragments([deque(kept[:40]), kept[40:]], dumps, keys)
+    expected = dumps((["a", 2.5], [loaded[:40], loaded[40:]]))
+    assert describe(pickle.loads(actual), {}) == describe(pickle.loads(expected), {})
+
+
+def test_segment_of_plain_rows_is_not_split():
+    rows = [{"day": date(2020, 1, day)} for day in range(1, 20)]
+    segment = Segment.packed(dumps((["a"], [19], rows)))
+    assert split_segment(segment) is segment
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_error_from_reading_a_group_propagates(position):
+    groups = [split([*map(Box, range(4))])]
+    groups.insert(position, map(int, "1x"))
+    with pytest.raises(ValueError, match="invalid literal"):
+        compiled.dump_fragments(groups, dumps, ["a", "b"])
+
+
 def test_plain_tuples_are_fragments_only_without_keys():
     values = [(number, "a") for number in range(9)]
     assert split(values, keys=range(9)) == values
@@ -179,7 +209,7 @@ def test_process_without_the_extension_loads_fragments_as_items(monkeypatch):
 def test_truncated_pickle_is_not_split():
     data = dumps(([], [*map(Box, range(9))]))
     for length in range(len(data)):
-        assert compiled.split_pickle(io.BytesIO(data[:length]), pickle.loads) is None
+        assert compiled.split_pickle(io.BytesIO(data[:length]), pickle.loads, False) is None
 
 
 def test_shared_objects_are_released():

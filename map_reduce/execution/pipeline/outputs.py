@@ -101,6 +101,14 @@ class ItemWriter(PairWriter):
         return dump_lists([], values)
 
 
+class GroupWriter(ResultWriter):
+    """Writes keys with their groups, whose items can be fragments."""
+
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        spliced = compiled.dump_fragments(values, dumps, keys) if compiled else None
+        return spliced or super()._encode(keys, values)
+
+
 class BatchWriter(ItemWriter):
     """Writes the batches for a call stage, and counts their items for that stage's progress bar."""
 

@@ -23,13 +23,14 @@ the repetition is too far apart for the compressor's window.
 
 from __future__ import annotations
 
+import io
 import struct
 import zlib
 from typing import Any, NamedTuple
 
 from map_reduce.errors import BlockCorruptError
 from map_reduce.execution.shuffle.keys import fingerprint_keys
-from map_reduce.execution.shuffle.serialization import dump_lists, load_lists
+from map_reduce.execution.shuffle.serialization import dump_lists, load, load_lists
 from map_reduce.util.compression import compress, decompress, import_zlib
 
 MAGIC, SUMS_MAGIC = b"MRs1", b"MRs+"
@@ -51,6 +52,8 @@ FINGERPRINT_MODULUS = 1 << 64
 
 FAST_CRC_BYTES_MIN = 1 << 16
 """Body size from which the CRC is computed with ``isal``, which is ten times faster than zlib."""
+
+_CONTENTS = "keys or values of the job"
 
 
 class SegmentHeader(NamedTuple):
@@ -84,7 +87,7 @@ class Segment:
     __slots__ = ("_lists", "body")
 
     def __init__(self, keys: list[Any], counts: list[int] | None, values: list[Any]) -> None:
-        self._lists: _Lists | None = (keys, counts, values)
+        self._lists: _Lists | None = (keys, counts or None, values)
         self.body: bytes | memoryview = b""
 
     @classmethod
@@ -99,7 +102,7 @@ class Segment:
     def lists(self) -> _Lists:
         """The keys, counts and values. Raises FunctionError if they cannot be unpickled."""
         if self._lists is None:
-            keys, counts, values = load_lists(self.body, "keys or values of the job")
+            keys, counts, values = load_lists(self.body, _CONTENTS)
             self._lists = (keys, counts or None, values)
             self.body = b""
         return self._lists
@@ -115,6 +118,18 @@ class Segment:
     @property
     def values(self) -> list[Any]:
         return self.lists[2]
+
+
+def split_segment(segment: Segment) -> Segment:
+    """Return a segment whose values are fragments, or the same segment if they do not qualify."""
+    # Imported lazily, because only pipelines use fragments.
+    from map_reduce.execution.shuffle.splitting import split_lists
+
+    def loads(data: bytes, imports: Any = None) -> Any:
+        return load(data, _CONTENTS, buffers=imports)
+
+    lists = split_lists(io.BytesIO(segment.body), loads, is_segment=True)
+    return Segment(*lists) if lists else segment
 
 
 def encode_segment(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:

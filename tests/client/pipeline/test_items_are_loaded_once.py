@@ -46,6 +46,7 @@ PIPELINES = {
     "inner join": (join("inner"), 4),
     "semi join": (join("semi"), 4),
     "outer join": (join("outer"), 3),
+    "group_by": (lambda items, _: items.group_by(lambda item: item.key % 50), 2),
     "rebalance": (lambda items, _: items.rebalance(), 2),
     "persist": (lambda items, _: items.persist(), 2),
 }

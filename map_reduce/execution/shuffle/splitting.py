@@ -1,0 +1,43 @@
+"""Splits pickled values into fragments (``pipeline/fragments.py``), if their types allow it."""
+
+from __future__ import annotations
+
+from typing import Any, BinaryIO
+
+from map_reduce.pickling.type_rules import ATTRIBUTES, ELEMENTS, SLOTS, choose_ordinary_rule
+from map_reduce.util.native import compiled
+
+
+def split_lists(file: BinaryIO, loads: Any, *, is_segment: bool = False) -> Any:
+    """Read a file's next pickle of lists, with the values as fragments if possible.
+
+    Returns None, at any file position, if the caller must load the pickle.
+    """
+    if not (compiled and (split := compiled.split_pickle(file, loads, is_segment))):
+        return None
+    lists, (classes, functions) = split
+    # Custom pickling methods could give a different result if they ran less often.
+    if not (all(map(_is_plain_class, classes)) and all(map(_is_plain_function, functions))):
+        lists[-1][:] = compiled.load_fragments(lists[-1], loads)
+    return lists
+
+
+def _is_plain_class(kind: Any) -> bool:
+    """Return whether pickling and unpickling a class's instances runs none of the user's code."""
+    # The next stage must recognize this package's wrappers, such as ``Deferred``.
+    if str(kind.__module__).startswith("map_reduce."):
+        return False
+    if hasattr(kind, "__setstate__"):
+        return bool(kind.__module__ == "uuid")
+    rule = choose_ordinary_rule(kind)[0]
+    if rule == ELEMENTS:
+        return str(kind.__new__.__module__).startswith("namedtuple_")
+    return rule in (ATTRIBUTES, SLOTS) and kind.__new__ is object.__new__
+
+
+def _is_plain_function(function: Any) -> bool:
+    """Return whether a pickle's function creates values that further pickling would not change."""
+    package = str(getattr(function, "__module__", "")).partition(".")[0]
+    if package == "numpy":
+        return getattr(function, "__name__", "") in ("_frombuffer", "scalar")
+    return package in ("collections", "datetime", "decimal")
