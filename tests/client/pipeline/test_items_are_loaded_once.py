@@ -6,6 +6,7 @@ import pytest
 
 from map_reduce import Options, ServerInterface
 from map_reduce.execution.pipeline import program
+from map_reduce.execution.reduce.batches import MergeContext
 from map_reduce.scheduling.jobs import stages
 from map_reduce.util.native import compiled
 
@@ -76,3 +77,15 @@ def test_items_are_loaded_once_and_sets_keep_their_order(name, monkeypatch):
     assert loads_with_fragments == 1
     monkeypatch.setattr(program, "shows_sizes", lambda _stages: True)
     assert run(build, make) == (text, loads)
+
+
+@pytest.mark.parametrize("groups", [2, 200])
+def test_spilled_groups_contain_no_fragments(groups, monkeypatch):
+    monkeypatch.setattr(MergeContext, "is_memory_low", lambda *_: True)
+    with ServerInterface("inline", quiet=True, progress=False) as server:
+        items = server.read(range(COUNT), options=Options(divide_by_time=True)).map(Item)
+        results = items.group_by(lambda item: item.key % groups).collect()
+    expected = [(key, []) for key in range(groups)]
+    for item in map(Item, range(COUNT)):
+        expected[item.key % groups][1].append(item)
+    assert repr(sorted(results)) == repr(expected)
