@@ -11,7 +11,7 @@ class CachingUnpickler(pickle.Unpickler):
     """Looks up each class only once per pickle.
 
     The C extension writes no memo, so each date names its class (``native/dates.h``). Importing
-    that class takes several times as long as creating the date.
+    that class takes about half of the time to load the date.
     """
 
     def load(self) -> Any:

@@ -39,6 +39,7 @@ _PICKLE = pickle.PROTO[0]
 _MSGPACK_ARRAY = b"\xdd"
 
 _decode = msgpack.Decoder().decode
+_unpickle = compiled.load_row if compiled else pickle.loads
 
 
 def pack_items(items: list[Any]) -> list[Any]:
@@ -95,7 +96,7 @@ def unpack_item(packed: Any) -> Any:
     """Decode one item that :func:`pack_items` returned."""
     if type(packed) is not bytes:
         return packed
-    return pickle.loads(packed) if packed[0] == _PICKLE else _decode(packed)
+    return _unpickle(packed) if packed[0] == _PICKLE else _decode(packed)
 
 
 def unpack_items(packed: list[Any]) -> list[Any]:
