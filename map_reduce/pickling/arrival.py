@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 
 from map_reduce._legacy import serve_former_names
 from map_reduce.pickling import buffers, changes, process_settings, rebuild, working_folder
+from map_reduce.pickling.changes import ModuleChanges
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
 from map_reduce.pickling.process_state import PROCESS, PreparationError
 from map_reduce.pickling.stand_ins import install_stand_in, installed_stand_ins
@@ -48,14 +49,14 @@ class CodeBundle(NamedTuple):
     settings: Mapping[str, Any]
     sources: Sequence[ModuleSource]
     """The user's modules. Those that the script has imported come first, in import order."""
-    changes: Mapping[str, Mapping[str, Any]]
+    changes: ModuleChanges
     """Changes per module (``changes.py``). Only used by old pickles that have no ``state``."""
     rest: Sequence[bytes] = ()
     """Pickled dicts of the script's globals, for functions that look up globals dynamically."""
     variables: Mapping[str, str | None] = {}
     is_private: bool = False
     """Whether ``variables`` is the complete environment; see ``util/environment.py``."""
-    installed: Mapping[str, Mapping[str, Any]] = {}
+    installed: ModuleChanges = {}  # noqa: RUF012  the type is a read-only mapping
     """The script's changes to installed modules, by module name."""
     state: Any = None
     """The state of the user's modules; see ``state.py``."""

@@ -33,6 +33,9 @@ from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.user_warnings import warn
 
+ModuleChanges = Mapping[str, Mapping[str, Any]]
+"""The changed attributes of each module, by module name."""
+
 _PLAIN_TYPES = frozenset((int, float, complex, str, bool, type(None)))
 
 
@@ -182,7 +185,7 @@ def _matches_pickle(value: Any, expected: bytes) -> bool:
     return file.is_complete()
 
 
-def patch_installed_modules(changed: Mapping[str, Mapping[str, Any]]) -> None:
+def patch_installed_modules(changed: ModuleChanges) -> None:
     """Apply the changes for each installed module as soon as that module is imported."""
     # Import cloudpickle first. Unpickling a change can require it, and it imports some of the
     # modules that are being changed.

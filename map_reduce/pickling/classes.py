@@ -24,7 +24,11 @@ from typing import Any, NamedTuple
 
 from map_reduce.pickling import aliases, cloudpickle_internals
 from map_reduce.pickling.introspection import get_static_attribute
+from map_reduce.pickling.objects import SplitState
 from map_reduce.pickling.ownership import is_user_class
+
+ClassParts = tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]
+"""The result of :func:`reduce_class`."""
 
 PLAIN_METACLASSES = (type, abc.ABCMeta, type(typing.Protocol))
 
@@ -65,7 +69,7 @@ class EnumMember:
         self.value = value
 
 
-def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]:
+def reduce_class(value: Any) -> ClassParts:
     """Split a class into the parts that are needed to pickle it by value.
 
     Returns a factory function, its arguments, the class attributes, and additional data for
@@ -206,7 +210,7 @@ def _suppress_subclass_hook(hook_base: type | None) -> Iterator[None]:
             type.__setattr__(hook_base, "__init_subclass__", hook)
 
 
-def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> None:
+def set_state(cls: Any, definition: SplitState) -> None:
     """Set the attributes of a recreated class and, for an enum, of its members."""
     attributes, extra = definition
     installed = extra.get("installed")
@@ -226,9 +230,7 @@ def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> No
         vars(cls._member_map_[name]).update(state)
 
 
-def _reduce_enum(
-    value: Any, origin: ClassOrigin, extra: dict[str, Any]
-) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]:
+def _reduce_enum(value: Any, origin: ClassOrigin, extra: dict[str, Any]) -> ClassParts:
     attributes = cloudpickle_internals.get_class_attributes(value)
     for name in (*_ENUM_INTERNALS, *value.__members__):
         attributes.pop(name, None)

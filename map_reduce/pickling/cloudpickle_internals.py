@@ -14,6 +14,9 @@ import types
 from collections.abc import Callable, Sequence
 from typing import Any
 
+TypeReducer = Callable[[Any], Any]
+"""A function that does the work of ``__reduce__`` for one type."""
+
 
 def load_cloudpickle() -> Any:
     """Import and return cloudpickle's implementation module.
@@ -110,9 +113,9 @@ def reduce_code(code: types.CodeType) -> Any:
     return load_cloudpickle()._code_reduce(code)
 
 
-def find_type_reducer(kind: Any) -> Callable[[Any], Any] | None:
+def find_type_reducer(kind: Any) -> TypeReducer | None:
     """Return cloudpickle's reducer for a type, or None."""
-    reducer: Callable[[Any], Any] | None = load_cloudpickle().Pickler._dispatch_table.get(kind)
+    reducer: TypeReducer | None = load_cloudpickle().Pickler._dispatch_table.get(kind)
     return reducer
 
 

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.pickling import objects
-from map_reduce.pickling.changes import patch_installed_modules
+from map_reduce.pickling.changes import ModuleChanges, patch_installed_modules
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.util.user_warnings import warn
 
@@ -93,7 +93,7 @@ def _describe(value: Any, package: str, levels: int) -> Iterator[str]:
         yield from _describe(part, package, levels - 1)
 
 
-def patch_and_compare_modules(changes: Mapping[str, Mapping[str, Any]], digests: Digests) -> None:
+def patch_and_compare_modules(changes: ModuleChanges, digests: Digests) -> None:
     """Patch installed modules, and after each import warn about variables that still differ."""
     changed = {name.partition(".")[0] for name in changes}
     for name in digests:

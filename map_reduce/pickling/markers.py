@@ -20,6 +20,7 @@ from functools import lru_cache
 from typing import Any
 
 from map_reduce.pickling import aliases, objects, ownership
+from map_reduce.pickling.objects import SplitState
 
 ATOMS = frozenset((int, float, complex, str, bytes, bool, type(None)))
 """Types whose values are immutable and contain no other objects."""
@@ -160,7 +161,7 @@ def _get_state(value: Any) -> tuple[Any, ...]:
     return _flatten(objects.attributes_and_slots(value))
 
 
-def _flatten(state: tuple[dict[str, Any], dict[str, Any]]) -> tuple[Any, ...]:
+def _flatten(state: SplitState) -> tuple[Any, ...]:
     return (*state[0].items(), *state[1].items())
 
 

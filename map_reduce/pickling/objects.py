@@ -33,6 +33,9 @@ from map_reduce._legacy import serve_former_names
 from map_reduce.pickling.introspection import get_static_attribute, unwrap
 from map_reduce.pickling.ownership import is_user_class, is_user_module
 
+SplitState = tuple[dict[str, Any], dict[str, Any]]
+"""State in two parts that are restored separately, such as attributes and slots."""
+
 _PICKLE_METHODS = (
     *("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"),
     *("__getnewargs__", "__getnewargs_ex__"),
@@ -152,7 +155,7 @@ def reduce_object(value: Any) -> tuple[Any, ...]:
     return make_object, new_arguments, attributes_and_slots(value), items, pairs, fill_object
 
 
-def attributes_and_slots(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+def attributes_and_slots(value: Any) -> SplitState:
     """Return an object's ``__dict__`` entries and its slot values, as two dicts."""
     kind = type(value)
     get = object.__getattribute__

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from map_reduce.pickling import cloudpickle_internals, markers, objects, rebuild
+from map_reduce.pickling.cloudpickle_internals import TypeReducer
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import locate
 from map_reduce.pickling.objects import needs_custom_reduce, reduce_object
@@ -60,7 +61,7 @@ _WRAPT_TYPES = frozenset(
 
 
 @functools.lru_cache(maxsize=1024)
-def find_cloudpickle_reducer(kind: Any) -> Callable[[Any], Any] | None:
+def find_cloudpickle_reducer(kind: Any) -> TypeReducer | None:
     """Return cloudpickle's reducer for a type, or None."""
     if issubclass(kind, types.FunctionType | types.BuiltinFunctionType | type):
         return None
@@ -72,7 +73,7 @@ def find_cloudpickle_reducer(kind: Any) -> Callable[[Any], Any] | None:
 
 
 @functools.lru_cache(maxsize=1024)
-def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
+def find_reducer(kind: Any) -> TypeReducer | None:
     """Return the custom pickle reducer for a type, or None if default pickling works."""
     if issubclass(kind, enum.Enum):
         return _reduce_member
@@ -108,7 +109,7 @@ def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
 
 
 @functools.lru_cache(maxsize=1024)
-def find_array_reducer(kind: Any) -> Callable[[Any], Any] | None:
+def find_array_reducer(kind: Any) -> TypeReducer | None:
     """Return a reducer if ``kind`` is ``numpy.ndarray``. It returns None for unusual arrays.
 
     The pickled bytes equal NumPy's. However, NumPy runs two imports for each array, which takes

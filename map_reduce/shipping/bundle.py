@@ -275,7 +275,7 @@ class BundleBuilder:
         self._names: set[str] = set()
         self._snapshot: module_state.Snapshot | None = None
         # The pickler's memo and out-of-band buffers from pickling the functions.
-        self._memo: Any = None
+        self._memo: Any = {}
         self._buffers: list[memoryview] = []
         # Out-of-band buffers of the pickles that are nested in the bundle.
         self._nested_buffers: list[memoryview] = []
@@ -487,7 +487,7 @@ class BundleBuilder:
                 if self._snapshot is None
                 else self._snapshot.find_reachable(self._names)[0]
             )
-            pickled = [value for _, value in self._memo.copy().values()] if self._memo else []
+            pickled = [value for _, value in self._memo.copy().values()]
             definitions = (value for value in pickled if issubclass(type(value), NAMED_DEFINITIONS))
             names = names | {definition.__name__ for definition in definitions}
             changes = command.find_changes(names)
@@ -584,7 +584,7 @@ class BundleBuilder:
         """Return the modules' state, and record which objects the functions share with it."""
         if self._snapshot is None:
             return None
-        pickled = [value for _, value in self._memo.copy().values()] if self._memo else []
+        pickled = [value for _, value in self._memo.copy().values()]
         while True:
             references = zip(pickled, map(self._snapshot.reference_to, pickled), strict=True)
             self.sharing = [pair for pair in references if pair[1] is not None]

@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.pickling.module_loader import FUTURE_FLAGS
 from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
-from map_reduce.shipping.used_names import attribute_paths, iter_scopes, names_and_strings_in
+from map_reduce.shipping.used_names import (
+    ScopedCode,
+    attribute_paths,
+    iter_scopes,
+    names_and_strings_in,
+)
 from map_reduce.util.bytecode import NameUse, find_imports, inner_code, is_function_body
 from map_reduce.util.gc_pause import get_thread_frame
 
@@ -148,7 +153,7 @@ def _parse_statements(
 
 def imported_functions(
     main: types.ModuleType,
-) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
+) -> Iterator[ScopedCode]:
     """Yield (globals, code) for each function of the user modules that the script imports.
 
     The script may have called one of them to configure a package.

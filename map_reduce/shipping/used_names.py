@@ -17,6 +17,9 @@ from map_reduce.util.bytecode import (
     is_function_body,
 )
 
+ScopedCode = tuple[Mapping[str, Any], types.CodeType]
+"""A global namespace, and a code object that runs in it."""
+
 AttributePath = tuple[str, ...]
 """The name of an installed module, followed by the attribute names that lead to a value."""
 
@@ -30,8 +33,8 @@ SETUP_FUNCTION_NAME = re.compile(
 
 
 def iter_scopes(
-    codes: Iterable[tuple[Mapping[str, Any], types.CodeType]],
-) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
+    codes: Iterable[ScopedCode],
+) -> Iterator[ScopedCode]:
     """Yield a (namespace, code) pair for each code object.
 
     An inner function with local imports gets its own pair, whose namespace includes those imports.
