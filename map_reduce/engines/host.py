@@ -84,7 +84,8 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     """An attempt, as it is sent to an engine's worker.
 
     The call's slices, followed by ``passed``, contain the data of the ``gaps``, the functions, the
-    side inputs, the split and ``LocalInput.sources``, in that order and where present.
+    side inputs, the split and ``LocalInput.sources``, in that order and where present. The
+    functions can consist of several files (``input_cache.split_functions``).
 
     Attributes:
         tried: the sites that must decline the attempt (``worker_retries.py``).
@@ -381,6 +382,7 @@ def _write_inputs(
                 input_cache.add(cached, key, path)
     functions = files.pop(0) if hosted.functions else None
     split = files.pop() if hosted.split else None
+    array_count = len(files) - len(hosted.order.side_inputs)
     sources = []
     # Sampling needs a separate file for each split.
     if isinstance(hosted.order.work, SampleWork):
@@ -396,7 +398,14 @@ def _write_inputs(
                 file.write(data)
                 sources.append(LocalSource(path, offset, len(data)))
                 offset += len(data)
-    return LocalInput(functions, split, tuple(sources), side_inputs=tuple(files)), tuple(missing)
+    local = LocalInput(
+        functions,
+        split,
+        tuple(sources),
+        arrays=tuple(files[:array_count]),
+        side_inputs=tuple(files[array_count:]),
+    )
+    return local, tuple(missing)
 
 
 def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> None:

@@ -35,7 +35,8 @@ from weakref import WeakKeyDictionary
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.engines import Engine, EngineCall, Returned, Slice, host, input_cache
+from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
+from map_reduce.engines.input_cache import SharedFile, compute_key, split_functions
 from map_reduce.engines.size import EngineSize, await_reply
 from map_reduce.engines.stage_parts import (
     PartCopier,
@@ -85,7 +86,7 @@ _log = logging.getLogger(__name__)
 
 
 class UploadNeeded(Exception):
-    """Raised with the name and path of shared input that an attempt needs in the engine."""
+    """Raised with a ``SharedFile`` that an attempt needs in the engine."""
 
 
 class EnginePool:
@@ -313,11 +314,9 @@ class EnginePool:
         local = task.local
         work = task.order.work
         slices: list[Slice] = []
-        shared = _name_shared_files(task)
+        shared = _list_shared_files(task)
         gapped = {gap.path for gap in local.gaps}
-        keys = [
-            input_cache.compute_key(name, path, has_gaps=path in gapped) for name, path in shared
-        ]
+        keys = [compute_key(file, has_gaps=file.path in gapped) for file in shared]
         can_omit = self._misses.get(task, 0) < MISSES_MAX and task not in self._failures
         cached = set(filter(None, keys))
         omitted = {key for key in cached if can_omit and self._sends[key] >= self.size.slots}
@@ -331,12 +330,11 @@ class EnginePool:
             # without replication may store uploads in this process, which would save nothing.
             is_divided = getattr(work, "first", 0) and self._copier.can_replicate
             if block and (is_divided or not block.startswith(order.attempt.job_id)):
-                # The name starts with the owner's id, so releasing the owner frees the upload.
                 chunks = digest_of(msgspec.msgpack.encode(get_split_chunks(work.split)))
-                uploads.append((block + chunks.hex(), local.split))
+                uploads.append(SharedFile(block + chunks.hex(), local.split))
             else:
                 passed = (local.split.read_bytes(),)
-        files = [*(path for _, path in shared), local.split]
+        files = [*(file.path for file in shared), local.split]
         gaps = []
         checksums = []
         for gap in local.gaps:
@@ -345,10 +343,10 @@ class EnginePool:
                 part = self._kept[gap.name]
                 slices.append(whole := part.slice())
                 gaps.append(host.HostedGap(number, gap.offset, part.checksums(whole)))
-        for name, path in uploads:
-            if name not in self._kept:
-                raise UploadNeeded(name, path)
-            slices.append(self._kept[name].slice())
+        for file in uploads:
+            if file.name not in self._kept:
+                raise UploadNeeded(file)
+            slices.append(self._kept[file.name].slice())
         self._sends.update(cached - omitted)
         if isinstance(work, ReduceWork):
             for source in work.sources:
@@ -381,19 +379,19 @@ class EnginePool:
         is_replicated = hosted.keeps_part and not is_shuffled
         return EngineCall(host.attempt, argument, tuple(slices), stop, is_replicated)
 
-    def _upload(self, task: Assignment, name: str, path: Path) -> None:
+    def _upload(self, task: Assignment, file: SharedFile) -> None:
         """Upload shared input, and hold the task back until the upload has finished."""
-        waiting = self._awaiting_upload.setdefault(name, [])
+        waiting = self._awaiting_upload.setdefault(file.name, [])
         waiting.append(task)
         if len(waiting) > 1:
             return
         try:
-            data = path.read_bytes()
+            data = file.read()
             future = self._engine.submit([EngineCall(keep, data)])[0]
         except Exception as error:  # noqa: BLE001  an engine can raise anything
-            self._upload_failed(name, error)
+            self._upload_failed(file.name, error)
             return
-        self._when_done(future, self._upload_done, name, len(data))
+        self._when_done(future, self._upload_done, file.name, len(data))
 
     def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
@@ -559,16 +557,16 @@ class EnginePool:
             del self._kept[name]
 
 
-def _name_shared_files(task: Assignment) -> list[tuple[str, Path]]:
-    """Return the name in the engine and the path of a task's functions and of each side input."""
+def _list_shared_files(task: Assignment) -> list[SharedFile]:
+    """Return the files of a task's functions, their arrays and the side inputs, in that order."""
     order = task.order
     files = []
     if task.local.functions is not None:
         assert order.functions.ref is not None
-        files.append((order.functions.ref.name, task.local.functions))
+        files += split_functions(order.functions.ref.name, task.local.functions)
     for side, path in zip(order.side_inputs, task.local.side_inputs, strict=True):
         [prefix] = names.stage_prefixes(order.attempt.job_id, (), [side.stage])
-        files.append((prefix + path.name, path))
+        files.append(SharedFile(prefix + path.name, path))
     return files
 
 

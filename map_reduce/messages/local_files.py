@@ -50,6 +50,7 @@ class LocalInput(NamedTuple):
             from its node.
         gaps: the blocks that were omitted from the split and the side inputs, in order.
         compresses: whether the attempt compresses its output.
+        arrays: on an engine, the files with the array data that was split off from ``functions``.
     """
 
     functions: Path | None = None
@@ -62,6 +63,7 @@ class LocalInput(NamedTuple):
     has_answers: bool = False
     gaps: tuple[LocalGap, ...] = ()
     compresses: bool = False
+    arrays: tuple[Path, ...] = ()
 
 
 OPEN_JOURNAL_FILE = "open-journal"

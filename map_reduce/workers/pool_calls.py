@@ -108,7 +108,7 @@ def _map_buffers(small: str, large: dict[int, str]) -> list[memoryview]:
     paths = running_task().shared_files
     packed = buffers.map_packed(paths[small])
     assert packed is not None
-    return buffers.unpack(packed, {number: paths[name] for number, name in large.items()})[1]
+    return buffers.unpack(packed, files={number: paths[name] for number, name in large.items()})[1]
 
 
 _load_bundle = functools.lru_cache(BUNDLES_MAX)(_AddedBundle)

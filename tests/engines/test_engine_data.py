@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import gzip
 import os
+import zlib
 from operator import itemgetter
 
 import msgspec
@@ -83,6 +84,33 @@ def check_models(meter, server):
     assert (max(reads[1:]) if isinstance(meter.engine, Threads) else min(reads)) == 0
 
 
+def check_shared_arrays(meter, server, layers):
+    """Use one model in different loops and pipelines, and then modify it."""
+    numpy = pytest.importorskip("numpy")
+    # The odd size makes the arrays need padding.
+    size = SIZE_BYTES // layers + 1
+    model = [numpy.frombuffer(os.urandom(size), "u1").copy() for _ in range(layers)]
+
+    def predict(number):
+        assert all(layer.ctypes.data % 16 == 0 for layer in model)
+        return [zlib.crc32(layer, number) for layer in model]
+
+    uploads = []
+    for turn in range(5):
+        meter.uploads = 0
+        assert list(server.map(lambda n, turn=turn: predict(turn), [0, 1])) == [predict(turn)] * 2
+        pairs = server.read([0]).map(lambda n, turn=turn: (n, predict(turn)))
+        joined = pairs.join(server.read([(0,)]), on=itemgetter(0), broadcast=True)
+        assert joined.collect() == [((0, predict(turn)), (0,))]
+        uploads.append(meter.uploads)
+    assert (max(uploads[1:]) if isinstance(meter.engine, Threads) else min(uploads)) < 0.2
+    # A worker's writes must not reach the cached file.
+    list(server.map(lambda n: [layer.fill(n) for layer in model], [0]))
+    assert list(server.map(predict, [0])) == [predict(0)]
+    model[-1][-1] ^= 1
+    assert list(server.map(predict, [0])) == [predict(0)]
+
+
 def check_persisted_items(meter, server):
     pairs = server.read(range(20)).map(make_pair).persist()
     expected = pairs.collect()
@@ -111,15 +139,40 @@ def check_network_disk(meter, server, folder):
     assert meter.uploads > 1
 
 
-@pytest.mark.long
-def test_alternating_models_are_written_once(threads, monkeypatch):
+@pytest.fixture
+def written_sizes(monkeypatch):
     sizes = []
     write = host._fill_gaps
     monkeypatch.setattr(
         host, "_fill_gaps", lambda *args: sizes.append(len(args[1])) or write(*args)
     )
+    return sizes
+
+
+@pytest.mark.long
+def test_alternating_models_are_written_once(threads, written_sizes):
     check_models(*threads)
-    assert sum(size > SIZE_BYTES for size in sizes) == 2
+    assert sum(size > SIZE_BYTES for size in written_sizes) == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("layers", [1, 20])
+def test_different_functions_share_each_version_of_a_model(threads, written_sizes, layers):
+    check_shared_arrays(*threads, layers)
+    assert sum(size > SIZE_BYTES for size in written_sizes) == 2
+
+
+@pytest.mark.long
+def test_large_array_is_shared_if_other_arrays_differ(threads, written_sizes):
+    numpy = pytest.importorskip("numpy")
+    _, server = threads
+    model = numpy.frombuffer(os.urandom(SIZE_BYTES + 1), "u1")
+    for position in range(3):
+        arrays = [numpy.frombuffer(os.urandom(70_001), "u1") for _ in range(2)]
+        arrays.insert(position, model)
+        checksums = server.map(lambda n, arrays=arrays: zlib.crc32(arrays[n]), range(3))
+        assert list(checksums) == [*map(zlib.crc32, arrays)]
+    assert sum(size > SIZE_BYTES for size in written_sizes) == 1
 
 
 @pytest.mark.long
@@ -243,6 +296,7 @@ def test_real_engine_keeps_data_until_it_is_released(kind, tmp_path):
         with ServerInterface(meter, quiet=True) as server:
             check_network_disk(meter, server, tmp_path)
             check_models(meter, server)
+            check_shared_arrays(meter, server, layers=2)
             pairs = check_persisted_items(meter, server)
             assert not is_empty()
             pairs.release()

@@ -29,6 +29,7 @@ from map_reduce.execution.user_code.functions import (
     start_job,
     sums_values,
 )
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import CheckWork, Functions, TaskRules
 from map_reduce.pickling import PROCESS, buffers, process_settings
 from map_reduce.shipping.functions import pickle_by_value
@@ -84,8 +85,8 @@ def test_job_starts_with_its_secrets_imports_and_buffers(tmp_path, monkeypatch, 
             modules=zlib.compress(b"other"),
         )
         order = make_order(CheckWork(), functions=sent, rules=TaskRules(memory_mb_max=77))
-        opened = open_functions(None if source == "order" else path)
-        assert isinstance(opened, memoryview) == bool(separate)
+        opened = open_functions(LocalInput(None if source == "order" else path))
+        assert isinstance(opened, list) == bool(separate)
         return start_job(order, opened)
 
     monkeypatch.setattr(environment, "_received_secrets", {})

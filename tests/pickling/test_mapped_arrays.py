@@ -223,7 +223,7 @@ def test_packed_buffers_are_found_by_index(sandbox, tmp_path):
     assert (buffers.find_buffers_in_file(file := io.BytesIO(packed)), file.tell()) == (len(head), 0)
     assert (buffers.locate_buffers(b"plain"), buffers.without_buffers(b"plain")) == ([], b"plain")
     (tmp_path / "buffer").write_bytes(b"separate")
-    unpacked = buffers.unpack(memoryview(packed)[64:], {1: tmp_path / "buffer"})
+    unpacked = buffers.unpack(memoryview(packed)[64:], files={1: tmp_path / "buffer"})
     assert unpacked == (b"functions", contents[2:])
     assert buffers.get_buffers([3, 1]) == [b"yz", b"separate"]
     PROCESS.main.a = "present"

@@ -23,6 +23,7 @@ from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.execution.user_code import script_imports
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.execution.user_code.secondary_sort import SortingReduce
+from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
 from map_reduce.pickling.cloudpickle_internals import find_module_level_classes
@@ -165,7 +166,7 @@ def load_functions(
     return assemble_functions(JobFunctions(*loaded))
 
 
-def open_functions(path: Path | None) -> Path | memoryview | None:
+def open_functions(local: LocalInput) -> Path | list[memoryview] | None:
     """Memory-map the pickled functions if they contain large arrays, or else return their path.
 
     The result is the argument for :func:`start_job`. Call this before setting the memory limit:
@@ -174,10 +175,12 @@ def open_functions(path: Path | None) -> Path | memoryview | None:
     Raises:
         OSError: the file cannot be read.
     """
-    return None if path is None else buffers.map_packed(path) or path
+    if local.functions and (packed := buffers.map_packed(local.functions)):
+        return [packed, *(memoryview(buffers.map_file(path)) for path in local.arrays)]
+    return local.functions
 
 
-def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedFunctions:
+def start_job(order: StartAttempt, pickled: Path | list[memoryview] | None) -> LoadedFunctions:
     """Set up a worker process for its job, and load the job's functions.
 
     This is called once per process, in the main thread, before any user code runs. Any other
@@ -199,8 +202,8 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
         import_module("map_reduce.util.secret_values")
     if pickled is None:
         return load_functions(order.functions.inline, order.rules.memory_mb_max)
-    if isinstance(pickled, memoryview):
-        data, own_buffers = buffers.unpack(pickled)
+    if isinstance(pickled, list):
+        data, own_buffers = buffers.unpack(*pickled)
         return load_functions(data, order.rules.memory_mb_max, own_buffers)
     # Unpickle directly from the file, so that large data is in memory only once.
     with open(pickled, "rb") as file:

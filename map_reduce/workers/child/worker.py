@@ -283,7 +283,7 @@ class WorkerProcess:
             order = msgspec.structs.replace(run.order, rules=rules)
             self._memory_limit = MemoryBound(mb_max, self._preloaded_bytes)
             bound = spill_threshold(mb_max, self._limits.slots)
-            pickled = open_functions(run.local.functions) if self._functions is None else None
+            pickled = open_functions(run.local) if self._functions is None else None
             with self._memory_limit:
                 if self._functions is None:
                     if compiled is not None:
