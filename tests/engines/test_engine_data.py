@@ -246,6 +246,48 @@ def test_retry_on_another_site_includes_the_model(threads, monkeypatch, tmp_path
     assert numbers.collect() == [predict(0)]
 
 
+@pytest.mark.long
+def test_file_on_network_disk_can_grow_after_planning(threads, monkeypatch, tmp_path):
+    meter, server = threads
+    path = tmp_path / "log.txt"
+    path.write_text("old\n")
+    run = meter.engine.run
+
+    def append(call):
+        if call.function is host.attempt:
+            with path.open("a") as file:
+                file.write("new\n")
+        return run(call)
+
+    monkeypatch.setattr(meter.engine, "run", append)
+    assert server.read(path).collect() == ["old"]
+
+
+@pytest.mark.long
+def test_attempt_is_retried_if_its_worker_sees_another_file(threads, monkeypatch, tmp_path):
+    meter, server = threads
+    disk, other = tmp_path / "disk", tmp_path / "other"
+    for folder in disk, other:
+        folder.mkdir()
+        (folder / "log.txt").write_text(f"{folder.name}\n")
+    run = meter.engine.run
+
+    def run_once_without_disk(call):
+        if call.function is not host.attempt or not other.exists():
+            return run(call)
+        hidden = disk.rename(tmp_path / "hidden")
+        other.rename(disk)
+        try:
+            return run(call)
+        finally:
+            disk.rename(tmp_path / "used")
+            hidden.rename(disk)
+
+    monkeypatch.setattr(meter.engine, "run", run_once_without_disk)
+    assert server.read(disk / "log.txt").collect() == ["disk"]
+    assert not other.exists()
+
+
 @pytest.fixture
 def cache(tmp_path):
     folder = tmp_path / f"{PREFIX}own" / input_cache.FOLDER
