@@ -14,12 +14,9 @@ from typing import Any, BinaryIO
 
 from map_reduce._legacy import serve_former_names
 from map_reduce.errors import BadKeyError, UserCodeError
+from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.native import compiled
-
-Lists = tuple[list[Any], list[Any]]
-"""A list of keys, and a parallel list of their results."""
-
 
 LoadNext = Callable[[BinaryIO], Any]
 """A function that loads the next pickle from a file."""
@@ -34,7 +31,7 @@ _BODY_OFFSET = len(_FRAME_HEADER) + 8
 _PLAIN_PREFIXES = (pickle.EMPTY_LIST + pickle.MARK, pickle.EMPTY_LIST * 2)
 
 
-def read_result_lists(file: BinaryIO, job_id: str, load_next: LoadNext) -> Iterator[Lists]:
+def read_result_lists(file: BinaryIO, job_id: str, load_next: LoadNext) -> Iterator[KeysAndValues]:
     """Yield (keys, values) lists from a result file, starting at its current position.
 
     Raises:

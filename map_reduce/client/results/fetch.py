@@ -24,7 +24,8 @@ from map_reduce.errors import (
     ClusterError,
 )
 from map_reduce.messages import BlockRef, JobStatus, OutputPart, names
-from map_reduce.pickling.results import Lists, LoadNext, read_result_lists
+from map_reduce.pickling.constants import KeysAndValues
+from map_reduce.pickling.results import LoadNext, read_result_lists
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.system.files import DELETABLE, discard_file, remove_tree
@@ -65,7 +66,7 @@ def _fetch_batch(parts: list[OutputPart], session: Session) -> Iterator[OutputPa
 
 def read_part_lists(
     part: OutputPart, session: Session, job_id: str, load_next: LoadNext = unpickle_next
-) -> Iterator[Lists]:
+) -> Iterator[KeysAndValues]:
     """Yield one task's results in batches of at most a few tens of thousands.
 
     Raises:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -26,6 +25,7 @@ from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.tally import Tally
+from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import MARK, conceal_file, reveal
 
@@ -98,7 +98,7 @@ def read_segments(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[SegmentH
             yield header, start + file.read(header.body_bytes)
 
 
-def read_pairs(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[list[Any], list[Any]]]:
+def read_pairs(entry: LocalEntry, size_bytes: int) -> Iterator[KeysAndValues]:
     """Yield the ``(keys, values)`` lists of a cached output that is not shuffled, in order."""
     with entry.open() as file:
         while file.tell() < size_bytes:

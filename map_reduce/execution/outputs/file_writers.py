@@ -28,6 +28,7 @@ from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load_lists
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
+from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.system.files import delete_file, replace_file, write_file
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import (
@@ -246,7 +247,7 @@ class ParquetWriter(ResultWriter):
             else:
                 yield from to_tables(values, self._union, types)
 
-    def _load_parts(self, pickles: OutputPart) -> Iterator[tuple[list[Any], list[Any]]]:
+    def _load_parts(self, pickles: OutputPart) -> Iterator[KeysAndValues]:
         with io.BytesIO(pickles.inline) if pickles.ref is None else open(self._path, "rb") as file:
             for size_bytes in self._pickle_sizes or [pickles.size_bytes]:
                 yield load_lists(file.read(size_bytes), "the results")

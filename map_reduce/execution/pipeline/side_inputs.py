@@ -10,6 +10,7 @@ from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.pipeline.packing import unpack_items
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.cache import ObjectTokens
+from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.native import compiled
 
@@ -54,9 +55,7 @@ def read_sample(path: Path) -> Iterator[tuple[Any, int]]:
         yield from zip(keys, weights, strict=True)
 
 
-def adopt_earlier_tokens(
-    earlier: ObjectTokens, current: ObjectTokens
-) -> tuple[list[Any], list[Any]]:
+def adopt_earlier_tokens(earlier: ObjectTokens, current: ObjectTokens) -> KeysAndValues:
     """Adopt the object tokens of a cached stage output, so that the output can be unpickled.
 
     Returns an empty ``(keys, items)`` chunk.
@@ -68,7 +67,7 @@ def adopt_earlier_tokens(
     return [], []
 
 
-def _read_lists(path: Path) -> Iterator[tuple[list[Any], list[Any]]]:
+def _read_lists(path: Path) -> Iterator[KeysAndValues]:
     with open(path, "rb") as file:
         while file.peek(1):
             yield load(file, "the items of an earlier stage", InputUnreadableError)

@@ -37,6 +37,7 @@ from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.execution.shuffle.value_file import ValueFile
+from map_reduce.pickling.constants import KeysAndValues
 
 FAN_IN = 64
 """Number of runs that are merged into one run of the next generation."""
@@ -78,7 +79,7 @@ class SortedRuns:
             self._ends = ends
         return fit
 
-    def add(self, chunks: Iterator[tuple[list[Any], list[Any]]], pairs: int) -> None:
+    def add(self, chunks: Iterator[KeysAndValues], pairs: int) -> None:
         """Write sorted chunks to disk as one run. ``pairs`` is the total number of pairs.
 
         The caller must free the pairs, and then call :meth:`settle`.
@@ -105,7 +106,7 @@ class SortedRuns:
                 runs.close()
             number += 1
 
-    def _write(self, generation: int, chunks: Iterable[tuple[list[Any], list[Any]]]) -> None:
+    def _write(self, generation: int, chunks: Iterable[KeysAndValues]) -> None:
         if generation == len(self._generations):
             path = self._path.with_name(f"{self._path.name}-{generation}")
             self._generations.append(RunFile(path, FAN_IN))
@@ -251,7 +252,7 @@ def group_merged_blocks(
         yield [key], [_view_if_on_disk(pending)], 0
 
 
-def group_block(block: Pairs) -> tuple[list[Any], list[Any]]:
+def group_block(block: Pairs) -> KeysAndValues:
     """Group sorted pairs by key, and empty the block. Return the keys and their value lists."""
     keys, counts = count_sorted_keys(block.keys)
     values = block.values
@@ -268,16 +269,14 @@ def _view_if_on_disk(values: Any) -> Any:
 
 def flatten_groups(
     groups: Mapping[Any, list[Any]], ordered: Iterable[Any]
-) -> Iterator[tuple[list[Any], list[Any]]]:
+) -> Iterator[KeysAndValues]:
     """Yield each group as two parallel lists, ``([key, key, …], values)``, in the given order."""
     for key in ordered:
         values = groups[key]
         yield [key] * len(values), values
 
 
-def _rechunk(
-    chunks: Iterable[tuple[list[Any], list[Any]]], length: int
-) -> Iterator[tuple[list[Any], list[Any]]]:
+def _rechunk(chunks: Iterable[KeysAndValues], length: int) -> Iterator[KeysAndValues]:
     """Regroup pairs into chunks of ``length`` pairs. The last chunk can be shorter."""
     keys: list[Any] = []
     values: list[Any] = []

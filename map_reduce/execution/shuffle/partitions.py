@@ -24,6 +24,7 @@ from map_reduce.execution.shuffle.serialization import (
     explain_unpicklable,
     pickling_error,
 )
+from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.util.native import compiled
 
 VALUES_MAX = 1 << 16
@@ -135,7 +136,7 @@ def encode_sorted_pairs(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tupl
 
 
 def encode_sorted_chunks(
-    partition: int, chunks: Iterable[tuple[list[Any], list[Any]]]
+    partition: int, chunks: Iterable[KeysAndValues]
 ) -> Iterator[tuple[int, bytes]]:
     """Encode chunks of sorted keys and values, and yield (partition, segment) tuples."""
     for keys, values in chunks:
