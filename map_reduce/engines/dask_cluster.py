@@ -22,13 +22,9 @@ from weakref import WeakKeyDictionary
 
 import distributed
 
-from map_reduce.engines.size import BUSY_WARNING
 from map_reduce.errors import ClusterError
 
 IMPORT_S_MAX = 10.0
-
-BUSY_POLLS = 20
-"""Number of polls without a new task before checking whether other work occupies all slots."""
 
 PLACEHOLDERS_PER_SLOT = 30
 """By default, Dask requests one thread per ten tasks of unknown duration. This triples its size."""
@@ -50,7 +46,10 @@ class DaskCluster:
         self._backlog_samples: deque[bool] = deque(maxlen=3)
         self._placeholders: list[Any] = []
         self._is_closed = False
-        self._polls_since_submit = 0
+
+    @property
+    def slots(self) -> int:
+        return sum(self.survey().values())
 
     def survey(self) -> dict[str, int]:
         """Check any new workers, and return the thread count of each worker that has map-reduce."""
@@ -88,7 +87,6 @@ class DaskCluster:
             self._excluded.clear()
             if not self.survey() and self._excluded:
                 raise ClusterError("no Dask worker can import map_reduce")
-        self._polls_since_submit = 0
         workers = [*self._usable] if self._excluded else None
         future = self.client.submit(
             eval, expression, None, variables, key=f"{name}-{uuid.uuid4()}", workers=workers
@@ -120,9 +118,8 @@ class DaskCluster:
         # Check this last, because another thread can close the engine during the submission.
         if self._is_closed or not has_backlog:
             self._placeholders = []
-        self._polls_since_submit += 1
-        if calls and self._polls_since_submit == BUSY_POLLS:
-            # The script's own slow tasks are no reason to warn.
-            keys = chain(*self.client.processing().values())
-            if sum("map_reduce" not in str(key) for key in keys) >= slots:
-                _log.warning(BUSY_WARNING)
+
+    def is_busy(self) -> bool:
+        """Return whether other work occupies all slots."""
+        keys = chain(*self.client.processing().values())
+        return sum("map_reduce" not in str(key) for key in keys) >= self.slots

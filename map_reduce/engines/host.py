@@ -21,9 +21,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 
@@ -185,27 +184,33 @@ class AttemptHost:
         """
         lines: list[WrittenLine] = []
         files: dict[str, Path] = {}
-        order = hosted.order
-        with self._register(hosted) as (workers, future):
+        future: EngineFuture = Future()
+        with self._changed:
+            workers = self._get_worker_pool(hosted)
+            self._attempts[future] = hosted.order.attempt
+        try:
             workers.pool.submit(
                 Assignment(
-                    order,
+                    hosted.order,
                     local,
                     ended=lambda outcome, produced: future.set_result((outcome, produced)),
                     wrote=lines.extend,
                     made_entry=partial(_keep_bad_records, files),
                 )
             )
-            try:
-                # Ray cancels a call with an interrupt, which cannot wake a blocked thread.
-                while not future.done():
-                    wait([future], HOLD_S)
-                outcome, produced = future.result()
-            except BaseException:  # The attempt was cancelled by stop() or by the engine.
-                workers.pool.stop(*msgspec.structs.astuple(order.attempt))
-                raise
+            # Ray cancels a call with an interrupt, which cannot wake a blocked thread.
+            while not future.done():
+                wait([future], HOLD_S)
+            outcome, produced = future.result()
             output = _consume_output(produced)
             bad_records = _consume_output(files.get(BAD_RECORDS_FILE))
+        except BaseException:  # For example, the attempt was cancelled by stop() or by the engine.
+            workers.pool.stop(*msgspec.structs.astuple(hosted.order.attempt))
+            raise
+        finally:
+            with self._changed:
+                del self._attempts[future]
+                self._idle_since_s = time.monotonic()
         reply = HostedOutcome(outcome, tuple(lines), None, site(), bad_records)
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             return replace(reply, checksums=running_checksums(output, outcome.sizes)), output
@@ -230,19 +235,6 @@ class AttemptHost:
         with self._changed:
             if not self._attempts:
                 self._end()
-
-    @contextmanager
-    def _register(self, hosted: HostedAttempt) -> Iterator[tuple[NodeWorkers, EngineFuture]]:
-        future: EngineFuture = Future()
-        with self._changed:
-            workers = self._get_worker_pool(hosted)
-            self._attempts[future] = hosted.order.attempt
-        try:
-            yield workers, future
-        finally:
-            with self._changed:
-                del self._attempts[future]
-                self._idle_since_s = time.monotonic()
 
     def _get_worker_pool(self, hosted: HostedAttempt) -> NodeWorkers:
         """Return the worker pool for an attempt, starting it if needed. Call with the lock held."""
@@ -326,6 +318,8 @@ def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     folder = Path(tempfile.mkdtemp(dir=HOST.folder(hosted, "fetched")))
     try:
         local, missing = _write_inputs(hosted, inputs, folder)
+        # Free the input before the output is loaded.
+        del inputs
         if missing:
             failed = make_lost_sources_failure(())
             return msgspec.msgpack.encode(HostedOutcome(failed, (), None, missing=missing)), b""
@@ -392,12 +386,10 @@ def _write_inputs(
             sources.append(LocalSource(path, 0, 0))
     else:
         path = folder / "sources"
-        offset = 0
         with open(path, "wb") as file:
             for data in rest:
+                sources.append(LocalSource(path, file.tell(), len(data)))
                 file.write(data)
-                sources.append(LocalSource(path, offset, len(data)))
-                offset += len(data)
     local = LocalInput(
         functions,
         split,

@@ -11,6 +11,9 @@ worker fetches its copy in its event loop, so the copy does not wait for the wor
 
 Dask can only load a spilled result as a whole. So the first request for a slice of a spilled result
 copies the result to a plain file, in which later requests can seek.
+
+A task's data can take a quarter of a worker's memory. Output is therefore stored as a memoryview,
+which Dask receives and unspills without the copy that it makes of ``bytes``.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from typing import Any, NamedTuple
 
 import distributed
 from distributed.comm.addressing import get_address_host
+from distributed.spill import SpillBuffer
 from distributed.utils import sync
 from distributed.worker import get_data_from_worker
 
@@ -43,7 +47,7 @@ SCATTERED_BYTES_MIN = 1 << 20
 
 COPY_S_MAX = 600.0
 
-Results = tuple[bytes, bytes]
+Results = tuple[bytes, Any]
 # The keys of identical copies of a result, and a byte range within that result.
 ResultRange = tuple[tuple[str, ...], int, int]
 _log = logging.getLogger(__name__)
@@ -80,10 +84,6 @@ class DaskEngine(DaskCluster):
         super().__init__(client)
         self._owned = owned
         self._receiving: dict[str, threading.Lock] = {}
-
-    @property
-    def slots(self) -> int:
-        return sum(self.survey().values())
 
     @property
     def slots_per_process(self) -> int:
@@ -131,7 +131,7 @@ class DaskEngine(DaskCluster):
             if not kept.is_replicated and (
                 last - first == kept.size_bytes or len(call.slices) == 1
             ):
-                needed[kept.keys] = kept.futures[0]
+                needed[ranges[-1]] = kept.futures[0]
         # Pickle the keys, because Dask would treat keys in a task's arguments as dependencies.
         plan = pickle.dumps((ranges, [*needed]))
         argument = self._send(call.argument)
@@ -241,13 +241,18 @@ class DaskFuture(Future[Returned]):
 
 
 def _call(function: EngineFunction, argument: bytes, plan: bytes, *needed: Results) -> Results:
-    ranges, keys = pickle.loads(plan)
-    local = dict(zip(keys, needed, strict=True))
-    chunks = {span: local[span[0]][1][span[1] : span[2]] for span in ranges if span[0] in local}
+    # Keep no reference to the inputs, so that the function can free them.
+    reply, output = function(argument, _gather_inputs(plan, needed))
+    return reply, memoryview(output)
+
+
+def _gather_inputs(plan: bytes, needed: Sequence[Results]) -> list[bytes]:
+    ranges, local = pickle.loads(plan)
+    chunks = {span: pair[1][span[1] : span[2]] for span, pair in zip(local, needed, strict=True)}
     if remote := [span for span in ranges if span not in chunks]:
         worker = distributed.get_worker()
         chunks |= sync(worker.loop, _fetch, worker, remote)
-    return function(argument, [chunks[span] for span in ranges])
+    return [chunks[span] for span in ranges]
 
 
 async def _fetch(worker: Any, ranges: Sequence[ResultRange]) -> dict[ResultRange, bytes]:
@@ -262,6 +267,7 @@ async def _fetch(worker: Any, ranges: Sequence[ResultRange]) -> dict[ResultRange
     local = wanted.pop(worker.address, [])
     chunks = dict(zip(local, await _read_ranges(local, worker), strict=True))
     for address, remote in wanted.items():
+        _free_memory(worker, sum(last - first for _, first, last in remote))
         # Make the same request as Client.run, which would route the data through the scheduler.
         try:
             response = await worker.rpc(address).run(
@@ -274,7 +280,7 @@ async def _fetch(worker: Any, ranges: Sequence[ResultRange]) -> dict[ResultRange
             for keys, first, last in remote:
                 whole: Any = await get_data_from_worker(worker.rpc, keys, address)
                 _, (_, output) = whole["data"].popitem()
-                chunks[keys, first, last] = output[first:last]
+                chunks[keys, first, last] = bytes(output[first:last])
             continue
         if response["status"] != "OK":
             raise ClusterError(f"{address} no longer has the output of an earlier task")
@@ -292,20 +298,37 @@ def _read_range(worker: Any, keys: Sequence[str], first: int, last: int) -> byte
     key = max(keys, key=worker.data.__contains__)
     path = Path(worker.local_directory, key)
     if path.exists():
+        _free_memory(worker, last - first)
         with path.open("rb") as file:
             file.seek(first)
             return file.read(last - first)
     is_spilled = key in getattr(worker.data, "disk", ())
+    if is_spilled:
+        _free_memory(worker, worker.state.tasks[key].nbytes)
     # Reading through ``worker.data`` would move a spilled result to memory, and spill another one.
     output: bytes = (worker.data.disk if is_spilled else worker.data)[key][1]
-    if is_spilled and last - first < len(output):
+    if last - first == len(output):
+        return output
+    if is_spilled:
         worker.loop.add_callback(_delete_when_released, worker, path)
         try:
             path.write_bytes(output)
         except OSError:
             # The disk is full, so later requests must load the whole result again.
             discard_file(path)
-    return output[first:last]
+    # A view would keep the whole result in memory.
+    return bytes(output[first:last])
+
+
+def _free_memory(worker: Any, size_bytes: int) -> None:
+    """Spill results until an allocation fits below the worker's memory target.
+
+    Dask spills only after an allocation, by which time the nanny may have killed the worker.
+    """
+    data = worker.data
+    while isinstance(data, SpillBuffer) and data.fast:
+        if worker.monitor.get_process_memory() + size_bytes <= data.n or data.evict() < 0:
+            return
 
 
 async def _delete_when_released(worker: Any, path: Path) -> None:

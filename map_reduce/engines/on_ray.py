@@ -15,10 +15,15 @@ from typing import Any, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from map_reduce.engines import EngineCall, EngineFunction, Returned
+from map_reduce.engines import EngineCall, EngineFunction, Returned, Slice
 from map_reduce.errors import BlockMissingError, NoNodeError
 
 COPY_S_MAX = 600.0
+
+CHECK_S_MAX = 120.0
+"""Timeout for checking a busy node, on which Ray must first start another worker process."""
+
+TASK_NAME = "map_reduce_task"
 
 
 class RayCopy(NamedTuple):
@@ -43,11 +48,12 @@ class RayEngine:
 
     def __init__(self, *, owned: bool = False) -> None:
         self._owned = owned
-        self._call = ray.remote(num_returns=2)(_call)
-        self._call_once = ray.remote(num_returns=2, max_retries=0)(_call)
-        self._read_ranges = ray.remote(_read_ranges)
-        # A copy task requests no CPU, so that it does not wait for the calls on its node.
+        self._call = ray.remote(num_returns=2, name=TASK_NAME)(_call)
+        self._call_once = self._call.options(max_retries=0)
+        self._read_ranges = ray.remote(name=TASK_NAME)(_read_ranges)
+        # These tasks request no CPU, so that they do not wait for the calls on their node.
         self._copy = ray.remote(num_returns=2, max_retries=0, num_cpus=0)(_copy)
+        self._has_running_task = ray.remote(num_cpus=0)(_has_running_task)
 
     @property
     def slots(self) -> int:
@@ -79,37 +85,39 @@ class RayEngine:
         return cls(owned=True)
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
-        inputs = self._slice_inputs(calls)
+        chunks = self._slice_inputs(calls)
         futures = []
-        for call, data in zip(calls, inputs, strict=True):
+        for call in calls:
             task = self._call_once if call.is_replicated else self._call
-            reply, kept = task.remote(call.function, call.argument, *data)
+            reply, kept = task.remote(call.function, call.argument, *map(chunks.get, call.slices))
             futures.append(RayFuture(reply, kept))
         return futures
 
-    def _slice_inputs(self, calls: Sequence[EngineCall]) -> list[list[Any]]:
+    def _slice_inputs(self, calls: Sequence[EngineCall]) -> dict[Slice, Any]:
         """Extract the byte ranges that the calls read from stored objects.
 
         One Ray task per stored object extracts the ranges for all calls. An object that is read in
         full is passed directly, so that Ray transfers it only once to each node.
         """
-        wanted: dict[RayKept, list[tuple[int, int, int, int]]] = {}
-        for number, call in enumerate(calls):
-            for position, (kept, first, last) in enumerate(call.slices):
-                wanted.setdefault(kept, []).append((number, position, first, last))
-        inputs: list[list[Any]] = [[None] * len(call.slices) for call in calls]
+        wanted: dict[RayKept, list[Slice]] = {}
+        for call in calls:
+            for span in call.slices:
+                wanted.setdefault(span.kept, []).append(span)
+        chunks: dict[Slice, Any] = {}
         alive = self.workers if any(len(kept) > 1 for kept in wanted) else frozenset()
         for kept, requests in wanted.items():
             copy = random.choice([each for each in kept if each.node in alive] or kept)
-            ranges = [(first, last) for _, _, first, last in requests]
+            ranges = [(first, last) for _, first, last in requests]
             references = [copy.reference] * len(ranges)
             if set(ranges) != {(0, copy.size_bytes)}:
                 references = self._read_ranges.options(num_returns=len(requests)).remote(
                     copy.reference, ranges
                 )
-            for (number, position, _, _), chunk in zip(requests, _as_list(references), strict=True):
-                inputs[number][position] = chunk
-        return inputs
+                # Ray returns a lone result unwrapped.
+                if len(ranges) == 1:
+                    references = [references]
+            chunks.update(zip(requests, references, strict=True))
+        return chunks
 
     def replicate(self, kept: RayKept) -> RayKept:
         """Ensure that two live Ray nodes have a copy of the data, if possible. See ``Engine``."""
@@ -119,12 +127,17 @@ class RayEngine:
             raise BlockMissingError("no Ray node has the data")
         if len(copies) == 1 and (others := [node for node in cpus if node != copies[0].node]):
             node = random.choice([node for node in others if cpus[node]] or others)
-            affinity = NodeAffinitySchedulingStrategy(node, soft=False)
-            task = self._copy.options(scheduling_strategy=affinity)
-            done, reference = task.remote(copies[0].reference)
+            done, reference = _on_node(self._copy, node).remote(copies[0].reference)
             ray.get(done, timeout=COPY_S_MAX)
             copies += (RayCopy(node, reference, copies[0].size_bytes),)
         return copies
+
+    def is_busy(self) -> bool:
+        """Return whether other work occupies all slots."""
+        if ray.available_resources().get("CPU", 0) >= 1:
+            return False
+        checks = [_on_node(self._has_running_task, node).remote() for node in self.workers]
+        return not any(ray.get(checks, timeout=CHECK_S_MAX))
 
     def close(self) -> None:
         if self._owned:
@@ -159,14 +172,24 @@ class RayFuture(Future[Returned]):
         return cancelled
 
 
-def _as_list(references: Any) -> list[Any]:
-    """Wrap a single object reference in a list, since Ray returns a lone result unwrapped."""
-    return references if isinstance(references, list) else [references]
-
-
 def _list_nodes() -> dict[str, float]:
     """Return the number of CPUs of each live Ray node, keyed by node id."""
     return {n["NodeID"]: n["Resources"].get("CPU", 0) for n in ray.nodes() if n["Alive"]}
+
+
+def _on_node(task: Any, node: str) -> Any:
+    return task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
+
+
+def _has_running_task() -> bool:
+    """Return whether a process title on this machine shows one of our tasks.
+
+    Ray's state API would require the dashboard, which is optional.
+    """
+    # Ray bundles psutil, so it is importable only after Ray.
+    import psutil
+
+    return any(TASK_NAME in str(each.info) for each in psutil.process_iter(["cmdline"]))
 
 
 def _call(

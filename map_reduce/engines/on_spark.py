@@ -162,6 +162,17 @@ class SparkEngine:
         """
         return kept
 
+    def is_busy(self) -> bool:
+        """Return whether other work occupies all slots."""
+        tracker = self.context.statusTracker()
+        stages = set(tracker.getActiveStageIds())
+        # A running batch's job group has the same name as its thread.
+        for thread in threading.enumerate():
+            for job in tracker.getJobIdsForGroup(thread.name):
+                stages.difference_update(tracker.getJobInfo(job).stageIds)
+        tasks: int = sum(tracker.getStageInfo(stage).numActiveTasks for stage in stages)
+        return tasks >= self.slots
+
     def forget(self, rows: Any) -> None:
         """Unpersist an RDD that is no longer needed."""
         if not self._closed:
@@ -207,14 +218,14 @@ class SparkBatch:
         self.name = name
         self._engine = engine
         self._calls = calls
-        self._cancelling = threading.Lock()
-        self.futures = [SparkFuture(self) for _ in calls]
+        self.futures = [SparkFuture() for _ in calls]
+        for future in self.futures:
+            future.add_done_callback(self._cancel_if_unneeded)
 
     def run(self) -> None:
         """Run the batch in Spark and resolve its futures. Each batch has its own thread."""
-        context = self._engine.context
         try:
-            context.setJobGroup(self.name, "map-reduce", interruptOnCancel=True)
+            self._engine.context.setJobGroup(self.name, "map-reduce", interruptOnCancel=True)
             rows = self._cache(self._rows())
             cached = CachedRows(self._engine, rows)
             quota_bytes = self._engine.result_bytes_max // len(self._calls)
@@ -286,21 +297,16 @@ class SparkBatch:
         # A union of equally partitioned RDDs merges their partitions. A union before the shuffle
         # would pass all data through a second Python process.
         sent = context.union([chunk.partitionBy(len(calls), int) for chunk in chunks])
-        return sent.mapPartitions(_call_with_chunks)
+        return sent.mapPartitionsWithIndex(_call_with_chunks)
 
-    def cancel(self) -> None:
-        """Cancel the Spark job if none of its calls is needed any more."""
-        with self._cancelling:
-            if all(future.done() for future in self.futures):
-                self._engine.context.cancelJobGroup(self.name)
+    def _cancel_if_unneeded(self, latest: Future[Returned]) -> None:
+        """Cancel the Spark job if its last pending call has been cancelled."""
+        if latest.cancelled() and all(future.done() for future in self.futures):
+            self._engine.context.cancelJobGroup(self.name)
 
 
 class SparkFuture(Future[Returned]):
     """The future of one call in a Spark batch."""
-
-    def __init__(self, batch: SparkBatch) -> None:
-        super().__init__()
-        self._batch = batch
 
     def end(self, outcome: Returned | BaseException) -> None:
         """Set the future's result or exception, unless it is already done."""
@@ -310,13 +316,6 @@ class SparkFuture(Future[Returned]):
             self.set_exception(outcome)
         else:
             self.set_result(outcome)
-
-    def cancel(self) -> bool:
-        """Cancel the call. The Spark job is cancelled once no call of its batch is pending."""
-        cancelled = super().cancel()
-        if cancelled:
-            self._batch.cancel()
-        return cancelled
 
 
 def _call(call: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:
@@ -345,19 +344,14 @@ def _read_slices(
         yield reader, (position, row[3][first:last])
 
 
-def _call_with_chunks(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:
-    """Reassemble calls from their shuffled chunks, and run them.
+def _call_with_chunks(number: int, sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:
+    """Reassemble a partition's only call from its shuffled chunks, and run it.
 
     Spark does not preserve order, so each chunk has a position. The call itself is at -1, the
     remaining chunks of its argument count down from there, and its inputs count up from 0.
     """
-    calls: dict[int, dict[int, Any]] = {}
-    for number, (position, chunk) in sent:
-        calls.setdefault(number, {})[position] = chunk
-    for number, chunks in calls.items():
-        function, start = chunks.pop(-1)
-        overflow = [
-            chunks.pop(position) for position in sorted(chunks, reverse=True) if position < 0
-        ]
-        call = function, b"".join([start, *overflow])
-        yield _call((number, call), [chunks[position] for position in sorted(chunks)])
+    chunks = dict(chunk for _, chunk in sent)
+    function, start = chunks.pop(-1)
+    overflow = [chunks.pop(position) for position in sorted(chunks, reverse=True) if position < 0]
+    call = function, b"".join([start, *overflow])
+    yield _call((number, call), [chunks[position] for position in sorted(chunks)])

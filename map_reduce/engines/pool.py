@@ -99,7 +99,7 @@ class EnginePool:
     """
 
     def __init__(self, engine: Engine, *, hash_seed: int, scratch: Path) -> None:
-        self.size = EngineSize(engine, self.busy)
+        self.size = EngineSize(engine, lambda: [*self._tasks])
         self.slots = self.size.at_once
         self._engine = engine
         self._sites = SiteRegistry(engine)

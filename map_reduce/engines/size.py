@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from concurrent.futures import Future, wait
 
 from map_reduce.engines import Engine, Returned
@@ -12,6 +12,10 @@ from map_reduce.engines import Engine, Returned
 POLL_S = 1.0
 BUSY_WARNING_S = 10.0
 BUSY_WARNING = "all slots are busy or still starting; waiting for a free slot on the engine"
+
+BUSY_POLLS = 20
+"""Number of polls without progress before checking whether other work occupies all slots."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -26,7 +30,8 @@ class EngineSize:
     """The most recently measured capacity of an engine. Reading it never blocks.
 
     Args:
-        count_calls: returns the number of unfinished calls, which an adaptive Dask cluster needs.
+        list_attempts: returns the unfinished attempts. They are the backlog of an adaptive Dask
+            cluster, and stop changing if the engine is busy.
 
     Attributes:
         slots: the number of calls that the engine can run concurrently.
@@ -36,8 +41,8 @@ class EngineSize:
         workers: the names of the workers, if the engine reports them.
     """
 
-    def __init__(self, engine: Engine, count_calls: Callable[[], int]) -> None:
-        self._count_calls = count_calls
+    def __init__(self, engine: Engine, list_attempts: Callable[[], Sized]) -> None:
+        self._list_attempts = list_attempts
         self._engine = engine
         self._closed = threading.Event()
         self.slots, self.at_once, self.slots_per_process, self.workers = self._measure()
@@ -59,11 +64,19 @@ class EngineSize:
         return slots, max(1, at_once), max(1, per_process), workers
 
     def _run(self, changed: Callable[[], None]) -> None:
+        previous = None
+        stalled_polls = 0
         while not self._closed.wait(POLL_S):
+            attempts = self._list_attempts()
+            stalled_polls = stalled_polls + 1 if attempts and attempts == previous else 0
+            previous = attempts
             try:
                 size = self._measure()
                 if hasattr(self._engine, "follow_backlog"):
-                    self._engine.follow_backlog(self._count_calls())
+                    self._engine.follow_backlog(len(attempts))
+                # Only the engine can distinguish a slow attempt from one that has not started.
+                if stalled_polls == BUSY_POLLS and getattr(self._engine, "is_busy", bool)():
+                    _log.warning(BUSY_WARNING)
             except Exception as error:  # noqa: BLE001  if the engine is gone, its calls fail too
                 _log.info("the engine did not report its size: %s", error)
                 continue

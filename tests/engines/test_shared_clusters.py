@@ -6,13 +6,14 @@ import contextlib
 import os
 import subprocess
 import sys
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
 from changing_engines import dask_cluster
-from engines_here import Threads, need
-from waiting import Gate, eventually, take_time
+from engines_here import ENGINES, REAL, Threads, need
+from waiting import eventually, take_time
 
 from map_reduce import Options, ServerInterface
 from map_reduce.engines import EngineCall, Slice, connect, size
@@ -48,25 +49,75 @@ def test_script_waits_for_busy_engine_and_says_so(monkeypatch, caplog, tmp_path)
             other_work.result()
 
 
-@pytest.mark.engines
-def test_dask_counts_as_busy_only_with_other_programs_tasks(caplog, tmp_path):
-    with dask_cluster(n_workers=1, processes=False, protocol="tcp") as cluster:
-        engine = connect.resolve_engine(cluster)
-        gate = Gate(tmp_path / "gate")
+def run_natively(name, engine, functions):
+    """Run each function as a task of the engine, as another program would."""
+    if name == "dask":
+        engine.client.gather([engine.client.submit(each, pure=False) for each in functions])
+    elif name == "ray":
+        import ray
 
-        def warns():
-            future = engine.evaluate("map_reduce", "wait()", wait=gate.waiter())
-            eventually(lambda: future.key in cluster.scheduler.tasks)
-            for _ in range(50):
-                engine.follow_backlog(1)
-            return caplog.text.count("all slots are busy")
+        ray.get([ray.remote(each).remote() for each in functions])
+    else:
+        engine.context.parallelize(functions, len(functions)).foreach(lambda each: each())
 
-        assert warns() == 0
-        other_work = engine.client.submit(gate.waiter())
-        assert warns() == 1
-        gate.open()
-        other_work.result()
-        engine.close()
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", REAL)
+def test_engine_is_busy_only_with_other_programs_tasks(name, monkeypatch, caplog, tmp_path):
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    monkeypatch.setattr(size, "BUSY_POLLS", 5)
+
+    @contextlib.contextmanager
+    def occupy_slots(label, run):
+        gate = tmp_path / label
+
+        def block():
+            gate.with_suffix(f".{os.getpid()}").touch()
+            eventually(gate.exists, 3 * WAIT_S)
+
+        work = threads.submit(run, [block, block])
+        try:
+            eventually(lambda: len([*tmp_path.glob(f"{label}.*")]) == 2, WAIT_S)
+            caplog.clear()
+            yield
+        finally:
+            gate.touch()
+        work.result(WAIT_S)
+
+    with ENGINES[name]() as target, ThreadPoolExecutor() as threads:
+        engine = connect.resolve_engine(target)
+        with ServerInterface(engine, quiet=True) as server:
+            with occupy_slots("own", lambda calls: [*server.map(lambda call: call(), calls)]):
+                assert not engine.is_busy()
+            actions = {
+                "loop": lambda: [*server.map(abs, [-1])],
+                "job": lambda: server.read([-1]).map(abs).collect(),
+            }
+            for label, action in actions.items():
+                with occupy_slots(label, lambda calls: run_natively(name, engine, calls)):
+                    result = threads.submit(action)
+                    eventually(lambda: "all slots are busy" in caplog.text, WAIT_S)
+                assert result.result(WAIT_S) == [1]
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_busy_warning_is_logged_once_per_stall(is_busy, monkeypatch, caplog):
+    monkeypatch.setattr(size, "POLL_S", 0)
+    polls = 3 * size.BUSY_POLLS
+    idle, progressing, stalled = [[]] * polls, [[n] for n in range(polls)], [["a"]] * polls
+    samples = idle + stalled + progressing + stalled
+
+    def list_attempts():
+        if len(samples) == 1:
+            tracker.close()
+        return samples.pop(0)
+
+    engine = Threads()
+    engine.is_busy = lambda: is_busy
+    tracker = size.EngineSize(engine, list_attempts)
+    tracker.follow(lambda: None)
+    eventually(lambda: not samples)
+    assert caplog.text.count("all slots are busy") == (2 if is_busy else 0)
 
 
 @pytest.mark.engines
@@ -175,6 +226,30 @@ def test_dask_loads_spilled_output_once_and_deletes_its_file():
         assert key in os.listdir(worker.local_directory)
         engine.close()
         eventually(lambda: key not in os.listdir(worker.local_directory), WAIT_S)
+
+
+@pytest.mark.engines
+def test_dask_spills_before_loading_output_and_does_not_copy_it():
+    size_bytes = 20 << 20
+    with dask_cluster(n_workers=1, processes=False, protocol="tcp") as cluster:
+        from map_reduce.engines.on_dask import _read_range
+
+        worker = cluster.workers[0]
+        engine = connect.resolve_engine(cluster)
+        calls = [EngineCall(keep, os.urandom(size_bytes)), EngineCall(keep, b"other")]
+        large, other = (future.result(WAIT_S).kept for future in engine.submit(calls))
+        worker.data.fast.evict(*large.keys)
+        worker.monitor.get_process_memory = lambda: worker.data.n - size_bytes // 2
+        tracemalloc.start()
+        try:
+            output = _read_range(worker, large.keys, 0, size_bytes)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert output == calls[0].argument
+        assert peak_bytes < 1.5 * size_bytes
+        assert other.keys[0] in worker.data.disk
+        engine.close()
 
 
 @pytest.mark.engines
