@@ -52,6 +52,12 @@ class Normalized(Point):
         return super().__new__(cls, abs(x), y)
 
 
+class Doubled(Slotted):
+    content = property(
+        Slotted.content.__get__, lambda self, value: Slotted.content.__set__(self, 2 * value)
+    )
+
+
 class Tags(set):
     pass
 
@@ -168,6 +174,7 @@ def test_plain_tuples_are_fragments_only_without_keys():
     [
         Restored,
         Converted,
+        Doubled,
         Deferred,
         lambda n: Normalized(n, n),
         lambda n: Box({n}),

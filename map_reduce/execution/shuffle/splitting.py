@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import MemberDescriptorType
 from typing import Any, BinaryIO
 
 from map_reduce.pickling.type_rules import ATTRIBUTES, ELEMENTS, SLOTS, choose_ordinary_rule
@@ -29,10 +30,15 @@ def _is_plain_class(kind: Any) -> bool:
         return False
     if hasattr(kind, "__setstate__"):
         return bool(kind.__module__ == "uuid")
-    rule = choose_ordinary_rule(kind)[0]
+    rule, _, slots = choose_ordinary_rule(kind)
     if rule == ELEMENTS:
         return str(kind.__new__.__module__).startswith("namedtuple_")
-    return rule in (ATTRIBUTES, SLOTS) and kind.__new__ is object.__new__
+    return (
+        rule in (ATTRIBUTES, SLOTS)
+        and kind.__new__ is object.__new__
+        # If a subclass overrides a slot with a property, unpickling calls the setter.
+        and all(isinstance(getattr(kind, name, None), MemberDescriptorType) for name in slots)
+    )
 
 
 def _is_plain_function(function: Any) -> bool:
