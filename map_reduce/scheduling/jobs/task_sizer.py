@@ -161,9 +161,9 @@ class TaskSizer:
         balanced = length * waiting // (2 * slots)
         if streams:
             part = min(part, int(STREAMED_TASK_S / self.record_s))
-        elif can_be_long and (part > 1 or 2 * self.record_s <= task_s):
-            # A task of a single record does not grow, so that its result is stored before the next
-            # call can overwrite it.
+        elif can_be_long and 2 * self.record_s <= task_s:
+            # Tasks of slower records are sized by count alone, so their boundaries can be the same
+            # in every run. Saved files and float sums depend on these boundaries.
             part = max(part, min(balanced, int(JOURNALED_TASK_S / self.record_s)))
         elif can_grow and self.record_s <= CHEAP_RECORD_S_MAX:
             part = max(part, min(balanced, int(self._grown_s / self.record_s)))

@@ -394,6 +394,8 @@ def test_one_very_slow_seek_does_not_make_tasks_long():
         pytest.param(0.01, 1280, 32, False, 20, id="all-slots-get-work"),
         pytest.param(0.01, 1280, 2, True, 20, id="streamed"),
         pytest.param(0.1, 60, 2, False, 1, id="single-record"),
+        pytest.param(0.05, 1280, 1, False, 20, id="slow-calls-by-count"),
+        pytest.param(0.02, 1280, 1, False, 20, id="same-count-at-another-speed"),
     ],
 )
 def test_length_of_journaled_tasks(record_s, length, slots, streams, expected):
