@@ -9,15 +9,25 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import groupby, takewhile
+from itertools import groupby, islice
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from accepted_differences import ACCEPTED, Accepted, has_equal_numbers_in_parquet
+from compare_matrix import check_matrix
+from matrix_cases import QUICK_OPERATIONS, Case, draw_cases
 from plain_programs import PLAIN_PROGRAMS, find_break, read_first_release
 from random_programs import draw_program, reads_saved_parquet
-from release_runs import FIRST_RUN, Difference, Installation, Runs, find_differences, find_error
+from release_runs import (
+    FIRST_RUN,
+    Difference,
+    Installation,
+    Runs,
+    excerpts,
+    find_differences,
+    find_error,
+)
 from releases import ROOT, check_out, releases_since
 
 RELEASES = releases_since("0.4.0")
@@ -119,13 +129,6 @@ def describe_breaks(comparison: Comparison, new: str | None) -> str:
     return "\n".join(lines)
 
 
-def excerpts(old: str, new: str) -> list[str]:
-    """Return excerpts of two strings around their first difference."""
-    equal = takewhile(lambda pair: pair[0] == pair[1], zip(old, new, strict=False))
-    start = max(0, len(list(equal)) - 80)
-    return ["…" * (start > 0) + text[start : start + 400] for text in (old, new)]
-
-
 def check_random_programs(
     folder: Path, olds: Sequence[str], new: str | None, seeds: Sequence[int]
 ) -> bool:
@@ -177,6 +180,8 @@ def format_command(old: str, new: str | None) -> str:
 
 def select_programs(arguments: argparse.Namespace) -> tuple[Sequence[int], Sequence[str]]:
     """Return the seeds of the random programs, and the names of the plain ones."""
+    if arguments.case is not None or (arguments.matrix and arguments.programs is None):
+        return [], arguments.plain or []
     if arguments.plain:
         return [], arguments.plain
     if arguments.seed is not None and arguments.programs is None:
@@ -186,6 +191,15 @@ def select_programs(arguments: argparse.Namespace) -> tuple[Sequence[int], Seque
     return range(first, first + count), list(PLAIN_PROGRAMS)
 
 
+def select_cases(arguments: argparse.Namespace) -> list[Case]:
+    if arguments.case is None and not arguments.matrix:
+        return []
+    cases = draw_cases(arguments.seed or 0)
+    if arguments.case is not None:
+        return [list(cases)[arguments.case]]
+    return list(cases if arguments.matrix == "all" else islice(cases, len(QUICK_OPERATIONS)))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser("scripts/suites/releases")
     parser.add_argument("--old", action="append")
@@ -193,11 +207,14 @@ def main() -> int:
     parser.add_argument("--seed", type=int)
     parser.add_argument("--programs", type=int)
     parser.add_argument("--plain", action="append", choices=PLAIN_PROGRAMS)
+    parser.add_argument("--matrix", choices=["quick", "all"])
+    parser.add_argument("--case", type=int)
     parser.add_argument("--print", action="store_true")
     arguments = parser.parse_args()
     seeds, names = select_programs(arguments)
+    cases = select_cases(arguments)
     if arguments.print:
-        print("\n".join(map(draw_program, seeds)))
+        print(*map(draw_program, seeds), *cases, sep="\n")
         return 0
 
     olds = RELEASES if arguments.old == ["all"] else arguments.old or RELEASES[-1:]
@@ -211,6 +228,9 @@ def main() -> int:
             passed = [check_plain_programs(folder, old, arguments.new, names) for old in olds]
             if seeds:
                 passed.append(check_random_programs(folder, olds, arguments.new, seeds))
+            if cases:
+                command = f"{format_command(olds[-1], arguments.new)} --seed {arguments.seed or 0}"
+                passed.append(check_matrix(folder, olds[-1], arguments.new, cases, command))
         except pytest.skip.Exception as reason:
             print(f"FAILED: the versions cannot be compared, because {reason}")
             return 1

@@ -11,6 +11,7 @@ import json
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -92,6 +93,13 @@ class Installation:
                 f"{output}\n{draw_program(seed)}"
             )
         return {(seed, kind): json.loads(line) for seed, line in zip(names, lines, strict=True)}
+
+
+def excerpts(old: str, new: str) -> list[str]:
+    """Return excerpts of two strings around their first difference."""
+    equal = takewhile(lambda pair: pair[0] == pair[1], zip(old, new, strict=False))
+    start = max(0, len(list(equal)) - 80)
+    return ["…" * (start > 0) + text[start : start + 400] for text in (old, new)]
 
 
 def find_error(observations: Observations) -> str | None:

@@ -39,7 +39,8 @@ def test_programs_generated_in_ci_cover_key_features(step):
 def test_comparison_fails_in_clone_without_release_commit(tmp_path, monkeypatch):
     monkeypatch.delenv(SHARED_FOLDER_VARIABLE, raising=False)
     subprocess.run(["git", "init", "--quiet", "--bare", tmp_path], check=True)
-    variables = {"GIT_DIR": str(tmp_path), "PYTHONPATH": str(ROOT / "tests/support")}
+    folders = os.pathsep.join([str(ROOT / "tests/support"), str(ROOT / "benchmarks")])
+    variables = {"GIT_DIR": str(tmp_path), "PYTHONPATH": folders}
     command = [sys.executable, ROOT / "tests/upgrades/compare_releases.py"]
     ended = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
     assert ended.returncode == 1

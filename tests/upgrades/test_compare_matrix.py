@@ -1,0 +1,58 @@
+"""The comparison on the cost matrix covers all pairs of choices, and detects small changes."""
+
+from itertools import product
+
+import numpy as np
+import pytest
+from compare_matrix import Outcome, find_difference
+from matrix_cases import CHOICES, SETTINGS, draw_cases, list_pairs
+from matrix_operations import is_defined
+from run_matrix import describe_result
+
+from matrix.items import SaleData, SaleTuple
+
+
+def to_outcome(result):
+    return Outcome(list(describe_result(result)))
+
+
+@pytest.mark.slow
+def test_cases_cover_all_pairs_and_all_combinations_of_settings():
+    rows = [case[: len(CHOICES)] for case in draw_cases(0)]
+    covered = set().union(*map(list_pairs, rows))
+    assert all(list_pairs(row) <= covered for row in product(*CHOICES) if is_defined(*row[:3]))
+    assert {row[3:] for row in rows} == set(SETTINGS)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ([1, 2], [2, 1]),
+        ([1, 2], [1]),
+        ([0.1 + 0.2], [0.3]),
+        ([{"a": 1, "b": 2}], [{"b": 2, "a": 1}]),
+        ([SaleTuple(1, 2, 3, "")], [(1, 2, 3, "")]),
+        ([SaleData(1, np.int64(2), 3, "")], [SaleData(1, 2, 3, "")]),
+        ([np.array([0.1 + 0.2])], [np.array([0.3])]),
+    ],
+)
+def test_changed_value_type_or_order_is_a_difference(old, new):
+    assert find_difference(to_outcome(old), to_outcome(old)) is None
+    assert find_difference(to_outcome(old), to_outcome(new))
+
+
+@pytest.mark.parametrize(("name", "text"), [("first", "b"), ("second", "a")])
+def test_changed_name_or_content_of_saved_file_is_a_difference(tmp_path, name, text):
+    (tmp_path / "first").write_text("a")
+    old = to_outcome([tmp_path / "first"])
+    (tmp_path / name).write_text(text)
+    assert find_difference(old, to_outcome([tmp_path / name]))
+
+
+def test_case_that_fails_with_both_versions_does_not_pass():
+    assert find_difference(Outcome([], "NameError"), Outcome([], "NameError"))
+
+
+def test_only_additional_paid_calls_are_a_difference():
+    assert find_difference(Outcome([], calls=0), Outcome([], calls=1))
+    assert find_difference(Outcome([], calls=1), Outcome([], calls=0)) is None
