@@ -342,10 +342,14 @@ async def _store_copy(
     whole: ResultRange, checksum: int | None, key: str, client: str, dask_worker: Any
 ) -> None:
     """Fetch data and store it on this worker, using the same two requests as ``Client.scatter``."""
-    if checksum is not None and zlib.crc32(dask_worker.data[whole[0][0]][0]) != checksum:
-        raise BlockMissingError("Dask lost the output of a task and recomputed it")
-    chunks = await _fetch(dask_worker, [whole])
-    sizes = dask_worker.update_data({key: (b"", chunks[whole])})["nbytes"]
+    if checksum is None:
+        [output] = (await _fetch(dask_worker, [whole])).values()
+    else:
+        # This worker holds the task's result. Load it only once, because it can be spilled.
+        reply, output = dask_worker.data[whole[0][0]]
+        if zlib.crc32(reply) != checksum:
+            raise BlockMissingError("Dask lost the output of a task and recomputed it")
+    sizes = dask_worker.update_data({key: (b"", output)})["nbytes"]
     await dask_worker.scheduler.update_data(
         who_has={key: [dask_worker.address]}, nbytes=sizes, client=client
     )
