@@ -30,7 +30,7 @@ from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -113,7 +113,6 @@ class EnginePool:
         self._tasks: dict[Assignment, Future[Returned] | None] = {}
         self._closed = False
         self._events: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._has_network_disk = False
         # Only the pool's own thread modifies the attributes below.
         self._batch: list[Assignment] = []
         self._kept: dict[str, StoredBytes] = {}
@@ -123,8 +122,6 @@ class EnginePool:
         self._misses: WeakKeyDictionary[Assignment, int] = WeakKeyDictionary()
         # The first failure of each attempt that is waiting to be retried on other sites.
         self._failures: WeakKeyDictionary[Assignment, host.HostedOutcome] = WeakKeyDictionary()
-        # The attempts whose input files match on no site, because they have grown or are gone.
-        self._unchecked: WeakSet[Assignment] = WeakSet()
         # The attempts that are waiting for each upload in progress.
         self._awaiting_upload: dict[str, list[Assignment]] = {}
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
@@ -225,12 +222,7 @@ class EnginePool:
         call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
             checks = self._engine.submit([call] * min(max(1, self.size.slots), 16))
-            decode = msgpack_decoder(FileVisibility).decode
-            replies = [decode(await_reply(check)) for check in checks]
-            if any(reply.on_other_device for reply in replies):
-                self._has_network_disk = True
-            # The worker that sees the least decides.
-            return min(replies, key=msgspec.structs.astuple)
+            return FileVisibility(all_seen=all(map(await_reply, checks)))
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
             return FileVisibility(all_seen=False)
@@ -365,10 +357,6 @@ class EnginePool:
             # attempt would not reach every site.
             skipping = replace(order.skipping, has_other_nodes=True, keeps_output=False)
             order = replace(order, skipping=skipping)
-        # The engine can choose a worker that was never checked, and does not have the disk.
-        needs_check = self._has_network_disk and task not in self._unchecked
-        if needs_check and isinstance(work, MapWork | WholeWork):
-            order = replace(order, work=replace(work, checks_files=True))
         hosted = host.HostedAttempt(
             order,
             self._hash_seed,
@@ -503,10 +491,6 @@ class EnginePool:
         if not is_search and isinstance(outcome, Failed) and outcome.is_local:
             # Build a new call, because the other sites may not have cached the omitted files.
             self._failures[task] = hosted
-            self._batch.append(task)
-            return
-        if isinstance(outcome, Failed) and outcome.lacks_files:
-            self._unchecked.add(task)
             self._batch.append(task)
             return
         if hosted.part_bytes:
