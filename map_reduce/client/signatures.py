@@ -15,7 +15,7 @@ from map_reduce.calls import Retry
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.files import Files
-from map_reduce.job import Options
+from map_reduce.job import Options, ReduceFunction
 
 InKey = TypeVar("InKey")
 InValue = TypeVar("InValue")
@@ -38,9 +38,7 @@ Map: TypeAlias = Callable[
 ]
 """A map function, which can be ``async def``."""
 
-Reduce: TypeAlias = (
-    Callable[[Key, list[Value]], Result] | Mapping[str, Callable[[Any, list[Any]], Any]]
-)
+Reduce: TypeAlias = Callable[[Key, list[Value]], Result] | Mapping[str, ReduceFunction]
 """A reduce function, or a mapping from names to reducers."""
 
 
