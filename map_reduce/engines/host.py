@@ -428,13 +428,10 @@ def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 
 def check_files(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Return ``b"1"`` if this worker sees the client's files on the same device, or else ``b""``.
-
-    A network disk does not count, because the engine can run any task on a worker that joins later
-    without that disk.
-    """
+    """Return whether this worker sees the client's files, as an encoded ``FileVisibility``."""
     # Imported lazily because it is rarely needed.
-    from map_reduce.server.shared_files import is_same_file_visible
+    from map_reduce.server import shared_files
 
     stamps = msgpack_decoder(tuple[FileStamp, ...]).decode(argument)
-    return b"1" if all(map(is_same_file_visible, stamps)) else b"", b""
+    seen = shared_files.check_files(stamps, on_any_device=False)
+    return msgspec.msgpack.encode(seen), b""

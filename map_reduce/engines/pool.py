@@ -29,8 +29,8 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any
-from weakref import WeakKeyDictionary
+from typing import Any, cast
+from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
 from msgspec.structs import replace
@@ -65,7 +65,8 @@ from map_reduce.messages import (
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.local_files import BAD_RECORDS_FILE
-from map_reduce.messages.splits import get_largest_block_name, get_split_chunks
+from map_reduce.messages.splits import FileText, get_largest_block_name, get_split_chunks
+from map_reduce.readers.storage.local import read_as_block
 from map_reduce.util.scratch import remove_abandoned
 from map_reduce.workers.interface import Assignment, entry_path, matches
 
@@ -122,6 +123,8 @@ class EnginePool:
         self._misses: WeakKeyDictionary[Assignment, int] = WeakKeyDictionary()
         # The first failure of each attempt that is waiting to be retried on other sites.
         self._failures: WeakKeyDictionary[Assignment, host.HostedOutcome] = WeakKeyDictionary()
+        # The attempts whose input is sent, because a worker did not find it on the network disk.
+        self._needs_input: WeakSet[Assignment] = WeakSet()
         # The attempts that are waiting for each upload in progress.
         self._awaiting_upload: dict[str, list[Assignment]] = {}
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
@@ -222,7 +225,10 @@ class EnginePool:
         call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
             checks = self._engine.submit([call] * min(max(1, self.size.slots), 16))
-            return FileVisibility(all_seen=all(map(await_reply, checks)))
+            decode = msgpack_decoder(FileVisibility).decode
+            replies = [decode(await_reply(check)) for check in checks]
+            # The worker that sees the least decides.
+            return min(replies, key=msgspec.structs.astuple)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
             return FileVisibility(all_seen=False)
@@ -357,11 +363,19 @@ class EnginePool:
             # attempt would not reach every site.
             skipping = replace(order.skipping, has_other_nodes=True, keeps_output=False)
             order = replace(order, skipping=skipping)
+        if isinstance(work, MapWork | WholeWork) and getattr(work.split, "is_verbatim", False):
+            split = work.split
+            if task in self._needs_input:
+                split, data = read_as_block(cast(FileText, split))
+                keys.append("")
+                passed = (data,)
+            # The engine can choose a worker that was never checked, and does not have the disk.
+            order = replace(order, work=replace(work, split=split, checks_files=True))
         hosted = host.HostedAttempt(
             order,
             self._hash_seed,
             functions=local.functions is not None,
-            split=local.split is not None,
+            split=len(keys) > len(shared),
             passed=passed,
             slots=self.size.slots_per_process,
             checksums=tuple(checksums),
@@ -491,6 +505,10 @@ class EnginePool:
         if not is_search and isinstance(outcome, Failed) and outcome.is_local:
             # Build a new call, because the other sites may not have cached the omitted files.
             self._failures[task] = hosted
+            self._batch.append(task)
+            return
+        if isinstance(outcome, Failed) and outcome.lacks_files:
+            self._needs_input.add(task)
             self._batch.append(task)
             return
         if hosted.part_bytes:

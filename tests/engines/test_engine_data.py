@@ -1,8 +1,9 @@
-"""Models and persisted items are sent to an engine once, and network disk files are uploaded."""
+"""Models, persisted items and files on a network disk are not sent to an engine repeatedly."""
 
 from __future__ import annotations
 
 import gc
+import gzip
 import os
 import zlib
 from operator import itemgetter
@@ -14,10 +15,10 @@ from engines_here import Threads
 from msgspec.structs import replace
 from waiting import eventually, take_time
 
-from map_reduce import ServerInterface
+from map_reduce import Csv, ServerInterface
 from map_reduce.engines import host, input_cache
 from map_reduce.engines.connect import resolve_engine
-from map_reduce.messages import FileStamp, MapWork, WholeWork
+from map_reduce.messages import FileStamp
 from map_reduce.util.scratch import PREFIX, remove_abandoned
 
 SIZE_BYTES = 2_000_000
@@ -29,11 +30,13 @@ class Meter:
     Attributes:
         uploads: the data that the script has sent, in multiples of ``SIZE_BYTES``.
         reads: the stored data that calls have read, in the same unit.
+        has_disk: whether the workers see the script's files, under another device number.
     """
 
     def __init__(self, engine):
         self.engine = engine
         self.uploads = self.reads = 0
+        self.has_disk = True
 
     def __getattr__(self, name):
         return getattr(self.engine, name)
@@ -47,8 +50,9 @@ class Meter:
     def change_device(self, call):
         if call.function is not host.check_files:
             return call
+        changes = {"device": 0} if self.has_disk else {"device": 0, "fingerprint": 0}
         stamps = msgspec.msgpack.decode(call.argument, type=list[FileStamp])
-        argument = msgspec.msgpack.encode([replace(stamp, device=0) for stamp in stamps])
+        argument = msgspec.msgpack.encode([replace(stamp, **changes) for stamp in stamps])
         return call._replace(argument=argument)
 
 
@@ -57,14 +61,6 @@ def threads():
     meter = Meter(Threads())
     with ServerInterface(meter, quiet=True) as server:
         yield meter, server
-
-
-def reads_input(call):
-    """Return whether a call maps records, unlike the check that precedes an upload."""
-    if call.function is not host.attempt:
-        return False
-    hosted = msgspec.msgpack.decode(call.argument, type=host.HostedAttempt)
-    return isinstance(hosted.order.work, MapWork | WholeWork)
 
 
 def make_predictor():
@@ -128,6 +124,19 @@ def check_persisted_items(meter, server):
     return pairs
 
 
+def check_network_disk(meter, server, folder):
+    path = folder / "numbers.txt"
+    path.write_text("".join(f"{1 / (n + 1):.197f}\n" for n in range(SIZE_BYTES // 200)))
+    sums = server.read(path).map(float).map_batches(lambda batch: [sum(batch)], size=777)
+    meter.uploads = 0
+    in_place = sums.collect()
+    assert server.read(path).collect() == path.read_text().splitlines()
+    assert meter.uploads < 0.1
+    meter.has_disk = False
+    assert sums.collect() == in_place
+    assert meter.uploads > 1
+
+
 @pytest.fixture
 def written_sizes(monkeypatch):
     sizes = []
@@ -174,6 +183,7 @@ def test_divided_tasks_share_one_upload_of_their_split(tmp_path):
     path = tmp_path / "lines.txt"
     path.write_text(f"{'x' * (SIZE_BYTES // 100)}\n" * 100)
     meter = Meter(Threads())
+    meter.has_disk = False
     meter.replicate = lambda kept: kept
     with ServerInterface(meter, quiet=True) as server:
         assert server.read(path).map(lambda line: take_time(0.1)).collect() == [None] * 100
@@ -191,6 +201,11 @@ def test_model_is_not_resent_after_repeated_misses(threads, monkeypatch):
         meter.reads = 0
         numbers.collect()
     assert meter.reads == 0
+
+
+@pytest.mark.long
+def test_network_disk_gives_same_batches_as_upload(threads, tmp_path):
+    check_network_disk(*threads, tmp_path)
 
 
 @pytest.mark.long
@@ -237,7 +252,7 @@ def test_file_on_network_disk_can_grow_after_planning(threads, monkeypatch, tmp_
     run = meter.engine.run
 
     def append(call):
-        if reads_input(call):
+        if call.function is host.attempt:
             with path.open("a") as file:
                 file.write("new\n")
         return run(call)
@@ -248,23 +263,29 @@ def test_file_on_network_disk_can_grow_after_planning(threads, monkeypatch, tmp_
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_other_file", [False, True])
-def test_job_succeeds_on_late_worker_without_network_disk(
-    threads, monkeypatch, tmp_path, has_other_file
+@pytest.mark.parametrize("name", ["rows.csv", "rows.csv.gz"])
+def test_job_succeeds_if_only_late_workers_without_the_disk_remain(
+    threads, monkeypatch, tmp_path, name, has_other_file
 ):
     meter, server = threads
-    path = tmp_path / "log.txt"
-    path.write_text("disk\n")
+    disk, lost = tmp_path / "disk", tmp_path / "lost"
+    disk.mkdir()
+    lost.mkdir()
+    data = b"n,text\n" + b"".join(b'%d,"a\n%s"\n' % (n, b"b" * 1000) for n in range(3000))
+    (disk / name).write_bytes(gzip.compress(data) if name.endswith(".gz") else data)
+    if has_other_file:
+        (lost / name).write_text("n,text\n0,other\n")
     run = meter.engine.run
 
     def run_without_disk(call):
-        if reads_input(call):
-            path.unlink(missing_ok=True)
-            if has_other_file:
-                path.write_text("other\n")
+        # The two paths have the same length, so the message stays valid.
+        if call.function is host.attempt:
+            call = call._replace(argument=call.argument.replace(bytes(disk), bytes(lost)))
         return run(call)
 
     monkeypatch.setattr(meter.engine, "run", run_without_disk)
-    assert server.read(path).collect() == ["disk"]
+    rows = server.read(Csv(disk / name)).collect()
+    assert rows == [{"n": str(n), "text": "a\n" + "b" * 1000} for n in range(3000)]
 
 
 @pytest.fixture
@@ -305,7 +326,7 @@ def test_cache_is_shared_only_with_processes_of_same_user(cache, tmp_path, monke
 @pytest.mark.engines
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
-def test_real_engine_keeps_data_until_it_is_released(kind):
+def test_real_engine_keeps_data_until_it_is_released(kind, tmp_path):
     def is_empty():
         gc.collect()
         return not cluster.count_kept()
@@ -315,6 +336,7 @@ def test_real_engine_keeps_data_until_it_is_released(kind):
         cluster.add_worker()
         meter = Meter(resolve_engine(cluster.target))
         with ServerInterface(meter, quiet=True) as server:
+            check_network_disk(meter, server, tmp_path)
             check_models(meter, server)
             check_shared_arrays(meter, server, layers=2)
             pairs = check_persisted_items(meter, server)

@@ -345,7 +345,9 @@ class InputSplitter:
             )
             contents = ()
             readers = self._find_readers(cuts.stamps, cuts.parts())
-            if readers.nodes and (readers.are_all or self._hides_splits):
+            # An engine needs splits that the script can send to a late worker without the disk.
+            allows_any_splits = self._hides_splits and not self._session.uses_engine
+            if readers.nodes and (readers.are_all or allows_any_splits):
                 count = partial(self.count_lines, readers.nodes)
                 plan = cuts.plan(numbered=self._numbered, count=count)
             elif readers.nodes:

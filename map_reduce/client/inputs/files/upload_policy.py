@@ -23,7 +23,7 @@ USUAL_REASON = (
     "for this run, every node has to see it, and a network disk counts only if the cluster has "
     "MR_SHARED_CACHE_FOLDER"
 )
-ENGINE_REASON = "this kind of run does not let an engine's workers read from a network disk"
+ENGINE_REASON = "an engine reads a network disk only for uncompressed text, while the script waits"
 
 
 def find_upload_reason(
@@ -44,9 +44,6 @@ def find_upload_reason(
             f"it is missing or different on {len(others)} of {len(able)} nodes, such as "
             f"{others[0]}. Keep it on a disk that the nodes have mounted under the same path"
         )
-    # An engine's workers cannot be queried for packages. Uploaded tables need pyarrow as well.
-    if session.uses_engine and any(need.module != "pyarrow" for need in list_input_modules(splits)):
-        return "the engine's workers might not have the package that reads it"
     try:
         lacks_package = bool(require_modules(session, list_input_modules(splits)))
     except ConfigError:
