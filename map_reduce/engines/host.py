@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.engines import input_cache
+from map_reduce.engines.network_disk import copy_split
 from map_reduce.engines.stage_parts import make_lost_part_failure
 from map_reduce.engines.stored_objects import is_intact, running_checksums
 from map_reduce.errors import ClusterError
@@ -93,7 +94,8 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
         keeps_part: whether the attempt's part of the stage's output is stored in the engine.
         keys: for the functions, each side input and the split, where present, the file's key in
             the worker's cache, or "" if the file is not cached (``input_cache.py``).
-        omitted: the keys of the files whose data the call does not contain.
+        omitted: the keys of the files whose data the call does not contain. An omitted split is
+            read from a network disk (``network_disk.py``).
     """
 
     order: StartAttempt
@@ -362,7 +364,11 @@ def _write_inputs(
         path = folder / f"file-{number}"
         files.append(path)
         if key in hosted.omitted:
-            if not input_cache.link(cached, key, path):
+            if hosted.split and len(files) == len(hosted.keys):
+                is_found = copy_split(hosted.order.work, key, path)
+            else:
+                is_found = input_cache.link(cached, key, path)
+            if not is_found:
                 missing.append(key)
             continue
         data = next(rest)

@@ -29,8 +29,8 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, cast
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -65,8 +65,7 @@ from map_reduce.messages import (
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.local_files import BAD_RECORDS_FILE
-from map_reduce.messages.splits import FileText, get_largest_block_name, get_split_chunks
-from map_reduce.readers.storage.local import read_as_block
+from map_reduce.messages.splits import BlockText, get_largest_block_name, get_split_chunks
 from map_reduce.util.scratch import remove_abandoned
 from map_reduce.workers.interface import Assignment, entry_path, matches
 
@@ -114,6 +113,8 @@ class EnginePool:
         self._tasks: dict[Assignment, Future[Returned] | None] = {}
         self._closed = False
         self._events: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        # Whether the latest input seems to be on a network disk. Workers verify what they read.
+        self._has_network_disk = False
         # Only the pool's own thread modifies the attributes below.
         self._batch: list[Assignment] = []
         self._kept: dict[str, StoredBytes] = {}
@@ -123,8 +124,6 @@ class EnginePool:
         self._misses: WeakKeyDictionary[Assignment, int] = WeakKeyDictionary()
         # The first failure of each attempt that is waiting to be retried on other sites.
         self._failures: WeakKeyDictionary[Assignment, host.HostedOutcome] = WeakKeyDictionary()
-        # The attempts whose input is sent, because a worker did not find it on the network disk.
-        self._needs_input: WeakSet[Assignment] = WeakSet()
         # The attempts that are waiting for each upload in progress.
         self._awaiting_upload: dict[str, list[Assignment]] = {}
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
@@ -228,7 +227,9 @@ class EnginePool:
             decode = msgpack_decoder(FileVisibility).decode
             replies = [decode(await_reply(check)) for check in checks]
             # The worker that sees the least decides.
-            return min(replies, key=msgspec.structs.astuple)
+            seen = min(replies, key=msgspec.structs.astuple)
+            self._has_network_disk = seen.on_other_device
+            return seen
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
             return FileVisibility(all_seen=False)
@@ -332,7 +333,10 @@ class EnginePool:
             # Several tasks read a divided split, a dataset or another job's result. An engine
             # without replication may store uploads in this process, which would save nothing.
             is_divided = getattr(work, "first", 0) and self._copier.can_replicate
-            if block and (is_divided or not block.startswith(order.attempt.job_id)):
+            if self._has_network_disk and can_omit and isinstance(work.split, BlockText):
+                keys[-1] = digest_of(local.split.read_bytes()).hex()
+                omitted.add(keys[-1])
+            elif block and (is_divided or not block.startswith(order.attempt.job_id)):
                 chunks = digest_of(msgspec.msgpack.encode(get_split_chunks(work.split)))
                 uploads.append(SharedFile(block + chunks.hex(), local.split))
             else:
@@ -363,19 +367,11 @@ class EnginePool:
             # attempt would not reach every site.
             skipping = replace(order.skipping, has_other_nodes=True, keeps_output=False)
             order = replace(order, skipping=skipping)
-        if isinstance(work, MapWork | WholeWork) and getattr(work.split, "is_verbatim", False):
-            split = work.split
-            if task in self._needs_input:
-                split, data = read_as_block(cast(FileText, split))
-                keys.append("")
-                passed = (data,)
-            # The engine can choose a worker that was never checked, and does not have the disk.
-            order = replace(order, work=replace(work, split=split, checks_files=True))
         hosted = host.HostedAttempt(
             order,
             self._hash_seed,
             functions=local.functions is not None,
-            split=len(keys) > len(shared),
+            split=local.split is not None,
             passed=passed,
             slots=self.size.slots_per_process,
             checksums=tuple(checksums),
@@ -496,7 +492,11 @@ class EnginePool:
             self._resend(task, call.slices, error)
             return
         if hosted.missing:
-            self._sends -= Counter(hosted.missing)
+            # Only a split's key is omitted without having been sent.
+            if not all(key in self._sends for key in hosted.missing):
+                self._has_network_disk = False
+            # Unlike -=, this keeps the keys whose count drops to zero.
+            self._sends.subtract(self._sends & Counter(hosted.missing))
             self._misses[task] = self._misses.get(task, 0) + 1
             self._batch.append(task)
             return
@@ -505,10 +505,6 @@ class EnginePool:
         if not is_search and isinstance(outcome, Failed) and outcome.is_local:
             # Build a new call, because the other sites may not have cached the omitted files.
             self._failures[task] = hosted
-            self._batch.append(task)
-            return
-        if isinstance(outcome, Failed) and outcome.lacks_files:
-            self._needs_input.add(task)
             self._batch.append(task)
             return
         if hosted.part_bytes:

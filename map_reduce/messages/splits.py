@@ -245,7 +245,6 @@ class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
         text_end: 0 means the end of the text.
         is_numbered: False if the preceding lines were not counted. ``first_line`` is then 0.
         fingerprint: a local file's fingerprint (``readers/storage/local.py``), or 0 if unknown.
-        is_verbatim: whether the split replaces an uploaded block that has exactly the same bytes.
     """
 
     path: str
@@ -261,7 +260,6 @@ class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
     text_end: int = 0
     is_numbered: bool = True
     fingerprint: int = 0
-    is_verbatim: bool = False
 
     @property
     def is_compressed_file_part(self) -> bool:

@@ -15,7 +15,7 @@ from engines_here import Threads
 from msgspec.structs import replace
 from waiting import eventually, take_time
 
-from map_reduce import Csv, ServerInterface
+from map_reduce import ServerInterface
 from map_reduce.engines import host, input_cache
 from map_reduce.engines.connect import resolve_engine
 from map_reduce.messages import FileStamp
@@ -130,7 +130,7 @@ def check_network_disk(meter, server, folder):
     sums = server.read(path).map(float).map_batches(lambda batch: [sum(batch)], size=777)
     meter.uploads = 0
     in_place = sums.collect()
-    assert server.read(path).collect() == path.read_text().splitlines()
+    assert [*server.read(path)] == path.read_text().splitlines()
     assert meter.uploads < 0.1
     meter.has_disk = False
     assert sums.collect() == in_place
@@ -245,47 +245,33 @@ def test_retry_on_another_site_includes_the_model(threads, monkeypatch, tmp_path
 
 
 @pytest.mark.long
-def test_file_on_network_disk_can_grow_after_planning(threads, monkeypatch, tmp_path):
+@pytest.mark.parametrize("later_text", [None, "new\n", "old\nnew\n"])
+def test_file_on_network_disk_can_change_after_planning(threads, monkeypatch, tmp_path, later_text):
     meter, server = threads
     path = tmp_path / "log.txt"
     path.write_text("old\n")
     run = meter.engine.run
 
-    def append(call):
+    def change_and_run(call):
         if call.function is host.attempt:
-            with path.open("a") as file:
-                file.write("new\n")
+            hosted = msgspec.msgpack.decode(call.argument, type=host.HostedAttempt)
+            if hosted.split and later_text:
+                path.write_text(later_text)
+            elif hosted.split:
+                path.unlink(missing_ok=True)
         return run(call)
 
-    monkeypatch.setattr(meter.engine, "run", append)
+    monkeypatch.setattr(meter.engine, "run", change_and_run)
     assert server.read(path).collect() == ["old"]
+    assert (path.read_text() if path.exists() else None) == later_text
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("has_other_file", [False, True])
-@pytest.mark.parametrize("name", ["rows.csv", "rows.csv.gz"])
-def test_job_succeeds_if_only_late_workers_without_the_disk_remain(
-    threads, monkeypatch, tmp_path, name, has_other_file
-):
-    meter, server = threads
-    disk, lost = tmp_path / "disk", tmp_path / "lost"
-    disk.mkdir()
-    lost.mkdir()
-    data = b"n,text\n" + b"".join(b'%d,"a\n%s"\n' % (n, b"b" * 1000) for n in range(3000))
-    (disk / name).write_bytes(gzip.compress(data) if name.endswith(".gz") else data)
-    if has_other_file:
-        (lost / name).write_text("n,text\n0,other\n")
-    run = meter.engine.run
-
-    def run_without_disk(call):
-        # The two paths have the same length, so the message stays valid.
-        if call.function is host.attempt:
-            call = call._replace(argument=call.argument.replace(bytes(disk), bytes(lost)))
-        return run(call)
-
-    monkeypatch.setattr(meter.engine, "run", run_without_disk)
-    rows = server.read(Csv(disk / name)).collect()
-    assert rows == [{"n": str(n), "text": "a\n" + "b" * 1000} for n in range(3000)]
+def test_compressed_file_on_network_disk_is_sent(threads, tmp_path):
+    _, server = threads
+    path = tmp_path / "log.txt.gz"
+    path.write_bytes(gzip.compress(b"first\nsecond\n"))
+    assert server.read(path).collect() == ["first", "second"]
 
 
 @pytest.fixture

@@ -345,9 +345,7 @@ class InputSplitter:
             )
             contents = ()
             readers = self._find_readers(cuts.stamps, cuts.parts())
-            # An engine needs splits that the script can send to a late worker without the disk.
-            allows_any_splits = self._hides_splits and not self._session.uses_engine
-            if readers.nodes and (readers.are_all or allows_any_splits):
+            if readers.nodes and (readers.are_all or self._hides_splits):
                 count = partial(self.count_lines, readers.nodes)
                 plan = cuts.plan(numbered=self._numbered, count=count)
             elif readers.nodes:
@@ -382,8 +380,11 @@ class InputSplitter:
         # entries.
         if are_all and (self._stable or len(answers) == len(members)):
             return FileReaders(readers, are_all)
-        if check is None or (session.uses_engine and not readers):
-            return FileReaders(reason="it is missing or different on some of the engine's workers")
+        if check is None or session.uses_engine:
+            return FileReaders(
+                reason="the engine's workers do not see it on the same device. If they have it on "
+                "a network disk, they read uncompressed text from there instead"
+            )
         from map_reduce.client.inputs.files import upload_policy
 
         eligible = [*filter(check.can_run_job, answers)]

@@ -9,7 +9,7 @@ import stat
 import zlib
 
 from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
-from map_reduce.messages.splits import BlockRef, BlockText, FileText, FileTexts, Split, SplitGroup
+from map_reduce.messages.splits import FileText, FileTexts, Split, SplitGroup
 from map_reduce.system.files import DELETABLE, changed_at_ns, read_at
 from map_reduce.system.paths import to_extended_path, to_forward_slashes
 from map_reduce.util.redaction import redact_argument
@@ -146,12 +146,3 @@ def has_split_files(split: Split) -> bool:
     if isinstance(split, FileText) and not is_address(split.path):
         return has_file(split.path, split.fingerprint)
     return True
-
-
-def read_as_block(split: FileText) -> tuple[BlockText, bytes]:
-    """Return the uploaded form of a verbatim split, and its data. Raises InputError or OSError."""
-    with open_file(split.path) as file:
-        file.check_unchanged(split)
-        data = file.read_at(split.start, split.end - split.start)
-    ref = BlockRef("", len(data), b"")
-    return BlockText(ref, split.path, split.start, split.first_line, split.format), data

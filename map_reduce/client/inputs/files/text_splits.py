@@ -276,7 +276,6 @@ class FileSplitPlanner:
                     end=end,
                     first_line=block.first_line,
                     format=block.format,
-                    is_verbatim=True,
                 )
             )
         return FilePlan(tuple(splits), self.stamps, sum(one.end - one.start for one in splits))

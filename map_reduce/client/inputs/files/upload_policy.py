@@ -23,7 +23,6 @@ USUAL_REASON = (
     "for this run, every node has to see it, and a network disk counts only if the cluster has "
     "MR_SHARED_CACHE_FOLDER"
 )
-ENGINE_REASON = "an engine reads a network disk only for uncompressed text, while the script waits"
 
 
 def find_upload_reason(
@@ -60,5 +59,4 @@ def report_upload(session: Session, files: FileInput, reason: str) -> None:
     line = f"this script sends {format_size(files.size_bytes)} of input ({name})"
     if line not in session.notices:
         session.notices.add(line)
-        default = ENGINE_REASON if session.uses_engine else USUAL_REASON
-        print_notice(f"{line}: {reason or default}")
+        print_notice(f"{line}: {reason or USUAL_REASON}")
