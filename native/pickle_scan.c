@@ -207,8 +207,14 @@ change_lists(Scanner *scanner, uint8_t opcode, int32_t base, int32_t offset)
     for (int32_t at = 0; are_lists && at <= base; at++) {
         are_lists = code[stack[at].start] == EMPTY_LIST;
     }
-    if (are_lists && (opcode == APPEND || opcode == APPENDS)) {
-        return add_values(scanner, base + (opcode == APPEND ? 1 : 2), offset);
+    if (are_lists && opcode == APPENDS) {
+        scanner->scan->values_start = stack[base].start;
+        return add_values(scanner, base + 2, offset);
+    }
+    /* A value that is appended on its own never gets a span, so that every span follows a mark. */
+    if (are_lists && opcode == APPEND) {
+        scanner->scan->value_count++;
+        return scanner->scan->spans.count > 0;
     }
     scanner->is_closed = base == 0 && opcode == (scanner->is_segment ? TUPLE3 : TUPLE2);
     return scanner->is_closed || scanner->scan->value_count == 0;

@@ -39,6 +39,7 @@ typedef struct {
     OutBuffer code; /* the opcodes, without the protocol, the frame headers and STOP */
     Vector definitions, uses, spans;
     int32_t value_count;
+    int32_t values_start; /* the offset of the list of values */
 } PickleScan;
 
 /* Scan a file's next pickle into a zero-initialized struct. Return 1 on success, or -1 with an exception set. Return 0

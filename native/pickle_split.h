@@ -2,6 +2,10 @@
  *
  * Only the pickle's *skeleton* is loaded, in which None replaces each of those values. A value stays in the skeleton
  * if a later value refers to any part of it, so objects are shared exactly as in the whole pickle.
+ *
+ * The skeleton is loaded in two steps. Its *head* ends before the first fragment, and defines all classes and functions
+ * that the fragments call. If the caller rejects these, the *tail* keeps all its values. Custom unpickling methods
+ * therefore run once for each object, and in the pickle's order.
  */
 
 #ifndef MAP_REDUCE_PICKLE_SPLIT_H

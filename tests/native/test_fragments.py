@@ -16,6 +16,7 @@ from map_reduce.execution.map.mutable_values import take_from_pairs
 from map_reduce.execution.pipeline import fragments
 from map_reduce.execution.pipeline.fragments import Fragment, load_fragments, read_fragments
 from map_reduce.execution.pipeline.later_steps import Deferred
+from map_reduce.execution.shuffle import splitting
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.segments import Segment, split_segment
 from map_reduce.execution.shuffle.serialization import dump_lists, dumps
@@ -105,12 +106,18 @@ def describe(value, seen):
     return repr(value)
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_random_values_equal_those_of_full_passes(seed):
+def make_values(seed):
+    """Return 100 random values. The first and the last one define the classes of all others."""
     rng = random.Random(seed)
     earlier = []
-    values = [Box(make_value(rng, earlier)) for _ in range(100)]
-    expected = actual = dumps(([*range(100)], values))
+    first, last = (Box([Slotted(0), date.min, Decimal(0), uuid.UUID(int=0)]) for _ in range(2))
+    return [first, *(Box(make_value(rng, earlier)) for _ in range(98)), last]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_random_values_equal_those_of_full_passes(seed, monkeypatch):
+    monkeypatch.setattr(splitting, "has_mutable_values", lambda _: False)
+    expected = actual = dumps(([*range(100)], make_values(seed)))
     for _ in range(2):
         kept = read_fragments(io.BytesIO(actual))[1]
         assert count_fragments(kept)
@@ -134,10 +141,9 @@ def test_consecutive_pickles_with_several_frames_are_split(count):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_random_groups_equal_those_of_a_full_pass(seed):
-    rng = random.Random(seed)
-    earlier = []
-    data = dumps((["a", 2.5], [40, 60], [Box(make_value(rng, earlier)) for _ in range(100)]))
+def test_random_groups_equal_those_of_a_full_pass(seed, monkeypatch):
+    monkeypatch.setattr(splitting, "has_mutable_values", lambda _: False)
+    data = dumps((["a", 2.5], [40, 60], make_values(seed)))
     keys, counts, kept = split_segment(Segment.packed(data)).lists
     assert counts == [40, 60]
     assert count_fragments(kept)
@@ -190,6 +196,52 @@ def test_sets_custom_pickling_and_large_values_are_loaded(make):
     assert split(values) == pickle.loads(dumps(values))
 
 
+class Logged(Box):
+    loaded = []  # noqa: RUF012  shared by all instances
+
+    def __setstate__(self, state):
+        vars(self).update(state)
+        Logged.loaded.append(state["number"])
+
+
+def make_logged(number):
+    # Values with a set, or with a part that the next value shares, cannot become fragments.
+    value = Logged({number} if number % 5 == 3 else sys.intern(f"group {number // 7}"))
+    value.number = number
+    return value
+
+
+@pytest.mark.parametrize("first", [0, 1, 10])
+@pytest.mark.parametrize("count", [40, 1001, 2500])
+def test_setstate_runs_once_per_value_in_order(first, count, monkeypatch):
+    monkeypatch.setattr(Logged, "loaded", [])
+    values = [*map(Box, range(first)), *map(make_logged, range(first, count))]
+    assert load_fragments(split(values, keys=range(count))) == values
+    assert Logged.loaded == [*range(first, count)]
+    Logged.loaded.clear()
+    segment = split_segment(Segment.packed(dumps((["a"], [count], values))))
+    assert load_fragments(segment.values) == values
+    assert Logged.loaded == [*range(first, count)]
+
+
+def test_values_of_a_class_that_follows_the_first_fragment_are_loaded():
+    values = [*map(Box, range(20)), *map(Restored, range(5))]
+    kept = split(values)
+    assert count_fragments(kept) == 19
+    assert kept[20:] == values[20:]
+
+
+def test_values_that_share_a_list_are_loaded_for_a_shuffle():
+    values = [Box(shared) for number in range(9) for shared in [[number]] * 3]
+    assert count_fragments(split(values)) == 18
+    assert describe(split(values, keys=range(27)), {}) == describe(values, {})
+
+
+def test_values_that_contain_their_keys_are_fragments():
+    keys = [uuid.UUID(int=number) for number in range(3)] * 3
+    assert count_fragments(split([*map(Box, keys)], keys)) == 8
+
+
 def test_fragment_in_several_pairs_becomes_one_object():
     _, right, *lefts = split([*map(Box, range(4))])
     pairs = [(left, right) for left in lefts]
@@ -216,7 +268,7 @@ def test_process_without_the_extension_loads_fragments_as_items(monkeypatch):
 def test_truncated_pickle_is_not_split():
     data = dumps(([], [*map(Box, range(9))]))
     for length in range(len(data)):
-        assert compiled.split_pickle(io.BytesIO(data[:length]), pickle.loads, False) is None
+        assert splitting.split_lists(io.BytesIO(data[:length]), pickle.loads) is None
 
 
 def test_shared_objects_are_released():

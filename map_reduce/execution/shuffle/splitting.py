@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import MemberDescriptorType
 from typing import Any, BinaryIO
 
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.pickling.type_rules import ATTRIBUTES, ELEMENTS, SLOTS, choose_ordinary_rule
 from map_reduce.util.native import compiled
 
@@ -14,13 +15,19 @@ def split_lists(file: BinaryIO, loads: Any, *, is_segment: bool = False) -> Any:
 
     Returns None, at any file position, if the caller must load the pickle.
     """
-    if not (compiled and (split := compiled.split_pickle(file, loads, is_segment))):
+    if not (compiled and (split := compiled.split_pickle(file, loads, _are_plain, is_segment))):
         return None
-    lists, (classes, functions) = split
-    # Custom pickling methods could give a different result if they ran less often.
-    if not (all(map(_is_plain_class, classes)) and all(map(_is_plain_function, functions))):
+    lists, shared = split
+    # Items share an object only within one pickle. Fragments would change the shuffle's size, and
+    # therefore which items are pickled together. Values without keys are not shuffled.
+    if lists[0] and has_mutable_values(shared):
         lists[-1][:] = compiled.load_fragments(lists[-1], loads)
     return lists
+
+
+def _are_plain(classes: Any, functions: Any) -> bool:
+    """Return whether the items' loads can be skipped. Custom pickling methods could notice that."""
+    return all(map(_is_plain_class, classes)) and all(map(_is_plain_function, functions))
 
 
 def _is_plain_class(kind: Any) -> bool:
