@@ -14,7 +14,10 @@ BUSY_WARNING_S = 10.0
 BUSY_WARNING = "all slots are busy or still starting; waiting for a free slot on the engine"
 
 BUSY_POLLS = 20
-"""Number of polls without progress before checking whether other work occupies all slots."""
+"""Number of polls without progress between checks whether other work occupies all slots.
+
+One check would not suffice, because Spark's task counts can be out of date for ten seconds.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -75,8 +78,12 @@ class EngineSize:
                 if hasattr(self._engine, "follow_backlog"):
                     self._engine.follow_backlog(len(attempts))
                 # Only the engine can distinguish a slow attempt from one that has not started.
-                if stalled_polls == BUSY_POLLS and getattr(self._engine, "is_busy", bool)():
-                    _log.warning(BUSY_WARNING)
+                if stalled_polls == BUSY_POLLS:
+                    stalled_polls = 0
+                    if getattr(self._engine, "is_busy", bool)():
+                        _log.warning(BUSY_WARNING)
+                        # Skip further checks until the next stall.
+                        stalled_polls = BUSY_POLLS
             except Exception as error:  # noqa: BLE001  if the engine is gone, its calls fail too
                 _log.info("the engine did not report its size: %s", error)
                 continue

@@ -57,8 +57,11 @@ def dask_here() -> Iterator[Any]:
 @contextlib.contextmanager
 def spark_here() -> Iterator[Any]:
     need("pyspark")
-    yield "spark://local[2]"
-    end_java()
+    try:
+        yield "spark://local[2]"
+    finally:
+        # After a failed test, the next one must not inherit this JVM.
+        end_java()
 
 
 def end_java() -> None:

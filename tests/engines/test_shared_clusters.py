@@ -120,6 +120,20 @@ def test_busy_warning_is_logged_once_per_stall(is_busy, monkeypatch, caplog):
     assert caplog.text.count("all slots are busy") == (2 if is_busy else 0)
 
 
+@pytest.mark.parametrize("first_response", [False, AttributeError("the stage has finished")])
+def test_busy_warning_is_logged_if_only_a_later_check_finds_no_slot(
+    first_response, monkeypatch, caplog
+):
+    monkeypatch.setattr(size, "POLL_S", 0)
+    engine = Threads()
+    engine.is_busy = mock.Mock(side_effect=[first_response, True])
+    tracker = size.EngineSize(engine, lambda: ["a"])
+    tracker.follow(lambda: None)
+    with contextlib.closing(tracker):
+        eventually(lambda: "all slots are busy" in caplog.text)
+    assert engine.is_busy.call_count == 2
+
+
 @pytest.mark.engines
 def test_closing_removes_dask_placeholders_despite_late_poll():
     with (
