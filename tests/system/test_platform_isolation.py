@@ -25,7 +25,7 @@ NOT_ON_WINDOWS = (
     *("server/node_count.py", "session/cluster_command.py", "testing/cluster.py"),
     *("dht/transport/", "workers/user.py"),
     # `up`, the tunnel and engines
-    *("cli/ssh_setup/", "session/ssh_master.py", "engines/host.py"),
+    *("cli/ssh_setup/", "session/ssh_master.py", "engines/host.py", "engines/on_ray.py"),
 )
 """Modules that can use POSIX-only calls, because their features are rejected earlier on Windows."""
 
