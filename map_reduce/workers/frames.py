@@ -12,6 +12,7 @@ Like the modules in ``messages``, this module does not use ``from __future__ imp
 """
 
 import functools
+import os
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -348,7 +349,7 @@ def _decoder(messages: Any) -> msgspec.msgpack.Decoder[Any]:
 
 @functools.lru_cache(maxsize=8)
 def _path(path: bytes) -> Path:
-    return Path(path.decode("utf-8", "surrogateescape"))
+    return Path(os.fsdecode(path))
 
 
 def _decode_hook(kind: type, data: Any) -> Any:

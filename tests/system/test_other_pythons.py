@@ -174,6 +174,15 @@ for word in ("open", "len"):
     assert run(body, "-X", "utf8", LC_ALL="C", PYTHONUTF8="1") == ["0", "0"]
 
 
+@posix_only
+@pytest.mark.long
+def test_non_ascii_temporary_folder_works_with_ascii_locale(run, tmp_path):
+    folder = tmp_path / "é"
+    folder.mkdir()
+    body = "print(*server.map(abs, [-1]), *server.read([-2]).map(abs).collect())"
+    assert run(body, TMPDIR=str(folder), LC_ALL="C", PYTHONUTF8="0") == ["1 2"]
+
+
 @pytest.mark.slow
 def test_python_optimize_flag_invalidates_cache_only_for_affected_code(run, tmp_path):
     (tmp_path / "checks.py").write_text(
