@@ -135,7 +135,8 @@ def test_consecutive_pickles_with_several_frames_are_split(count):
     file = io.BytesIO(dumps(lists) * 2)
     for _ in range(2):
         keys, kept = read_fragments(file)
-        assert count_fragments(kept) == count - 1
+        # The first value defines the classes. Some Python versions append the last one on its own.
+        assert count_fragments(kept[1:-1]) == count - 2
         assert (keys, pickle.loads(splice(kept))[1]) == lists
     assert not file.read()
 
