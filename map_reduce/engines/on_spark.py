@@ -72,7 +72,7 @@ class SparkEngine:
     def __init__(self, context: Any, *, owned: bool = False) -> None:
         self.context = context
         self._owned = owned
-        self._closed = False
+        self.persisted: set[Any] = set()
         self._batches = itertools.count()
         # Both limits stay well below Spark's own, to allow for its overhead.
         settings = context.getConf()
@@ -175,13 +175,17 @@ class SparkEngine:
 
     def forget(self, rows: Any) -> None:
         """Unpersist an RDD that is no longer needed."""
-        if not self._closed:
+        self.persisted.discard(rows)
+        # A stopped context has no Java object.
+        if rows.is_cached and self.context._jsc:
             rows.unpersist()
 
     def close(self) -> None:
-        self._closed = True
         if self._owned:
             self.context.stop()
+        # A failed batch's exception can keep its RDD alive, in a session that keeps running.
+        for rows in [*self.persisted]:
+            self.forget(rows)
 
 
 class CachedRows:
@@ -189,6 +193,7 @@ class CachedRows:
 
     def __init__(self, engine: SparkEngine, rows: Any) -> None:
         self.rows = rows
+        engine.persisted.add(rows)
         weakref.finalize(self, engine.forget, rows).atexit = False
 
 

@@ -36,3 +36,16 @@ def test_spark_shuffles_small_calls_in_one_task_and_stores_output_on_disk():
         assert sorted(stage.numTasks for stage in stages) == [1, 1, 1, 3]
         assert {info.memSize() for info in context._jsc.sc().getRDDStorageInfo()} == {0}
         engine.close()
+
+
+@pytest.mark.engines
+@pytest.mark.timeout(600)
+def test_closing_frees_output_that_is_still_referenced():
+    with spark_session("local[1]", {}) as session:
+        engines = [resolve_engine(session) for _ in range(2)]
+        futures = [engine.submit([EngineCall(keep, b"abc")])[0] for engine in engines]
+        outputs = [future.result(WAIT_S).kept for future in futures]
+        engines[0].close()
+        assert [*session.sparkContext._jsc.getPersistentRDDs()] == [outputs[1].cached.rows.id()]
+    # Closing must also work after the user has stopped the session.
+    engines[1].close()
