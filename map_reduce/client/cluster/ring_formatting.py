@@ -73,17 +73,17 @@ def format_ring_report(report: RingReport, health: ClusterHealth | None = None) 
     if not report.whole or any(problem.word == "nodes" for problem in health.problems):
         state = "degraded"
     size = format_count(len(report.census.ring()), "node")
-    lines = [f"{format_cluster(report.cluster_id)}: {size}, {state}", ""]
     width = address_column_width(numbers)
-    lines.append(
+    lines = [
+        f"{format_cluster(report.cluster_id)}: {size}, {state}",
+        "",
         f"{'':>4} {'address':<{width}}{'id':<10}{'range':>6}{'owned':>8}{'at risk':>9}"
-        f"{'stored':>8}{'MB':>9}  {'pred':<5}successors"
-    )
-    for place in report.census.places:
-        lines.append(_format_row(report, place, numbers, width))
-    for silent in report.census.silent:
-        lines.append(f"{numbers[silent.member]:>4} {silent.member!s:<{width}}{silent.why}")
-    lines += [
+        f"{'stored':>8}{'MB':>9}  {'pred':<5}successors",
+        *(_format_row(report, place, numbers, width) for place in report.census.places),
+        *(
+            f"{numbers[silent.member]:>4} {silent.member!s:<{width}}{silent.why}"
+            for silent in report.census.silent
+        ),
         "",
         *_format_copies(report),
         *_format_suspicions(report),
