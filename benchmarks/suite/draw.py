@@ -41,15 +41,20 @@ class Comparison(NamedTuple):
 
 
 CLASSICS, SUITE, LOOPS = "Classic programs", "Your own functions", "One function over many items"
+ETL, ETL_JOBS = "Read, apply a function, save", "jobs that read, map and save"
 COMPARISONS = (
+    Comparison("a plain loop", ETL_JOBS, ETL),
     Comparison("a plain loop", "classic programs", CLASSICS),
     Comparison("Pool or joblib", "loops, against the faster tool", LOOPS, ours="server.map"),
     Comparison("multiprocessing by hand", "everyday jobs", SUITE),
+    Comparison("Daft", ETL_JOBS, ETL, theirs="Daft"),
+    Comparison("Datasets", ETL_JOBS, ETL, theirs="Datasets"),
     Comparison("PySpark", "classic programs", CLASSICS, theirs="PySpark"),
     Comparison("dask.bag", "classic programs", CLASSICS, theirs="dask.bag"),
     Comparison("pandas", "jobs on a CSV file", CLASSICS, table=1, theirs="pandas"),
     Comparison("DuckDB", "everyday jobs, against SQL", SUITE, theirs="DuckDB"),
 )
+NOT_MEASURED = "–"
 
 WIDTH, LEFT, RIGHT, TOP, ROW = 760, 230, 730, 62, 52
 DOT_COLOR, MEAN_COLOR, NOTE_COLOR = "#1b6ca8", "#b45309", "#555"
@@ -73,11 +78,12 @@ def read_rows(page: str, heading: str, table: int = 0) -> Iterator[dict[str, str
 
 
 def read_ratios(page: str, comparison: Comparison) -> list[float]:
-    """Return map-reduce's time divided by the tool's time, for each program."""
-    return [
-        float(row[comparison.ours]) / (float(row[comparison.theirs]) if comparison.theirs else 1)
-        for row in read_rows(page, comparison.heading, comparison.table)
-    ]
+    """Return map-reduce's time divided by the tool's time, for each program that the tool has."""
+    rows = read_rows(page, comparison.heading, comparison.table)
+    ours, theirs = comparison.ours, comparison.theirs
+    if theirs is None:
+        return [float(row[ours]) for row in rows]
+    return [float(row[ours]) / float(row[theirs]) for row in rows if row[theirs] != NOT_MEASURED]
 
 
 class Axis(NamedTuple):

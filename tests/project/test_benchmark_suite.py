@@ -112,7 +112,8 @@ def test_chart_divides_ratios_of_the_selected_table():
             "\n## Times",
             "| program | loop, s | map-reduce |\n| --- | --- | --- |\n| `a` | 9 | 7 |",
             "| program | loop, s | map-reduce | pandas |\n| --- | --- | --- | --- |\n"
-            "| `b` | 9 | 0.50 | 0.25 |\n| **geometric mean** |  | **0.50** | **0.25** |",
+            "| `b` | 9 | 0.50 | 0.25 |\n| `c` | 9 | 3 | – |\n"
+            "| **geometric mean** |  | **0.50** | **0.25** |",
         ]
     )
     assert draw.read_ratios(page, draw.Comparison("loop", "", "Times")) == [7]
