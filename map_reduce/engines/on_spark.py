@@ -15,6 +15,7 @@ not recompute.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import sys
@@ -178,7 +179,9 @@ class SparkEngine:
         self.persisted.discard(rows)
         # A stopped context has no Java object.
         if rows.is_cached and self.context._jsc:
-            rows.unpersist()
+            # If Java has died, the data is gone too, and closing must still succeed.
+            with contextlib.suppress(Py4JError, ConnectionError):
+                rows.unpersist()
 
     def close(self) -> None:
         if self._owned:

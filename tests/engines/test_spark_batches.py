@@ -1,7 +1,11 @@
 """The Spark tasks and the heap that a batch of engine calls needs."""
 
+import contextlib
+import multiprocessing
+
 import pytest
 from changing_engines import WAIT_S, spark_session
+from engines_here import need
 from waiting import eventually
 
 from map_reduce.engines import EngineCall, Slice
@@ -49,3 +53,27 @@ def test_closing_frees_output_that_is_still_referenced():
         assert [*session.sparkContext._jsc.getPersistentRDDs()] == [outputs[1].cached.rows.id()]
     # Closing must also work after the user has stopped the session.
     engines[1].close()
+
+
+def close_after_killing_java():
+    outcome = "not closed"
+    # Spark's own stop() raises this error at the end of the block.
+    with contextlib.suppress(ConnectionError), spark_session("local[1]", {}) as session:
+        engine = resolve_engine(session)
+        output = engine.submit([EngineCall(keep, b"abc")])[0].result(WAIT_S).kept
+        assert output.cached.rows.is_cached
+        java = session.sparkContext._gateway.proc
+        java.kill()
+        java.wait(WAIT_S)
+        engine.close()
+        outcome = "closed"
+    return outcome
+
+
+@pytest.mark.engines
+@pytest.mark.timeout(600)
+def test_spark_engine_closes_after_java_has_died():
+    need("pyspark")
+    # A session without Java cannot be stopped, so it would break the later tests of this process.
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        assert pool.apply(close_after_killing_java) == "closed"
