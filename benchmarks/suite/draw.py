@@ -45,6 +45,7 @@ ETL, ETL_JOBS = "Read, apply a function, save", "jobs that read, map and save"
 COMPARISONS = (
     Comparison("a plain loop", ETL_JOBS, ETL),
     Comparison("a plain loop", "classic programs", CLASSICS),
+    Comparison("Pool by hand", ETL_JOBS, ETL, theirs="Pool by hand"),
     Comparison("Pool or joblib", "loops, against the faster tool", LOOPS, ours="server.map"),
     Comparison("multiprocessing by hand", "everyday jobs", SUITE),
     Comparison("Daft", ETL_JOBS, ETL, theirs="Daft"),
