@@ -31,8 +31,10 @@ def run(tmp_path):
     def run(body, *flags, site="", first="", **variables):
         (tmp_path / "site").mkdir(exist_ok=True)
         (tmp_path / "site" / "sitecustomize.py").write_text(site)
+        # The script can have another file system encoding, so it decodes the paths itself.
+        folders = [os.fsencode(folder) for folder in sys.path]
         (tmp_path / "job.py").write_text(
-            f"import os, pathlib, sys\nsys.path[1:] = {sys.path!r}\n{first}\n"
+            f"import os, pathlib, sys\nsys.path[1:] = map(os.fsdecode, {folders!r})\n{first}\n"
             "from map_reduce import ServerInterface, errors\n"
             f"server = ServerInterface(slots=1, quiet=True)\n{body}\nserver.close()\n",
             encoding="utf-8",
