@@ -44,7 +44,8 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StallingNo
 
 
 def test_use_accepts_complete_ring(node: StallingNode) -> None:
-    assert "cluster of 1 node " in use._save_cluster([str(node.address)], None, None, 1, "")
+    # The Slurm scripts of all releases since 0.6.0 read the number of nodes from these words.
+    assert " ring of 1 node " in use._save_cluster([str(node.address)], None, None, 1, "")
 
 
 def test_timeout_aborts_polling_of_slow_nodes(

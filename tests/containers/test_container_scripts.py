@@ -37,7 +37,7 @@ def test_word_count_runs_from_host_and_from_container(
     cluster: Cluster,
 ) -> None:
     output = cluster.start(3)
-    assert "uses this cluster of 3" in output
+    assert "uses this ring of 3" in output
     assert "python examples/word_count.py --file examples/sample.txt" in output
     assert counted_words(cluster) == ["      942  words, 290 of them distinct"]
     in_container = cluster.script("run_client", "test", "examples/word_count.py", "--file", SAMPLE)
@@ -177,7 +177,7 @@ def test_unused_subnet_is_chosen_unless_subnet_is_specified(cluster: Cluster) ->
     cluster.environ["MR_NETWORK"] = "map-reduce-test-second"
     output = cluster.script("batch_run", "test", "1", "--no-build")
     assert "Making the network map-reduce-test-second (172.28.0.0/16)" in output
-    assert "this cluster of 2" in cluster.script("batch_scale", "test", "2")
+    assert "this ring of 2" in cluster.script("batch_scale", "test", "2")
     cluster.script("batch_kill", "test", "--network")
 
     cluster.environ["MR_SUBNET"] = "172.18.0.0/16"
@@ -236,10 +236,10 @@ def test_running_nodes_pick_up_renewed_certificates(cluster: Cluster) -> None:
 @pytest.mark.slow
 def test_batch_scale_grows_and_shrinks_cluster(cluster: Cluster) -> None:
     cluster.start(1, "--cpus", "1")
-    assert "this cluster of 3" in cluster.script("batch_scale", "test", "3")
+    assert "this ring of 3" in cluster.script("batch_scale", "test", "3")
     limit = "{{.HostConfig.NanoCpus}}"
     assert docker("inspect", "--format", limit, cluster.container(3)) == "1000000000"
-    assert "this cluster of 1" in cluster.script("batch_scale", "test", "1")
+    assert "this ring of 1" in cluster.script("batch_scale", "test", "1")
     assert cluster.containers() == [cluster.container(1)]
     output = cluster.script("batch_scale", "other", "2", check=False)
     assert "no container of the cluster 'other' runs" in output

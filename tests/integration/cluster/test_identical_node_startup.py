@@ -85,7 +85,7 @@ class Alike:
     def await_ring_of(self, count: int) -> None:
         done = self.call("use", *self.addresses, "--nodes", str(count))
         assert done.returncode == 0, done.stderr
-        assert f"uses this cluster of {count}" in done.stdout
+        assert f"uses this ring of {count}" in done.stdout
 
 
 @pytest.fixture
