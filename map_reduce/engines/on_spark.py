@@ -15,7 +15,6 @@ not recompute.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import sys
@@ -24,6 +23,7 @@ import weakref
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -180,12 +180,14 @@ class SparkEngine:
         # A stopped context has no Java object.
         if rows.is_cached and self.context._jsc:
             # If Java has died, the data is gone too, and closing must still succeed.
-            with contextlib.suppress(Py4JError, ConnectionError):
+            with suppress(Py4JError, ConnectionError):
                 rows.unpersist()
 
     def close(self) -> None:
         if self._owned:
-            self.context.stop()
+            # If Java has died, there is nothing left to stop.
+            with suppress(ConnectionError):
+                self.context.stop()
         # A failed batch's exception can keep its RDD alive, in a session that keeps running.
         for rows in [*self.persisted]:
             self.forget(rows)

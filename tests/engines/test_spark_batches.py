@@ -55,11 +55,13 @@ def test_closing_frees_output_that_is_still_referenced():
     engines[1].close()
 
 
-def close_after_killing_java():
+def close_after_killing_java(owned):
+    from map_reduce.engines.on_spark import SparkEngine
+
     outcome = "not closed"
     # Spark's own stop() raises this error at the end of the block.
     with contextlib.suppress(ConnectionError), spark_session("local[1]", {}) as session:
-        engine = resolve_engine(session)
+        engine = SparkEngine(session.sparkContext, owned=owned)
         output = engine.submit([EngineCall(keep, b"abc")])[0].result(WAIT_S).kept
         assert output.cached.rows.is_cached
         java = session.sparkContext._gateway.proc
@@ -72,8 +74,9 @@ def close_after_killing_java():
 
 @pytest.mark.engines
 @pytest.mark.timeout(600)
-def test_spark_engine_closes_after_java_has_died():
+@pytest.mark.parametrize("owned", [False, True])
+def test_spark_engine_closes_after_java_has_died(owned):
     need("pyspark")
     # A session without Java cannot be stopped, so it would break the later tests of this process.
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        assert pool.apply(close_after_killing_java) == "closed"
+        assert pool.apply(close_after_killing_java, [owned]) == "closed"
