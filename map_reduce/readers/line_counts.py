@@ -133,4 +133,4 @@ def read_range(
             data = data[: -(len(data) % width)]
         yield start, data
         start += len(data)
-        size = 4 * size
+        size *= 4

@@ -110,9 +110,7 @@ class Lineage:
         """
         reused = {number: stored.summary.is_broadcast for number, stored in self.reused.items()}
         is_broadcast = {**(guesses or {}), **reused}
-        if is_broadcast.get(read.unless_broadcast, False):
-            return False
-        if any(is_broadcast.get(number, False) for number in read.too_large):
+        if any(map(is_broadcast.get, (read.unless_broadcast, *read.too_large))):
             return False
         return all(is_broadcast.get(number, True) for number in read.broadcasts)
 
