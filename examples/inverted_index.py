@@ -22,8 +22,10 @@ def build_index(lines: Pipeline[str]) -> dict[str, list[int]]:
 
 
 def locate_words(line: str) -> list[tuple[str, int]]:
+    number = origin().number
+    assert number is not None, "every line of a file has a number"
     # origin() counts lines from 0, but readers expect them to start at 1.
-    line_number = origin().number + 1
+    line_number = number + 1
     return [(word, line_number) for word in set(WORD.findall(line.lower()))]
 
 
