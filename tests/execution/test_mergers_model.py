@@ -19,7 +19,6 @@ from map_reduce.execution.shuffle.ranges import UnsortableKeys, sorted_keys
 from map_reduce.execution.shuffle.runs import decode_own_segment
 from map_reduce.execution.shuffle.segments import Segment, encode_segment
 from map_reduce.execution.shuffle.value_file import ValueFile
-from map_reduce.util.native import compiled
 
 # The keys of the first four segments, and of the remaining ones.
 KEYS = {
@@ -251,7 +250,7 @@ def test_incomparable_keys_in_one_segment_are_reported(tmp_path):
             run_merge(tmp_path, [[((0, 1), 0), ((0, "a"), 0)]], FakeGauge(period), True)
 
 
-@pytest.mark.skipif(compiled is None, reason="needs the C extension")
+@pytest.mark.usefixtures("requires_c_extension")
 @pytest.mark.parametrize(
     ("first", "is_free", "batch_count"), [(0.5, True, 2), (0.5, False, 1), (7, True, 1)]
 )
