@@ -59,6 +59,8 @@ class ParallelRequester:
         self._lock = threading.Lock()
         # Requests in flight whose callers have stopped waiting for the replies.
         self._unread: list[Posted] = []
+        # Requests in flight that are waiting for a thread to read their replies.
+        self._queued: set[Posted] = set()
 
     def ask(
         self,
@@ -103,6 +105,8 @@ class ParallelRequester:
     def close(self) -> None:
         """Stop sending requests, and wait for the running requests to finish."""
         self._peer_queues.close()
+        # Closing the queues has discarded the calls that would have released these connections.
+        _drop(self._queued.copy())
         with self._lock:
             unread = self._unread
             self._unread = []
@@ -195,12 +199,14 @@ class ParallelRequester:
         for peer, (address, call) in remote.items():
             request = posted.pop(peer, None)
             if request is not None:
+                self._queued.add(request)
                 call = partial(self._read_reply_or_resend, collector, peer, request, call)
             self._peer_queues.run(address, call)
 
     def _read_reply_or_resend(
         self, collector: _Replies[P], peer: P, request: Posted, call: PeerCall
     ) -> bool:
+        self._queued.remove(request)
         return not self._take(collector, peer, request) and call()
 
     def _ask(

@@ -143,3 +143,25 @@ def test_request_is_resent_if_connection_drops(asker):
     soon.start()
     assert asker.ask() == [0, 1, 2]
     soon.join()
+
+
+def test_close_releases_connections_whose_replies_await_a_thread(asker, monkeypatch):
+    asker.ask()
+    # A peer without an idle connection hands all of a call's requests to the thread pool.
+    asker.transport._pool.drop_idle(asker.nodes[2].address)
+    # No queued call starts, as if each peer were frozen with its maximum number of running calls.
+    monkeypatch.setattr("map_reduce.dht.records.parallel.PER_PEER_MAX", 0)
+    assert asker.ask(within_s=0.05) == []
+    sockets = [connection.sock for connection in asker.transport._pool._busy]
+    assert len(sockets) == 2
+    asker.parallel.close()
+    assert [sock.fileno() for sock in sockets] == [-1, -1]
+
+
+def test_requests_are_not_retained_after_a_thread_reads_their_replies(asker):
+    asker.ask()
+    asker.transport._pool.drop_idle(asker.nodes[2].address)
+    assert asker.ask() == [0, 1, 2]
+    asker.parallel.close()
+    # The connections are back in the pool, so closing the requester must not affect them.
+    assert [idle.is_quiet() for idle in asker.transport._pool._idle.values()] == [True] * 3
