@@ -53,11 +53,6 @@ class PeerQueueExecutor:
             self._mark_started(peer)
         self._threads.run(partial(self._work, peer, call))
 
-    def waiting(self, peer: Address) -> int:
-        """Return the number of queued calls for the peer."""
-        with self._lock:
-            return len(self._waiting.get(peer, ()))
-
     def close(self) -> None:
         """Discard the queued calls, and wait for the running calls to finish."""
         with self._lock:

@@ -37,10 +37,6 @@ class ShuffleLinks:
         """Queue a call that sends a request to the node. It is dropped after :meth:`close`."""
         self._peer_queues.run(node, call)
 
-    def waiting(self, node: Address) -> int:
-        """Return the number of queued calls for the node."""
-        return self._peer_queues.waiting(node)
-
     def bytes_max(self, node: Address) -> int:
         """Return the maximum size of the next request to the node."""
         with self._lock:

@@ -155,7 +155,8 @@ class World:
 
     def await_waiting(self, address, calls):
         """Wait until at least this many calls are queued for the peer."""
-        eventually(lambda: self.links.waiting(address) >= calls)
+        queues = self.links._peer_queues._waiting
+        eventually(lambda: len(queues.get(address, ())) >= calls)
 
     def begin(self, sources, task=0):
         return Fetch(self, sources, task)
