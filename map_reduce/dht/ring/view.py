@@ -259,6 +259,10 @@ class MembershipView:
                 self._queue_update(address)
         return refuted
 
+    def clear_updates(self) -> None:
+        """Discard all pending updates, for use when the other members already know them."""
+        self._news.clear()
+
     def news(self, now_s: float) -> tuple[Sighting, ...]:
         """Return the latest membership changes for a gossip message, and count them as sent."""
         transmissions_max = 3 * (len(self._living) + 1).bit_length()

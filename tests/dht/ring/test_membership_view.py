@@ -138,7 +138,7 @@ def test_stale_gossip_about_forgotten_member_is_ignored() -> None:
 
 def test_member_refutes_report_of_its_own_death() -> None:
     view = MembershipView(ME)
-    view._news.clear()
+    view.clear_updates()
     assert merged(view, gone(ME, 4)) == [ME]
     assert view.news(100.0) == (living(ME, 5),)
     assert merged(view, gone(ME, 4)) == [], "once is enough"
@@ -171,7 +171,7 @@ def test_gossip_response_informs_requester_that_it_was_declared_dead() -> None:
 
 def test_updates_are_gossiped_newest_first_and_limited_number_of_times() -> None:
     view = MembershipView(ME)
-    view._news.clear()
+    view.clear_updates()
     merged(view, living(A))
     merged(view, living(B))
     assert view.news(100.0) == (living(B), living(A))
