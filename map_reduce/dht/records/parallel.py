@@ -31,6 +31,10 @@ P = TypeVar("P", Member, Replica)
 PER_PEER_MAX = 4
 
 
+def _address_of(peer: Member | Replica) -> Address:
+    return peer.address
+
+
 class ParallelRequester:
     """Sends requests to many peers concurrently. Thread-safe.
 
@@ -48,9 +52,9 @@ class ParallelRequester:
         *,
         threads_max: int,
         here: Address | None = None,
-        address_of: Callable[[Member | Replica], Address] | None = None,
+        address_of: Callable[[Member | Replica], Address] = _address_of,
     ) -> None:
-        self._resolve_address = address_of or _address_of
+        self._resolve_address = address_of
         self._peers = peers
         self._here = here
         self._peer_queues = PeerQueueExecutor(
@@ -232,10 +236,6 @@ class ParallelRequester:
 def _drop(requests: Iterable[Posted]) -> None:
     for request in requests:
         request.drop()
-
-
-def _address_of(peer: Member | Replica) -> Address:
-    return peer.address
 
 
 class _Replies(Generic[P]):
