@@ -147,7 +147,7 @@ def test_request_is_resent_if_connection_drops(asker):
 
 def test_close_releases_connections_whose_replies_await_a_thread(asker, monkeypatch):
     asker.ask()
-    # A peer without an idle connection hands all of a call's requests to the thread pool.
+    # If one peer has no idle connection, the thread pool handles all of the call's requests.
     asker.transport._pool.drop_idle(asker.nodes[2].address)
     # No queued call starts, as if each peer were frozen with its maximum number of running calls.
     monkeypatch.setattr("map_reduce.dht.records.parallel.PER_PEER_MAX", 0)
