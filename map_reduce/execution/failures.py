@@ -61,7 +61,7 @@ from map_reduce.execution.diagnostics.failed_calls import (
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
-from map_reduce.messages.work import AttemptId, Failed, Failure
+from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.util.user_warnings import get_collected_warnings
@@ -218,7 +218,9 @@ class UserCodeFailure(Exception):
         failure = self.failure(attempt, node, advice)
         if isinstance(self.original, CallsMovedError):
             failure = replace(failure, exception=b"")
-            return Failed(failure, retry=True, disconnected=self.original.numbers, is_moved=True)
+            return Failed(
+                failure, retry=True, disconnected=self.original.numbers, cause=Cause.DISCONNECTED
+            )
         retry = not self.is_final and (
             fault is not Fault.RECORD or not self.is_deterministic_failure
         )
@@ -226,7 +228,7 @@ class UserCodeFailure(Exception):
 
     def _describe_broken_worker(self, attempt: AttemptId, node: str) -> Failed:
         """Return an outcome that blames the culprit, if it is known, as if it had crashed."""
-        failed = Failed(self.failure(attempt, node), retry=True, is_worker_broken=True)
+        failed = Failed(self.failure(attempt, node), retry=True, cause=Cause.BROKEN_WORKER)
         culprit = self.culprit
         if culprit is None or (location := culprit.location) is None:
             return failed

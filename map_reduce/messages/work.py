@@ -1,6 +1,7 @@
 """Defines the attempts that workers receive, and the outcomes that they return."""
 
 from collections.abc import Iterable
+from enum import Enum
 from typing import Annotated, Literal, TypeVar
 
 import msgspec
@@ -579,28 +580,55 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     seek_s: float = 0.0
 
 
+class Cause(Enum):
+    """The apparent cause of a failed attempt, as its worker or node sees it.
+
+    ``scheduling/jobs/retries.py`` decides what follows from each cause.
+    """
+
+    TASK = "task"
+    """Nothing excuses the failure, so it counts against the task."""
+
+    MISSING_FILES = "missing files"
+    """``checks_files`` found files missing on the node, so no record was read."""
+
+    CROWDED = "crowded"
+    """The worker was killed for an unknown reason, while other workers held significant memory."""
+
+    MEMORY_PRESSURE = "memory pressure"
+    """Like ``CROWDED``, but the node assumes that memory ran out, and now runs fewer workers."""
+
+    LEAK = "leak"
+    """The worker was killed after its keys had retained significant memory."""
+
+    DISCONNECTED = "disconnected"
+    """A ``HoldVerdict`` has moved records whose calls cannot connect from this node."""
+
+    BROKEN_WORKER = "broken worker"
+    """The worker can have been broken (``execution/diagnostics/worker_health.py``)."""
+
+    @property
+    def is_crowding(self) -> bool:
+        """Whether other workers can have caused the worker to be killed."""
+        return self in (Cause.CROWDED, Cause.MEMORY_PRESSURE)
+
+
 class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """The outcome of an attempt that has failed.
 
     Attributes:
         retry: whether another attempt can succeed.
         lost_sources: the map outputs that could not be fetched or used, if that was the cause.
-        suspect: the record or key that failed.
+        suspect: the record or key that failed, or the one that has broken the worker.
         is_local: whether the node may be the cause.
         doubtful: all records with unconfirmed failures, which other attempts must confirm
             (``scheduling/jobs/bad_record_evidence.py``).
         rest: the records that the attempt returned, and therefore did not check for such failures.
         record: the number in its split of the record at which a map task failed, if known.
         calls_started: the number of calls with call limits that the attempt started, if known.
-        lacks_files: whether ``checks_files`` found files missing, so that no record was read.
-        was_crowded: whether the worker was killed while other workers held significant memory.
-        lacked_memory: whether the worker was killed, and its node assumes that memory ran out.
+        cause: the circumstance that can excuse the failure.
         records_max: if many records together filled the worker's memory, the number that fit.
-        is_worker_broken: whether another record's error can have caused the failure. ``suspect`` is
-            then that other record, if it is known (``execution/diagnostics/worker_health.py``).
         disconnected: the numbers in their split of records that failed with connection errors.
-        is_moved: whether the attempt failed only because a ``HoldVerdict`` moved those records.
-        has_leaked: whether the worker was killed after its keys had retained significant memory.
     """
 
     failure: Failure
@@ -612,14 +640,9 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rest: Rest | None = None
     record: int = 0
     calls_started: Count | None = None
-    lacks_files: bool = False
-    was_crowded: bool = False
-    lacked_memory: bool = False
+    cause: Cause = Cause.TASK
     records_max: Count = 0
-    is_worker_broken: bool = False
     disconnected: tuple[int, ...] = ()
-    is_moved: bool = False
-    has_leaked: bool = False
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):

@@ -13,6 +13,7 @@ from map_reduce.messages.loops import GetLoopEvents
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.work import (
     AttemptId,
+    Cause,
     Functions,
     LaneWork,
     MapWork,
@@ -116,7 +117,7 @@ class LendingPool:
         if len(workers) > 1:
             victim = workers[-1]
             self.queue.record_kill(victim.task, by_guard=True, was_crowded=True, is_severe=True)
-            victim.crash(is_killed=True, was_crowded=True)
+            victim.crash(is_killed=True, cause=Cause.CROWDED)
             if not self._is_watched:
                 self._enforce_shares()
 

@@ -14,6 +14,7 @@ from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect, Tally
 from map_reduce.messages.work import (
+    Cause,
     Counts,
     Failed,
     Failure,
@@ -96,10 +97,10 @@ class LoopWorker(SimulatedWorker):
         """The lowest number among the items that this attempt is working on, or None."""
         raise NotImplementedError
 
-    def crash(self, *, is_killed: bool = False, was_crowded: bool = False) -> None:
+    def crash(self, *, is_killed: bool = False, cause: Cause = Cause.TASK) -> None:
         failure = Failure(WorkerDiedError.__name__, f"item {self.current} ")
         if not self.order.careful or self.current is None:
-            self.pool.end(self, Failed(failure, retry=True, was_crowded=was_crowded))
+            self.pool.end(self, Failed(failure, retry=True, cause=cause))
             return
         suspect = _suspect(self.current, failure.kind, sure=not is_killed)
         is_local = self.order.skipping is not None
@@ -111,7 +112,7 @@ class LoopWorker(SimulatedWorker):
             suspect=suspect,
             is_local=is_local,
             record=record,
-            was_crowded=was_crowded,
+            cause=cause,
         )
         self.pool.end(self, failed)
 
@@ -206,7 +207,9 @@ class SimulatedBatch(LoopWorker):
         else:
             suspect = _suspect(culprit, "RuntimeError", sure=True)
             failure = _failure(MapError, number)
-            self.pool.end(self, Failed(failure, retry=True, suspect=suspect, is_worker_broken=True))
+            self.pool.end(
+                self, Failed(failure, retry=True, suspect=suspect, cause=Cause.BROKEN_WORKER)
+            )
 
     def _finish(self) -> None:
         numbers = range(self._first, self._end)
@@ -302,7 +305,8 @@ class SimulatedCallStream(LoopWorker):
         self._is_closing = True
         for number in verdict.numbers:
             self.in_flight.remove(number)
-            failed = Failed(_failure(MapError, number), retry=False, is_moved=verdict.moves)
+            cause = Cause.DISCONNECTED if verdict.moves else Cause.TASK
+            failed = Failed(_failure(MapError, number), retry=False, cause=cause)
             self._send_results((ItemResult(number, failed),))
 
     def _take_feeds(self) -> bool:
@@ -358,7 +362,7 @@ class SimulatedCallStream(LoopWorker):
         if flaw == BREAKS:
             self.culprit = number
         if is_inconclusive:
-            outcome = Failed(_failure(MapError, number), retry=True, is_worker_broken=True)
+            outcome = Failed(_failure(MapError, number), retry=True, cause=Cause.BROKEN_WORKER)
             self._is_closing = True
         elif flaw and self.order.skipping is None:
             failure = _failure(BadPairError if flaw == UNPICKLABLE else MapError, number)

@@ -39,6 +39,7 @@ from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import (
     AttemptId,
     BatchSearch,
+    Cause,
     CheckWork,
     CountWork,
     MapWork,
@@ -137,9 +138,9 @@ def test_attempt_checks_its_files_first_if_requested(node, tmp_path, make_work):
     assert node.tracker.has_idle_slots
     assert node.attempt(CountWork((split,)), PAIRS).parts[0].lines == 2
     (tmp_path / "in.txt").unlink()
-    assert_fields(node.attempt(work, PAIRS), lacks_files=True, retry=True)
+    assert_fields(node.attempt(work, PAIRS), cause=Cause.MISSING_FILES, retry=True)
     assert_fields(
-        node.attempt(make_work(split, partitions=1), PAIRS), lacks_files=False, is_local=True
+        node.attempt(make_work(split, partitions=1), PAIRS), cause=Cause.TASK, is_local=True
     )
 
 

@@ -50,7 +50,7 @@ from map_reduce.execution.failures import (
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.pipeline import folding, pair_functions
 from map_reduce.execution.step_failures import StepFailure, StepLabel
-from map_reduce.messages.work import AttemptId, Failed, Failure
+from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS, exceptions
 from map_reduce.util.user_warnings import logged_warnings, warn
 
@@ -208,7 +208,7 @@ def test_outcome_says_whether_to_retry_and_whom_to_suspect(monkeypatch):
         assert failed.suspect.bad.error.endswith(headline or type(error).__name__)
         assert_fields(failed.suspect, phase="map", position=position, cause=cause)
     moved = make_failure(CallsMovedError((1, 2))).failed(ATTEMPT, "n")
-    assert_fields(moved, retry=True, disconnected=(1, 2), is_moved=True, suspect=None)
+    assert_fields(moved, retry=True, disconnected=(1, 2), cause=Cause.DISCONNECTED, suspect=None)
     failure = Failure("FunctionError", f"a\n  on node n, {ATTEMPT}\nb\nc")
     assert make_failure(SetUpAborted("a\nb\nc")).failed(ATTEMPT, "n") == Failed(failure, False)
     assert describe_set_up_failure(ATTEMPT, "n", "a\nb\nc", True) == Failed(

@@ -55,7 +55,7 @@ from map_reduce.execution.skipping.reduce_wrappers import (
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX, UnconfirmedFailureTracker
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.messages.tally import BadRecord, Skipping, Suspect, Tally
-from map_reduce.messages.work import AttemptId
+from map_reduce.messages.work import AttemptId, Cause
 from map_reduce.pickling.skipped_records import SkippedRecord
 from map_reduce.readers.text.lines import Undecodable
 from map_reduce.util.user_warnings import logged_warnings, warn
@@ -189,7 +189,7 @@ def test_failure_in_broken_worker_blames_the_error_that_broke_it(file):
     assert all(map(skips.is_conclusive, [make_failure(), first, make_failure()]))
     assert catch(skips.failed, "reduce", 0, second, GIVEN).culprit is first
     failed = second.failed(ATTEMPT, "")
-    assert_fields(failed, is_worker_broken=True, retry=True, is_local=True)
+    assert_fields(failed, cause=Cause.BROKEN_WORKER, retry=True, is_local=True)
     assert failed.suspect == Suspect("map", 7, first.bad_record(), "RuntimeError", True)
 
 

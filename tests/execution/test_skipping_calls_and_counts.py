@@ -34,7 +34,7 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.cache import CachedSplit, CacheWork
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.messages.tally import BadRecord, Skipping, Suspect
-from map_reduce.messages.work import BatchSearch, MapWork, Probed, WholeWork
+from map_reduce.messages.work import BatchSearch, Cause, MapWork, Probed, WholeWork
 from map_reduce.pickling import PROCESS
 
 HEAD, BATCH = StepLabel(1, "head"), StepLabel(2, "batch", True)
@@ -219,7 +219,7 @@ def test_broken_worker_releases_the_records_from_its_second_failure(tmp_path, si
     assert (text_of(output), output.rest.first, output.counts.records_in) == ("12", 3, 3)
     assert output.tally.records_skipped == 1
     letters = Letters(tmp_path, size)
-    assert (letters.run("g1").is_worker_broken, letters.records) == (True, ["g"])
+    assert (letters.run("g1").cause, letters.records) == (Cause.BROKEN_WORKER, ["g"])
 
 
 def test_counted_steps_include_their_final_pairs(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import types
+from enum import Enum
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -31,6 +32,8 @@ def sample(kind: Any) -> Any:
     # A ReadCached is only valid if its rows refer to its names.
     if kind is ReadCached:
         return ReadCached((sample(str),), ((0, 3, 3),))
+    if issubclass(kind, Enum):
+        return [*kind][-1]
     assert issubclass(kind, msgspec.Struct), kind
     hints = get_type_hints(kind, include_extras=True)
     return kind(**{name: sample(hints[name]) for name in kind.__struct_fields__})

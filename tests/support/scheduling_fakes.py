@@ -48,6 +48,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
+from map_reduce.messages.work import Cause
 from map_reduce.scheduling.jobs.effects import Commit, SchedulerEffect, Share, Start, Stop, Withdraw
 from map_reduce.scheduling.jobs.events import (
     AttemptRefused,
@@ -354,7 +355,7 @@ class FakeCluster:
         node = self.nodes[at]
         rest = node.rests.get(attempt)
         if getattr(work, "checks_files", False) and at not in self.unlisted_readers:
-            return Failed(Failure("ClusterError", "no such file"), True, lacks_files=True)
+            return Failed(Failure("ClusterError", "no such file"), True, cause=Cause.MISSING_FILES)
         if isinstance(work, WholeWork) and rest is not None:
             work = MapWork(work.split, work.partitions)
         if isinstance(work, MapWork):

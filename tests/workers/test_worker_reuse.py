@@ -15,6 +15,7 @@ from worker_orders import SLEEP, order, process_of, process_pool, run, start, wa
 
 from map_reduce.execution.failures import CallsMovedError
 from map_reduce.messages import Checked
+from map_reduce.messages.work import Cause
 from map_reduce.workers.child import reuse_check
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
@@ -123,7 +124,7 @@ def test_worker_is_kept_after_its_records_move(pool: ProcessWorkerPool) -> None:
         raise CallsMovedError((0,))
 
     pid = process_of(pool)
-    assert start(pool, order(move, [0], together=True)).outcome().is_moved
+    assert start(pool, order(move, [0], together=True)).outcome().cause is Cause.DISCONNECTED
     assert process_of(pool) == pid
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from map_reduce.messages.calls import INITIAL_ERRORS_MAX, CallStatus, HoldVerdict
-from map_reduce.messages.work import Failed, MapOutput, ReduceOutput
+from map_reduce.messages.work import Cause, Failed, MapOutput, ReduceOutput
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState, Task
 
 SUSPECT_ERRORS = 3
@@ -94,7 +94,7 @@ class Connectivity:
         task = attempt.task
         node = attempt.node
         task.disconnects += ((node, failed.disconnected[0]),)
-        if not failed.is_moved:
+        if failed.cause is not Cause.DISCONNECTED:
             node.connection_errors += len(failed.disconnected)
             return
         # Earlier records that were not held again have their final outcomes.

@@ -43,7 +43,7 @@ from map_reduce.messages.tally import (
     Failures,
     find_furthest_record,
 )
-from map_reduce.messages.work import Probed
+from map_reduce.messages.work import Cause, Probed
 from map_reduce.scheduling.jobs.connectivity import Connectivity
 from map_reduce.scheduling.jobs.job_failures import (
     append_earlier_skips,
@@ -121,16 +121,18 @@ class RetryPolicy:
         task = attempt.task
         suspect = failed.suspect
         self.connectivity.record_failure(attempt, failed)
-        if failed.is_moved:
+        if failed.cause is Cause.DISCONNECTED:
             return None
         self.warn_if_crowded(attempt.node, failed)
-        if (failed.was_crowded or failed.records_max) and task.crowded_kills < CROWDED_KILLS_MAX:
+        if (
+            failed.cause.is_crowding or failed.records_max
+        ) and task.crowded_kills < CROWDED_KILLS_MAX:
             task.crowded_kills += 1
             return None
         if not failed.retry:
             return append_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
-        if failed.is_worker_broken:
+        if failed.cause is Cause.BROKEN_WORKER:
             task.broken_workers += 1
             if task.broken_workers > BROKEN_WORKERS_MAX:
                 return failed.failure
@@ -162,7 +164,7 @@ class RetryPolicy:
 
     def warn_if_crowded(self, node: NodeState, failed: Failed) -> None:
         """Warn, once per run, if a failure has made a node lower the run's concurrency."""
-        if failed.was_crowded and failed.lacked_memory:
+        if failed.cause is Cause.MEMORY_PRESSURE:
             text = (
                 f"workers on {node.member} were killed, apparently because together they needed "
                 "more memory than the node has. Their work was repeated with fewer workers at "

@@ -135,7 +135,7 @@ from map_reduce.messages.timeouts import (
     TASKS_SILENT_S,
     TASKS_SILENT_TIMES_MAX,
 )
-from map_reduce.messages.work import Outcome, Probed
+from map_reduce.messages.work import Cause, Outcome, Probed
 from map_reduce.scheduling.jobs import job_failures
 from map_reduce.scheduling.jobs.commits import CommitBatcher
 from map_reduce.scheduling.jobs.effects import Finish, SchedulerEffect, Share, Start, Stop, Withdraw
@@ -855,7 +855,7 @@ class JobScheduler:
             return
         task = attempt.task
         outcome = event.outcome
-        if isinstance(outcome, Failed) and outcome.lacks_files:
+        if isinstance(outcome, Failed) and outcome.cause is Cause.MISSING_FILES:
             self._on_files_missing(attempt)
             return
         if task.held is not None or isinstance(outcome, Probed):
@@ -874,7 +874,7 @@ class JobScheduler:
             self.calls.record_output(attempt, outcome, event.pieces, self._now_s)
         elif self.calls is not None and isinstance(outcome, Failed):
             self.calls.record_failure(attempt, outcome.calls_started)
-            if outcome.is_moved:
+            if outcome.cause is Cause.DISCONNECTED:
                 self.calls.breaker.retract(attempt.id)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
         self._drop(attempt, kind=kind, is_over=True)
@@ -1004,8 +1004,7 @@ class JobScheduler:
         self._progress.attempts_failed += 1
         if outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
-        elif outcome.has_leaked and self._divide_after_leak(task):
-            self.retry_policy.warn_if_crowded(attempt.node, outcome)
+        elif outcome.cause is Cause.LEAK and self._divide_after_leak(task):
             self._stop_attempts(task)
             self._requeue(task)
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:

@@ -315,7 +315,7 @@ class BatchScheduler(LoopScheduler):
         """Retry a failed task, or fail the loop once all earlier items are done (rule 4)."""
         self._end(attempt, "failed")
         # A task's first crowded attempt does not suggest an error, so it preempts no other task.
-        if task.crowded_kills or not failed.was_crowded:
+        if task.crowded_kills or not failed.cause.is_crowding:
             self._errors.add(task, None if failed.suspect is None else failed.record)
         # Keep the retry policy from waiting for failures on nodes that will never get the task.
         task.unfit |= self.ledger.batches[task.index].avoided

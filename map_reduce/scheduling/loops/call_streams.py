@@ -56,7 +56,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, CallStreamStatus, LoopEvent
 from map_reduce.messages.orders import SetCallQuota
 from map_reduce.messages.tally import Failures, Suspect, Tally
-from map_reduce.messages.work import AttemptId, Counts, Failed, LaneWork, MapOutput
+from map_reduce.messages.work import AttemptId, Cause, Counts, Failed, LaneWork, MapOutput
 from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
@@ -570,16 +570,16 @@ class CallStreamScheduler(LoopScheduler):
 
     def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
         id_ = AttemptId(self._settings.job_id, "map", task.index, len(task.endings))
-        if failed.is_moved:
+        if failed.cause is Cause.DISCONNECTED:
             # A stream numbers items within the loop, but each task has a split with one item.
             failed = replace(failed, disconnected=(0,))
-        if failed.is_worker_broken:
+        if failed.cause is Cause.BROKEN_WORKER:
             self._crashes[task.index] += 1
         self.metrics.count_attempt(has_failed=True)
         if (
             failure := self._apply_retry_policy(Attempt(id_, task, node, self._now_s()), failed)
         ) is None:
-            if not failed.is_moved:
+            if failed.cause is not Cause.DISCONNECTED:
                 self._errors.add(task)
             self.ledger.put_back(task)
         else:
@@ -607,7 +607,7 @@ class CallStreamScheduler(LoopScheduler):
 
         If a single item is responsible, it is removed from ``tasks``.
         """
-        if not tasks and outcome.was_crowded and (first := self.ledger.peek()) is not None:
+        if not tasks and outcome.cause.is_crowding and (first := self.ledger.peek()) is not None:
             # Many streams can be killed while they start. Treat each like a crash that involved
             # the next item, so that only an isolated stream's death counts against that item.
             self.ledger.pop()

@@ -53,6 +53,7 @@ from map_reduce.messages.call_streams import CallStreamResults
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import (
+    Cause,
     Failed,
     LaneWork,
     MapOutput,
@@ -399,7 +400,7 @@ class WorkerProcess:
         if (
             isinstance(outcome, Failed)
             and outcome.retry
-            and not outcome.is_moved
+            and outcome.cause is not Cause.DISCONNECTED
             and not (outcome.doubtful and has_other_nodes)
         ):
             return (

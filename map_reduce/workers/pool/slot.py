@@ -31,7 +31,7 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
-from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
+from map_reduce.messages.work import Cause, Failed, Outcome, Rest, WrittenLine
 from map_reduce.system.files import discard_file, replace_file
 from map_reduce.system.machine import memory_bytes, read_process_tree_memory
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
@@ -456,7 +456,7 @@ class Slot:
                 from map_reduce.workers.pool.memory_pressure import blame_leak
 
                 failed = blame_leak(failed, entry.leaked_bytes, entry.used_bytes, memory_bytes())
-        if not failed.was_crowded:
+        if not failed.cause.is_crowding:
             task.next_order = crashes.plan_bad_record_search(task.order, position, task.rest)
         return failed
 
@@ -485,9 +485,10 @@ class Slot:
         if was_given_room and not (killed_bytes or is_severe):
             was_crowded = False
         records_max = count_records_that_fit(task) if lacked_memory and task.is_divisible else 0
-        return msgspec.structs.replace(
-            failed, was_crowded=was_crowded, lacked_memory=lacked_memory, records_max=records_max
-        )
+        cause = Cause.TASK
+        if was_crowded:
+            cause = Cause.MEMORY_PRESSURE if lacked_memory else Cause.CROWDED
+        return msgspec.structs.replace(failed, cause=cause, records_max=records_max)
 
     def _requeue_ahead(self) -> None:
         """Requeue the attempt that was sent ahead to a dead worker. Call with the lock held."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import struct
 import sys
 import tracemalloc
@@ -66,6 +67,8 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         return st.lists(values(get_args(kind)[0]), max_size=3).map(tuple)
     if get_origin(kind) is dict:
         return st.dictionaries(*map(values, get_args(kind)), max_size=3)
+    if issubclass(kind, enum.Enum):
+        return st.sampled_from(kind)
     assert issubclass(kind, msgspec.Struct), kind
     hints = get_type_hints(kind, include_extras=True)
     made = {ReduceWork: reduce_work, GetRanges: get_ranges}.get(kind, kind)

@@ -5,7 +5,7 @@ import pytest
 from map_reduce.messages.calls import INITIAL_ERRORS_MAX, CallStatus, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.tally import Tally
-from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, MapOutput
+from map_reduce.messages.work import AttemptId, Cause, Counts, Failed, Failure, MapOutput
 from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
 from map_reduce.scheduling.jobs.connectivity import (
     EXCLUSION_S,
@@ -86,7 +86,7 @@ def test_moved_records_avoid_node_that_has_started_to_fail(ring):
     ring.policy.record_output(ring.add_idle_node(), ring.other.task, b"", 0)
     ring.succeed(ring.other, 0)
     ring.hold(ring.other, 1)
-    moved = Failed(Failure("", ""), True, disconnected=(0,), is_moved=True)
+    moved = Failed(Failure("", ""), True, disconnected=(0,), cause=Cause.DISCONNECTED)
     ring.policy.record_failure(ring.own, moved)
     assert ring.own.task.avoid == {ring.own.node.member, ring.other.node.member}
 
@@ -127,7 +127,7 @@ def test_failures_restored_after_move_count_once():
 
 @pytest.mark.parametrize("has_reconnected", [False, True])
 def test_task_with_skipped_record_warns_only_if_moved_record_succeeded(ring, has_reconnected):
-    moved = Failed(Failure("", ""), True, disconnected=(0,), is_moved=True)
+    moved = Failed(Failure("", ""), True, disconnected=(0,), cause=Cause.DISCONNECTED)
     ring.policy.record_failure(ring.own, moved)
     output = MapOutput("", (), Counts(), Tally(records_skipped=1), has_reconnected=has_reconnected)
     ring.policy.record_output(ring.other.node, ring.own.task, output, 0)
@@ -162,7 +162,7 @@ def test_verdict_does_not_change_while_same_records_are_held(ring):
 
 def test_second_move_does_not_reopen_finished_records(ring):
     for numbers in ((0, 1, 2), (1,)):
-        moved = Failed(Failure("", ""), True, disconnected=numbers, is_moved=True)
+        moved = Failed(Failure("", ""), True, disconnected=numbers, cause=Cause.DISCONNECTED)
         ring.policy.record_failure(ring.own, moved)
     assert ring.own.task.moved == {1, 2}
 
@@ -171,7 +171,7 @@ def test_second_move_does_not_reopen_finished_records(ring):
 def test_node_that_worked_is_not_excluded_if_its_task_also_fails_elsewhere(ring, fails_again):
     ring.succeed(ring.own, 0)
     ring.hold(ring.own, 0, count=2)
-    moved = Failed(Failure("", ""), True, disconnected=(0, 1), is_moved=True)
+    moved = Failed(Failure("", ""), True, disconnected=(0, 1), cause=Cause.DISCONNECTED)
     ring.policy.record_failure(ring.own, moved)
     ring.other.task = ring.own.task
     if fails_again:

@@ -8,13 +8,14 @@ from scheduling_fakes import FakeCluster, failed_at, items, job, member, schedul
 
 from map_reduce.messages import AttemptId, BadRecord, Failed, Failure, Suspect, TaskRules
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.work import Cause
 from map_reduce.scheduling.jobs.retries import CROWDED_KILLS_MAX, RetryPolicy
 from map_reduce.scheduling.jobs.tally import JobTally
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.workers.pool.memory_pressure import blame_leak
 
 SUSPECT = Suspect("map", 3, BadRecord("item 3", "3", "killed"), "WorkerDiedError")
-KILLED = Failed(Failure("WorkerDiedError", "killed"), True, suspect=SUSPECT, lacked_memory=True)
+KILLED = Failed(Failure("WorkerDiedError", "killed"), True, suspect=SUSPECT)
 
 
 class FailingTask:
@@ -30,7 +31,7 @@ class FailingTask:
         return self._policy.verdict(attempt, replace(KILLED, **facts))
 
 
-@pytest.mark.parametrize("facts", [{"was_crowded": True}, {"records_max": 2}])
+@pytest.mark.parametrize("facts", [{"cause": Cause.MEMORY_PRESSURE}, {"records_max": 2}])
 def test_kills_caused_by_other_records_count_only_beyond_limit(facts):
     run = FailingTask()
     for _ in range(CROWDED_KILLS_MAX):
@@ -50,10 +51,10 @@ def test_record_that_does_not_fit_alone_fails_without_warning():
 
 def test_run_warns_once_but_not_for_stray_kill():
     run = FailingTask()
-    run.fail(was_crowded=True, lacked_memory=False)
+    run.fail(cause=Cause.CROWDED)
     assert not run.tally.shown().warnings
-    run.fail(was_crowded=True)
-    run.fail(was_crowded=True)
+    run.fail(cause=Cause.MEMORY_PRESSURE)
+    run.fail(cause=Cause.MEMORY_PRESSURE)
     [(_, text)] = run.tally.shown().warnings
     assert "workers_per_node" in text
 

@@ -29,6 +29,7 @@ from map_reduce.messages import (
     Tally,
     TaskRules,
 )
+from map_reduce.messages.work import Cause
 from map_reduce.scheduling.jobs.events import AttemptRefused
 from map_reduce.scheduling.jobs.retries import KNOWN_BAD_MAX
 
@@ -149,7 +150,7 @@ def test_records_that_break_workers_do_not_count_as_crashes():
     cluster = cluster_of(rules=ANY)
     for position in range(KNOWN_BAD_MAX + 1):
         failed = failed_at("map", position, sure=True)
-        fail(cluster, msgspec.structs.replace(failed, is_worker_broken=True))
+        fail(cluster, msgspec.structs.replace(failed, cause=Cause.BROKEN_WORKER))
     assert cluster.ending is None
 
 

@@ -13,7 +13,7 @@ from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, Fa
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, CallStreamStatus, LoopCapacity
 from map_reduce.messages.orders import SetCallQuota, StopAttempt
 from map_reduce.messages.tally import Tally
-from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
+from map_reduce.messages.work import Cause, Counts, Failed, Failure, MapOutput, StartAttempt
 from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_RESPONSE_S, STREAM_COST_S
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 
@@ -392,7 +392,7 @@ def test_stream_prefetches_more_items_if_node_stores_results_slowly():
 
 def test_new_items_wait_for_last_call_of_moved_item_until_first_result():
     story, broken, other = begin({A: 1, B: 1}, 1, 4)
-    broken.answer(0, Failed(Failure("", ""), True, disconnected=(0,), is_moved=True))
+    broken.answer(0, Failed(Failure("", ""), True, disconnected=(0,), cause=Cause.DISCONNECTED))
     story.add(1)
     assert other.fed == [0]
     other.answer(0)
