@@ -4,7 +4,7 @@ import functools
 import os
 import sys
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"
 
 PYTHON = f"{sys.version_info[0]}.{sys.version_info[1]}"
 """Python's major and minor version. Bytecode is compatible only within one minor version."""

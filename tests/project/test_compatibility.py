@@ -23,7 +23,10 @@ from map_reduce import errors
 from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
-RECORDS = sorted(Path(__file__).parent.glob("released_*.json"))
+RECORDS = sorted(
+    Path(__file__).parent.glob("released_*.json"),
+    key=lambda path: [int(number) for number in path.stem.split("_")[1:]],
+)
 MODULES = [
     "map_reduce",
     "map_reduce.client.server_interface",
@@ -68,7 +71,7 @@ OTHER_VARIABLES = [
 ]
 """Environment variables that are not settings of nodes."""
 
-NEW_NAMES: set[str] = {"map_reduce.Pipeline.fold_by_key", "map_reduce.Pipeline.map_values"}
+NEW_NAMES: set[str] = set()
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """

@@ -24,6 +24,7 @@ COMMITS = {
     "0.6.0": "ec5b2532",
     "0.7.0": "efea5b5c",
     "0.8.0": "98134951",
+    "0.9.0": "c667cf35",
 }
 """The commit of each release, from the oldest to the newest."""
 
