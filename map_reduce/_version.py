@@ -2,6 +2,7 @@
 
 import functools
 import os
+import re
 import sys
 
 VERSION = "0.10.0"
@@ -36,6 +37,11 @@ def digest_code() -> str:
             content = file.read()
         digest.update(ascii((path.removeprefix(package), len(content))).encode() + content)
     return digest.hexdigest()[:12]
+
+
+def version_sort_key(version: str) -> tuple[list[int], str]:
+    """Return a key that sorts any version strings by their numbers, so 0.10.0 follows 0.9.0."""
+    return [*map(int, re.findall(r"\d+", version))], version
 
 
 def describe_build(version: str, code_digest: str) -> str:

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce._version import PYTHON, describe_build, describe_this_build
+from map_reduce._version import PYTHON, describe_build, describe_this_build, version_sort_key
 from map_reduce.cache.folder_store import diagnose_folder
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
@@ -276,7 +276,8 @@ def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterato
     own = describe_this_build()
     advice = f"to install this machine's version on the nodes, {upgrade_nodes_hint(origin)}"
     if len(by_build) > 1:
-        lines = [f"{build} on {list_nodes(by_build[build])}" for build in sorted(by_build)]
+        builds = sorted(by_build, key=version_sort_key)
+        lines = [f"{build} on {list_nodes(by_build[build])}" for build in builds]
         text = "\n           ".join(["the nodes run different versions:", *lines])
         yield CheckResult(text, 1, advice)
     elif own in by_build:

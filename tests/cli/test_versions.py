@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import runpy
 import shutil
 import zipfile
@@ -15,6 +16,7 @@ from map_reduce._version import VERSION, digest_code
 from map_reduce.cli import doctor
 from map_reduce.cli.parser import build_parser
 from map_reduce.cli.ssh_setup import wheels
+from map_reduce.client.cluster.packages import describe_versions
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server import node
@@ -71,6 +73,20 @@ def test_doctor_lists_nodes_with_different_code() -> None:
     assert result.status == 1
     assert "0.4.0 (code aa) on host:1, host:3\n" in result.text
     assert result.text.endswith("0.4.0 (code bb) on host:2")
+
+
+def test_doctor_lists_builds_in_numeric_order() -> None:
+    result = check(("0.10.0", "aa"), ("0.9.0", "bb"))
+    assert [line.split()[0] for line in result.text.splitlines()[1:]] == ["0.9.0", "0.10.0"]
+
+
+def test_package_versions_are_listed_in_numeric_order() -> None:
+    nodes = {
+        Member(Address("host", port), 1): {"rates": version}
+        for port, version in enumerate(["0.10.0", "0.9.0+cpu", "0.9.0", ""], start=1)
+    }
+    [message] = describe_versions({}, nodes, "your script")
+    assert re.findall(r"host:(\d)", message) == ["4", "3", "2", "1"]
 
 
 def test_doctor_reports_code_mismatch_between_client_and_nodes() -> None:

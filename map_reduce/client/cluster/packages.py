@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
+from map_reduce._version import version_sort_key
 from map_reduce.errors import ClusterError
 from map_reduce.fingerprints.packages import list_distributions
 from map_reduce.messages import GetPackages, NodePackages
@@ -112,8 +113,8 @@ def describe_versions(
                 holders[versions[name]].append(member)
         installs = [f"{own[name]} in {here}"] if name in own else []
         installs += [
-            f"{version} on {list_nodes(members)}"
-            for version, members in sorted(holders.items())
+            f"{version} on {list_nodes(holders[version])}"
+            for version in sorted(holders, key=version_sort_key)
             if version != own.get(name)
         ]
         if len(installs) > 1:
