@@ -23,6 +23,13 @@ from map_reduce.util.environment import import_path
 
 _NOT_PACKAGES = sys.stdlib_module_names | MAIN_NAMES | {THIS_LIBRARY, ""}
 
+_OWN_VERSION_IN_KEYS = "0.9.0"
+"""The version that represents this library in the digest of a package that requires it.
+
+Releases up to 0.9.0 used the installed version, so each upgrade changed that package's digest. Do
+not change the value, because users would repeat their cached calls.
+"""
+
 
 class _Distribution(NamedTuple):
     """The metadata of an installed distribution."""
@@ -83,6 +90,8 @@ def find_paths(top: str) -> list[str]:
 
 def _describe(path: str) -> object:
     versions, is_released = _read_versions(path)
+    if THIS_LIBRARY in versions:
+        versions[THIS_LIBRARY] = _OWN_VERSION_IN_KEYS
     if is_released:
         return sorted(versions.items())
     folder = os.path.dirname(path)

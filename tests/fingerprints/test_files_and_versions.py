@@ -56,6 +56,16 @@ def test_versions_cover_owners_and_their_required_dependencies(sandbox):
     assert packages.find_versions(["single"]) == {"single": {"tool": "5"}}
 
 
+@pytest.mark.parametrize("version", ["0.9.0", "0.10.0"])
+def test_package_that_requires_this_library_keeps_its_digest_after_upgrade(sandbox, version):
+    sandbox.write({"shop/__init__": ""}, installed=True)
+    install(sandbox.site, "shop", "1", "Requires-Dist: map-reduce>=0.9\n")
+    install(sandbox.site, "map_reduce", version)
+    released = digest_literal([[("map_reduce", "0.9.0"), ("shop", "1")]])
+    assert packages.digest_packages(["shop"]) == {"the package shop": released}
+    assert packages.find_versions(["shop"]) == {"shop": {"map_reduce": version, "shop": "1"}}
+
+
 @pytest.mark.parametrize("origin", ["release", "folder", "no version", "no metadata"])
 def test_code_of_package_counts_unless_it_is_a_release(sandbox, origin):
     sandbox.write({"shop/__init__": ""}, installed=True)
