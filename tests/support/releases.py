@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -65,6 +66,15 @@ def check_out(version: str, folder: Path) -> Path:
             )
         _extract(archive.stdout, code)
     return code
+
+
+def read_version(commit: str | None, folder: Path) -> tuple[int, ...]:
+    code = ROOT if commit is None else check_out(commit, folder)
+    return parse_version(runpy.run_path(str(code / "map_reduce/_version.py"))["VERSION"])
+
+
+def parse_version(text: str) -> tuple[int, ...]:
+    return tuple(map(int, text.split(".")))
 
 
 def _extract(archive: bytes, code: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import runpy
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -28,7 +27,7 @@ from release_runs import (
     find_differences,
     find_error,
 )
-from releases import ROOT, check_out, releases_since
+from releases import check_out, parse_version, read_version, releases_since
 
 RELEASES = releases_since("0.4.0")
 """The releases that can run the programs. The last one is the default."""
@@ -84,15 +83,6 @@ def compare(
             (comparison.accepted if is_accepted else comparison.breaks).append(difference)
         comparisons.append(comparison)
     return comparisons
-
-
-def read_version(commit: str | None, folder: Path) -> tuple[int, ...]:
-    code = ROOT if commit is None else check_out(commit, folder)
-    return parse_version(runpy.run_path(str(code / "map_reduce/_version.py"))["VERSION"])
-
-
-def parse_version(text: str) -> tuple[int, ...]:
-    return tuple(map(int, text.split(".")))
 
 
 def select_accepted(old: tuple[int, ...], new: tuple[int, ...]) -> list[Accepted]:

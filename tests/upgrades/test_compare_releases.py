@@ -11,7 +11,9 @@ from compare_releases import Comparison, accepts, compare, describe_breaks, sele
 from plain_programs import PLAIN_PROGRAMS, find_break, read_first_release
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, Difference, find_differences
-from releases import COMMITS, LAST_RELEASE, ROOT, SHARED_FOLDER_VARIABLE
+from releases import COMMITS, LAST_RELEASE, ROOT, SHARED_FOLDER_VARIABLE, parse_version
+
+from map_reduce._version import VERSION
 
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.rule.__name__)
@@ -19,6 +21,11 @@ def test_the_changelog_names_each_accepted_difference(accepted):
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     section = changelog.split(f"\n## {accepted.version}\n")[1].split("\n## ")[0]
     assert accepted.words in " ".join(section.split())
+
+
+def test_releases_are_in_numeric_order_and_precede_current_version():
+    versions = [*map(parse_version, [*COMMITS, VERSION])]
+    assert versions == sorted(set(versions))
 
 
 @pytest.mark.long
