@@ -253,6 +253,19 @@ def steps_since_0_7_0():
 def steps_since_0_9_0():
     pairs = server.read([("a", 1), ("a", 2)], options=CACHE)
     yield "pairs", pairs.map_values(called).fold_by_key(lambda a, b: called(a) + b).collect()
+    yield "values", pairs.map_values(lambda number: -called(number)).collect()
+    yield "folded pairs", pairs.fold_by_key(max).map(called).collect()
+    sales = server.read(Csv("sales.csv"), options=CACHE).map(called)
+    cities = server.read(Csv("cities.csv")).map(called)
+    for how, merge in ("inner", False), ("left", True), ("semi", False):
+        joined = sales.join(cities, on="city", how=how, merge=merge, broadcast=True)
+        yield f"{how} broadcast join", sorted(joined.map(called).collect(), key=repr)
+    named = sales.join(cities, on="city", merge=True, broadcast=True)
+    asked = named.with_column("name", ask, "country").collect()
+    yield "column after a broadcast join, calls", sorted(asked, key=repr)
+
+def steps_since_0_10_0():
+    yield from ()
 
 GENERATOR = random.Random(1)
 
@@ -385,7 +398,7 @@ def report(kind, cases):
 warnings.simplefilter("ignore")
 if sys.argv[1] == "unreleased":
     with ServerInterface("embedded", quiet=True, slots=1) as server:
-        report("0.9.0", steps_since_0_9_0())
+        report("0.10.0", steps_since_0_10_0())
     sys.exit()
 if sys.argv[1] == "wrappers":
     with ServerInterface("embedded", quiet=True, slots=1) as server:
@@ -408,6 +421,8 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
         report("0.7.0", steps_since_0_7_0())
     if release >= (0, 9):
         report("0.9.0", steps_since_0_9_0())
+    if release >= (0, 10):
+        report("0.10.0", steps_since_0_10_0())
 report("shell", one_liners())
 '''
 
@@ -449,11 +464,25 @@ def revenue(last_step, options=None):
         .sort(0)
     )
 
+def totals(last_step, options):
+    countries = server.read(Csv("cities.csv")).map(noted).map(lambda row: (*row.values(),))
+    return (
+        server.read(Csv("sales.csv"), options=options)
+        .map(lambda sale: (noted(sale)["city"], sale["amount"]))
+        .map_values(int)
+        .fold_by_key(lambda a, b: a + b)
+        .join(countries, on=0, broadcast=True)
+        .map(last_step)
+        .map(lambda pair: (pair[1][1], pair[0][1]))
+        .sort(0)
+    )
+
 def list_ended():
     return {job.id for job in server.jobs() if job.phase in ("done", "failed")}
 
 helper.change_settings()
 server = ServerInterface(sys.argv[1], quiet=True)
+release = tuple(map(int, sys.argv[2].split(".")))
 jobs = {
     "finished": revenue(list, Options(cache=True)).start(),
     "failed": server.read("numbers.txt").map(int, retry=1).start(),
@@ -467,13 +496,16 @@ if sys.argv[2] == "0.4.0":  # it keeps a job for a loop, which waits for further
     next(loop := server.map(abs, range(10**9)))
     [jobs["loop"]] = [job for job in server.jobs() if job.id not in known]
 
-# These two take both slots. So the jobs after them are stored, but cannot end.
+# These jobs take one slot each. So the jobs after them are stored, but cannot end.
 one_worker = Options(workers_per_node=1)
 jobs["interrupted"] = revenue(lambda pairs: gate(pairs, "pipeline"), one_worker).start()
 wait_until(lambda: os.path.exists("at the gate: pipeline"))
 calls = Options(concurrency=2, retry=2, workers_per_node=1)
 jobs["calls"] = server.startup("numbers.txt", ask, reducers.sum, options=calls)
 wait_until(lambda: os.path.exists("at the gate: calls"))
+if release >= (0, 9):
+    jobs["interrupted fold"] = totals(lambda pair: gate(pair, "fold"), one_worker).start()
+    wait_until(lambda: os.path.exists("at the gate: fold"))
 
 lines = server.read("visits.log")
 visits = lines.map(gate, retry=2).map(helper.parse).concat(lines.map(helper.parse).sample(1.0))
@@ -484,10 +516,15 @@ jobs["saving job"] = server.startup(
 )
 numbers = server.read("numbers.txt", options=Options(on_bad_record="skip", cache=True))
 jobs["bad records"] = numbers.map(gate).map(int).start()
-if sys.argv[2] not in ("0.3.0", "0.4.0", "0.5.0", "0.6.0"):
+if release >= (0, 7):
     rows = server.read(Csv("cities.csv"))
     sized = rows.with_column("size", lambda city: len(gate(city)), "city", default=0)
     jobs["column"] = sized.select("size").start()
+if release >= (0, 9):
+    sales = server.read(Csv("sales.csv")).map(gate)
+    merged = sales.join(rows, on="city", how="left", merge=True, broadcast=True)
+    amounts = merged.map(lambda row: (row["country"], row["amount"])).map_values(int)
+    jobs["broadcast rows"] = amounts.fold_by_key(max).sort(0).start()
 jobs["failing"] = server.read("numbers.txt").map(gate).map(int).start()
 jobs["chained"] = server.startup(
     jobs.pop("counts"), lambda page, count: [(gate("all"), count + counts[page])], reducers.sum
@@ -741,12 +778,14 @@ with ServerInterface(sys.argv[1], quiet=True) as server:
 def test_jobs_in_old_data_folder_resume_with_correct_outcomes(
     versions: Versions, release: str
 ) -> None:
-    with versions.node(release, "--slots", "2") as address:
+    has_folds = release in releases_since("0.9.0")
+    slots = "3" if has_folds else "2"
+    with versions.node(release, "--slots", slots) as address:
         jobs = versions.script(release, START_JOBS, address, release)
     (versions.home / "calls.log").write_text("")
     (versions.home / "open").touch()
     # Waiting tasks read their files on the node that has this address.
-    with versions.node(None, "--slots", "2", port=address.rpartition(":")[2]) as address:
+    with versions.node(None, "--slots", slots, port=address.rpartition(":")[2]) as address:
         results = versions.script(None, END_JOBS, address, jobs)
     revenue = "[('Italy', {'sales': 2, 'total': 15}), ('Norway', {'sales': 1, 'total': 7})]"
     assert results.splitlines() == [
@@ -755,10 +794,12 @@ def test_jobs_in_old_data_folder_resume_with_correct_outcomes(
         *(["loop: []"] if release == "0.4.0" else []),
         f"interrupted: {revenue}",
         "calls: [('1', 1), ('3', 1), ('two', 3)]",
+        *(["interrupted fold: [('Italy', 15), ('Norway', 7)]"] if has_folds else []),
         f"saving pipeline: {[['page,size', '/home,5', '/home,7']] * 2}",
         "saving job: [['key,total', 'Oslo,7', 'Rome,15']]",
         "bad records: ([1, 3], ['two'])",
         *(["column: [{'size': 4}, {'size': 4}]"] if release in releases_since("0.7.0") else []),
+        *(["broadcast rows: [('Italy', 10), ('Norway', 7)]"] if has_folds else []),
         "failing: ValueError: invalid literal for int() with base 10: 'two'",
         "chained: {'all': 6}",
         "shell: [('Oslo', {'count': 1, 'sum': 7}), ('Rome', {'count': 1, 'sum': 10})]",
