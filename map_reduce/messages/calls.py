@@ -18,10 +18,13 @@ LASTING_RECORDS, LASTING_S = 10, 60.0
 """Number and duration of consecutive failures that abort a job, whatever their cause."""
 
 INITIAL_ERRORS_MAX = 8
-"""Without retries, a worker pauses after this many consecutive connection errors.
+"""Without retries, the number of records that a disconnected node can fail per worker.
 
 A few dead addresses must not be enough to make a node suspect.
 """
+
+RESERVED_PROBES = 2
+"""The part of ``INITIAL_ERRORS_MAX`` that a worker calls only if the scheduler asks for a probe."""
 
 
 class CallLimits(msgspec.Struct, frozen=True, array_like=True):
@@ -50,10 +53,26 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
-    """Specifies whether these held records move to another node, or continue where they are."""
+    """The scheduler's view of an attempt's node, and its decision on the held records, if any.
+
+    ``scheduling/jobs/connectivity.py`` explains the terms.
+
+    Attributes:
+        numbers: the held records. By default, they continue where they are.
+        moves: whether they move to another node instead.
+        probes: whether only the first of them continues.
+        round: the scheduler's current round.
+        is_distrusted: whether every record must be held before its last call.
+    """
 
     numbers: tuple[int, ...] = ()
     moves: bool = False
+    probes: bool = False
+    round: Count = 0
+    is_distrusted: bool = False
+
+
+NO_VERDICT = HoldVerdict()
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True):
@@ -71,7 +90,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
         total: the maximum number of calls in the attempt's lifetime, or None for no limit.
         pace_per_s: the call rate per admitted record. It is only finite while the service is
             overloaded.
-        verdict: the response to ``CallStatus.held``, if there is one yet.
+        verdict: None until a node has had connection errors.
     """
 
     version: int = 0
@@ -137,6 +156,10 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
         refused, refused_retries: how many of the ``started`` and of the ``retried`` calls were
             rejected with HTTP status 429.
         last_success, held: see ``execution/calls/held_calls.py``.
+        has_retry: whether records are held after failed calls, rather than before their only call.
+        success_round, error_round: the latest ``HoldVerdict.round`` in which a call started that
+            succeeded, and one that could not connect.
+        series_round: the round in which the worker's current series of connection errors began.
     """
 
     allowance: Allowance
@@ -154,6 +177,10 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     failures: Failures = Failures()
     last_success: Count = 0
     held: tuple[int, ...] = ()
+    has_retry: bool = True
+    success_round: Count = 0
+    error_round: Count = 0
+    series_round: Count = 0
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):

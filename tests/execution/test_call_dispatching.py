@@ -20,9 +20,10 @@ from worker_fakes import (
 )
 
 from map_reduce import Retry, counter, origin
-from map_reduce.execution.calls import backoff, caller, dispatcher
+from map_reduce.execution.calls import backoff, dispatcher
 from map_reduce.execution.calls.batch_search import BadItemSearch, CulpritSearch
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction
+from map_reduce.execution.calls.held_calls import TOLERANCE_FACTOR, ErrorSeries
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker
 from map_reduce.execution.calls.journal import JournalWriter, read_journal
 from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
@@ -30,11 +31,12 @@ from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsMovedError
 from map_reduce.execution.tracking.work_stealing import RecordWindow
-from map_reduce.messages.calls import Allowance, HoldVerdict
+from map_reduce.messages.calls import INITIAL_ERRORS_MAX, RESERVED_PROBES, Allowance, HoldVerdict
 from map_reduce.messages.tally import BadRecord, Failures, Skipping, Suspect
 
 CALL_S = 0.125
 RETRY = Retry(3, backoff_s=CALL_S)
+SERIES_MAX = INITIAL_ERRORS_MAX - RESERVED_PROBES
 
 
 class ImmediateExecutor(Executor):
@@ -300,7 +302,7 @@ def test_batch_that_breaks_the_worker_is_inconclusive(service, broken_workers, c
 
 
 def test_only_uncalled_record_moves_without_retry(service):
-    count = caller.INITIAL_ERRORS_MAX
+    count = SERIES_MAX
     service.errors = {"a": [ConnectionRefusedError()] * 99}
     verdict = HoldVerdict((count,), moves=True)
     script = [0.1 + count * CALL_S, service.grant(verdict=verdict), 0.5]
@@ -325,22 +327,22 @@ def test_moved_record_gets_no_call_beyond_its_retries(service):
 
 def test_worker_pauses_after_consecutive_errors_despite_earlier_success(service):
     service.errors = {"x": [ConnectionResetError()] * 99}
-    [status] = service.run("xxa" + "x" * 20, script=[3], can_move=True)
-    count = 3 + caller.INITIAL_ERRORS_MAX
+    [status] = service.run("xa" + "x" * 20, script=[3], can_move=True)
+    count = 2 + SERIES_MAX
     assert_fields(status, started=count, held=(count,))
 
 
 def test_worker_that_succeeds_after_pause_tolerates_more_errors(service):
     service.errors = {"x": [ConnectionResetError()] * 99}
-    service.pacer.connection_errors = caller.INITIAL_ERRORS_MAX
+    service.pacer.errors.length = SERIES_MAX
     script = [1, service.grant(verdict=HoldVerdict((0,))), 9]
     _, status = service.run("a" + "x" * 40, script=script, can_move=True)
-    assert status.held == (1 + 4 * caller.INITIAL_ERRORS_MAX,)
+    assert status.held == (1 + TOLERANCE_FACTOR * SERIES_MAX,)
 
 
 def test_consecutive_errors_are_counted_across_attempts(service):
     service.errors = {"x": [ConnectionResetError()] * 99}
-    service.pacer.connection_errors = caller.INITIAL_ERRORS_MAX - 1
+    service.pacer.errors.length = SERIES_MAX - 1
     script = [1, service.grant(verdict=HoldVerdict((1,))), 1]
     paused, resumed = service.run("xxxx", script=script, can_move=True)
     assert (paused.started, resumed.started) == (1, 4)
@@ -361,12 +363,19 @@ def test_fatal_error_is_not_held_if_record_has_no_calls_left(service, retry):
     assert_fields(status, started=1, finished=1, held=())
 
 
-def test_needless_holds_before_last_call_back_off(service):
+def test_dead_address_makes_worker_tolerate_longer_series(service):
     service.managed.retry = RETRY
     service.errors = {"x": [ConnectionRefusedError()] * 99}
-    first, second = (service.grant(verdict=HoldVerdict((number,))) for number in (0, 1))
-    *_, status = service.run("x" * 9, script=[2, first, 2, second, 6], can_move=True)
-    assert status.held == (5,)
+    script = [2, service.grant(verdict=HoldVerdict((0,))), 9]
+    _, status = service.run("x" * 9, script=script, can_move=True)
+    assert status.held == (TOLERANCE_FACTOR,)
+
+
+def test_hold_that_a_later_success_ends_is_a_false_alarm(service):
+    service.managed.retry = Retry(2, backoff_s=CALL_S / 8)
+    service.errors = {"x": [ConnectionRefusedError()] * 99}
+    [status] = service.run("xaaaaaxx", Allowance(calls=2), [9], can_move=True)
+    assert_fields(status, finished=8, held=())
 
 
 def test_move_is_not_a_false_alarm(service):
@@ -374,28 +383,53 @@ def test_move_is_not_a_false_alarm(service):
     service.errors = {"x": [ConnectionRefusedError()] * 3}
     script = [2, service.grant(verdict=HoldVerdict((0,), moves=True)), 1]
     service.run("x", script=script, can_move=True)
-    assert_fields(service.pacer, pauses=1, false_alarms=0)
+    assert service.pacer.errors.tolerated == 0
 
 
 def test_last_call_that_could_fail_the_job_is_held_despite_false_alarms(service):
     service.managed.retry = RETRY
-    service.pacer.false_alarms = 3
+    service.pacer.errors.tolerated = 99
     service.errors = {"x": [ConnectionRefusedError()] * 3}
     [status] = service.run("x", can_move=True, stops_at_error=True)
     assert status.held == (0,)
 
 
-def test_concurrent_holds_count_as_one_false_alarm(service):
-    service.pacer.connection_errors = caller.INITIAL_ERRORS_MAX
-    script = [1, service.grant(calls=3, verdict=HoldVerdict((0, 1, 2))), 1]
-    service.run("abc", Allowance(calls=3), script, can_move=True)
-    assert service.pacer.false_alarms == 1
+def test_concurrent_holds_count_as_one_false_alarm():
+    series = ErrorSeries()
+    series.length = 32
+    series.tolerate(0)
+    assert series.tolerated == TOLERANCE_FACTOR
 
 
-def test_worker_risks_only_one_call_after_a_move(service):
-    service.errors = {"x": [ConnectionRefusedError()] * 9}
-    service.pacer.connection_errors = caller.INITIAL_ERRORS_MAX
+def test_worker_risks_no_call_after_a_move(service):
+    service.pacer.errors.length = SERIES_MAX
     script = [1, service.grant(verdict=HoldVerdict((0,), moves=True)), 1]
     service.run("x", script=script, can_move=True)
-    [status] = service.run([make_call(number, "x") for number in (1, 2, 3)], can_move=True)
-    assert_fields(status, started=1, held=(2,))
+    [status] = service.run([make_call(1, "x")], can_move=True)
+    assert_fields(status, started=0, held=(1,))
+
+
+@pytest.mark.parametrize(("items", "started"), [("xxx", 1), ("aaa", 3)])
+def test_probe_is_a_single_call_whose_success_releases_the_others(service, items, started):
+    service.errors = {"x": [ConnectionRefusedError()] * 9}
+    service.pacer.errors.length = SERIES_MAX
+    script = [1, service.grant(calls=3, verdict=HoldVerdict((0, 1, 2), probes=True)), 1]
+    _, status = service.run(items, Allowance(calls=3), script, can_move=True)
+    assert status.started == started
+
+
+@pytest.mark.parametrize(("retry", "started"), [(None, 0), (RETRY, 2)])
+def test_worker_of_distrusted_node_risks_no_last_call(service, retry, started):
+    service.managed.retry = retry
+    service.errors = {"x": [ConnectionRefusedError()] * 9}
+    service.pacer.errors.tolerated = 99
+    quota = Allowance(verdict=HoldVerdict(is_distrusted=True))
+    [status] = service.run("x", quota, can_move=True)
+    assert_fields(status, started=started, held=(0,))
+
+
+def test_calls_are_reported_with_the_round_in_which_they_started(service):
+    service.errors = {"x": [ConnectionRefusedError()]}
+    script = [CALL_S / 4, service.grant(verdict=HoldVerdict(round=2)), 1]
+    _, status = service.run("ax", Allowance(verdict=HoldVerdict(round=1)), script)
+    assert_fields(status, success_round=1, error_round=2, series_round=2)

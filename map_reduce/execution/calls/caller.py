@@ -24,13 +24,12 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
-from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
+from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
-from map_reduce.execution.diagnostics.error_causes import is_connection_error
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
-from map_reduce.messages.calls import INITIAL_ERRORS_MAX, Allowance, CallStatus
+from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.tally import Failures
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.retry_after import is_throttled
@@ -68,9 +67,15 @@ class CallRunner:
         self._tracker = tracker
         self._invoker = invoker
         self._pacer = pacer
-        self._can_move = can_move
         self._skips = skips
-        self._held = HeldCalls()
+        self._held = HeldCalls(
+            pacer.errors,
+            allowance.verdict,
+            self.wake,
+            calls_max=1 if managed.retry is None else managed.retry.attempts,
+            can_move=can_move,
+            skips=skips,
+        )
         self._calls_max = 1 if is_in_script() else math.inf
         self._allowance = allowance, time.monotonic()
         self._admitted: dict[RecordCall, asyncio.Task[None]] = {}
@@ -92,7 +97,7 @@ class CallRunner:
         # Read this before `_waiting`, so that a waiting record is never also counted as started.
         started = self._started
         admitted = len(self._admitted)
-        return CallStatus(
+        status = CallStatus(
             quota,
             admitted=admitted,
             in_flight=self._in_flight,
@@ -105,9 +110,8 @@ class CallRunner:
             failures=self._failures,
             refused=self._refused,
             refused_retries=self._refused_retries,
-            last_success=self._held.last_success,
-            held=self._held.describe(admitted),
         )
+        return self._held.add_to(status)
 
     def wake(self) -> None:
         """Wake the admission loop, so that it checks whether a record can be admitted."""
@@ -152,7 +156,8 @@ class CallRunner:
             await asyncio.sleep(0)
         await self._changed.wait()
         self._changed.clear()
-        self._held.release(self._allowance[0].verdict, len(self._admitted))
+        latest, _ = self._tracker.allowance or self._allowance
+        self._held.release(latest.verdict, len(self._admitted))
         now_s = time.monotonic()
         turns_per_s = self._allowance[0].pace_per_s * len(self._admitted)
         self._paced.advance(turns_per_s * (now_s - self._paced_s))
@@ -203,16 +208,8 @@ class CallRunner:
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
         calls_max = 1 if managed.retry is None else managed.retry.attempts
-        can_move = can_hold and not call.is_moved
-        pacer = self._pacer
-        # Pauses are slow, so they become rarer if the input has long runs of dead addresses.
-        errors_max = INITIAL_ERRORS_MAX * (1 + pacer.false_alarms) ** 2
-        if can_hold and calls_max == 1 and pacer.connection_errors >= errors_max:
-            moves = await self._try_move(call, self._started)
-            # After a move, a single call shows whether the worker can connect again.
-            pacer.connection_errors = errors_max - 1 if moves else 0
-            if moves:
-                return True
+        if can_hold and await self._held.hold_before_first_call(call):
+            return True
         # A moved record has used its other calls on the previous node.
         for number in itertools.count(calls_max if call.is_moved else 1):
             await self._await_rate_limit(call, number - 1)
@@ -224,55 +221,27 @@ class CallRunner:
                 call.set_seeds()
             self._in_flight += 1
             self._started += 1
-            sequence_number = self._started
+            stamp = self._held.stamp(self._started)
             self._retried += number > 1
             try:
                 returned = await self._invoker.call(managed.function, arguments, self._timeout_s)
             finally:
                 self._in_flight -= 1
             call.conclude(*returned)
-            if call.error is None:
-                pacer.connection_errors = 0
-                pacer.false_alarms = pacer.pauses
-                self._held.last_success = max(self._held.last_success, sequence_number)
+            self._held.record_call(stamp, call.error)
             if call.error is None or needs_no_retry(call.error):
                 break
             if is_throttled(call.error):
                 self._refused += 1
                 self._refused_retries += number > 1
-            is_disconnected = is_connection_error(call.error) and is_final(call.error)
-            pacer.connection_errors += is_disconnected
             if (wait_s := self._retry_wait_s(call.error, number)) is None:
                 break
             if not self._failures.first_retried:
                 self._failures += Failures(first_retried=call.describe_error())
             started = self._started
             await asyncio.sleep(wait_s)
-            needs_hold = can_move and is_disconnected and number + 1 == calls_max
-            # Holds back off like pauses, unless the last call could fail the job.
-            if self._skips and pacer.connection_errors < 4**pacer.false_alarms - 1:
-                continue
-            if needs_hold and await self._try_move(call, started):
+            if can_hold and await self._held.hold_before_retry(call, number, started):
                 break
-        return True
-
-    async def _try_move(self, call: RecordCall, started: int) -> bool:
-        """Hold a record, and return whether it moves to another node."""
-        if not self._can_move:
-            return False
-        self.wake()
-        # Concurrent holds count as one pause.
-        pauses = self._pacer.pauses + 1
-        error = await self._held.hold(call.number, started)
-        # Only count holds that had to wait for the scheduler.
-        if self._held.last_success <= started:
-            self._pacer.pauses = pauses
-            if error is None:
-                self._pacer.false_alarms = pauses
-        # Another record's outcome can have ruled out a move in the meantime.
-        if error is None or not self._can_move:
-            return False
-        call.conclude(None, error)
         return True
 
     async def _await_rate_limit(self, call: RecordCall, failures: int) -> None:

@@ -232,7 +232,7 @@ class Dispatcher(CallRunner):
         if not isinstance(call.error, CallsMovedError):
             self._count_outcome(call)
             # Another node would repeat the calls of a record whose outcome is not journaled.
-            self._can_move &= bool(rows) or call.is_restored
+            self._held.can_move &= bool(rows) or call.is_restored
         self._buffer.put(call)
 
     def _count_outcome(self, call: RecordCall) -> None:

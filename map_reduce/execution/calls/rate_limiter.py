@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Callable
 
+from map_reduce.execution.calls.held_calls import ErrorSeries
 from map_reduce.messages.calls import Allowance
 
 CHECK_S = 0.05
@@ -28,14 +29,11 @@ class Pacer:
     It is kept between attempts, so that a new attempt does not start with a burst of calls.
 
     Attributes:
-        connection_errors: the number of connection errors since the worker's last success or pause.
-        pauses: the number of times that the worker has paused because of such errors.
-        false_alarms: the number of pauses up to the worker's last success, or up to the last pause
-            after which its records stayed.
+        errors: the worker's current series of connection errors.
     """
 
     def __init__(self) -> None:
-        self.connection_errors = self.pauses = self.false_alarms = 0
+        self.errors = ErrorSeries()
         # The time at which the last call was due.
         self._last_s: float | None = None
         # An asyncio lock is fair, so it serves as a FIFO queue for the waiting calls.
