@@ -23,7 +23,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from map_reduce.messages.base import json_decoder
+from map_reduce.errors import ConfigError
+from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address, Member
 
 log = logging.getLogger(__name__)
@@ -211,10 +212,14 @@ class NodeCounter:
             # Older versions stored only the number of nodes.
             if text.strip().isdigit():
                 return LastRing(int(text))
-            return json_decoder(LastRing).decode(text)
-        except (OSError, msgspec.MsgspecError) as error:
-            log.warning("the saved list of the cluster's nodes cannot be read: %s", error)
+            last = json_decoder(LastRing).decode(text)
+            # Validate the addresses here, so that no later use of them can fail.
+            for address_text in last.identities:
+                Address.parse(address_text)
+        except (OSError, ConfigError, *NOT_DECODABLE) as error:
+            log.warning("the list of the cluster's nodes in %s is ignored: %s", self._path, error)
             return LastRing()
+        return last
 
     def _write(self) -> None:
         """Save the last complete ring if it has changed. On failure, the next update retries."""

@@ -181,6 +181,15 @@ def test_node_count_file_without_addresses_is_readable(tmp_path: Path) -> None:
     assert count.count()[:3] == (2, 3, ())
 
 
+@pytest.mark.parametrize("address", [b"n;2", b"n:99999", b"n\xff:2"])
+def test_node_count_file_with_damaged_address_is_ignored(tmp_path: Path, caplog, address) -> None:
+    path = tmp_path / "nodes"
+    path.write_bytes(b'{"wanted": 2, "identities": {"n:1": 1, "%b": 2}}' % address)
+    count = NodeCounter(lambda member: False, tmp_path)
+    assert count.addresses_by_identity() == {}
+    assert str(path) in caplog.text
+
+
 def test_full_disk_rejects_data_until_enough_space_is_free() -> None:
     disk = DiskSpace(100_000 * MIB, 50_000 * MIB)
     room = DiskSpaceMonitor([Path("data")], 256, lambda folder: disk)
