@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -38,6 +37,10 @@ class BlockingCaller:
         """Run an idle event loop until ``awaited`` completes, and return the result."""
         if not _has_running_loop():
             return loop.run_until_complete(awaited)
+        # Import this here, because the import fails once the interpreter has started to exit. A
+        # script can still load this module then, to report a failure.
+        from concurrent.futures import ThreadPoolExecutor
+
         # This thread already runs an event loop, as in a notebook, so it cannot run a second one.
         with ThreadPoolExecutor(1) as other_thread:
             run = contextvars.copy_context().run

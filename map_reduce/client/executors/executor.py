@@ -234,7 +234,7 @@ class ClusterExecutor(concurrent.futures.Executor):
 
             executor.kill_workers()
         """
-        from concurrent.futures.process import BrokenProcessPool
+        from map_reduce.client.executors.worker_death import BrokenProcessPool
 
         self._dispatcher.abort(BrokenProcessPool("the workers of the executor were killed"))
 
