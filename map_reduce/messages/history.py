@@ -22,7 +22,7 @@ class PastJobStart(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         submitted_at_s: a Unix time from the client's clock.
-        ended_at_s: a Unix time from the clock of the job's last master.
+        ended_at_s: a Unix time, as estimated by the job's last master.
         epoch: the number of masters that the job had.
         skipped: the number of skipped records and keys.
     """

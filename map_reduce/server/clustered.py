@@ -134,6 +134,7 @@ class ClusterServices:
         alone: bool,
     ) -> None:
         self.ring = ring
+        self._me = peers.member
         self._handover_s_max = config.handover_s_max
         self.repair = BlockRepair(
             peers=peers,
@@ -182,6 +183,13 @@ class ClusterServices:
             address_of=records.address_of,
             nodes_expected=lambda: self.node_counter.last.wanted,
         )
+
+    def count_expected_nodes(self) -> int:
+        """Return the size of the complete ring, as far as this node knows it."""
+        # A node that has just joined knows its successors before it has counted any nodes.
+        _, successors = self.ring.view()
+        neighbours = {self._me, *successors}
+        return max(self.node_counter.last.wanted, len(neighbours))
 
     def start_repair(self, closers: ExitStack, after_blocks: Callable[[], None]) -> None:
         """Start the block and record repair threads, and register their shutdown with ``closers``.

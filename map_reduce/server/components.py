@@ -47,6 +47,7 @@ from map_reduce.scheduling.master.lookup import find_master
 from map_reduce.scheduling.master.node_directory import NodeDirectory
 from map_reduce.scheduling.master.registry import MasterRegistry
 from map_reduce.scheduling.master.retention import Retention
+from map_reduce.scheduling.master.ring_clock import RingClock
 from map_reduce.scheduling.runner.fetch import NodeInputFetcher
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
@@ -111,6 +112,7 @@ class NodeBase(NamedTuple):
     cluster: ClusterConfig
     is_embedded: bool
     clock: MonotonicClock
+    ring_clock: RingClock
     lateness: LoadExtension
     changes: ChangeListeners
     links: ShuffleLinks
@@ -273,7 +275,8 @@ def _open_resources(
         closers.callback(kept.store.close)
     if lending is None:
         take_kept = None if kept is None else kept.take
-        ring = None if base.is_embedded else RingHooks(disk_monitor.refusal, announce, take_kept)
+        hooks = RingHooks(disk_monitor.refusal, announce, take_kept, base.ring_clock.confirmed_s)
+        ring = None if base.is_embedded else hooks
         lending = open_lending(config, workers, base.changes, ring, get_cache)
         closers.callback(lending.history.close)
     return NodeResources(
@@ -305,7 +308,9 @@ def _build_ring(
 
         service = build_ring(peers, base.clock, cluster)
     gpus = len(find_gpus(base.config.gpus))
-    directory = NodeDirectory(peers, service.members, base.config.slots, nodes_changed, gpus)
+    directory = NodeDirectory(
+        peers, service.members, base.config.slots, nodes_changed, base.ring_clock, gpus
+    )
     blocks = RingBlocks(
         peers,
         service.locate,
@@ -479,6 +484,7 @@ def _build_repair(
         loops=base.loops,
         alone=base.is_embedded,
     )
+    base.ring_clock.nodes_expected = services.count_expected_nodes
     return RepairParts(services.repair, services.health.problems, services)
 
 
@@ -492,6 +498,7 @@ def _build_masters(
     context = MasterContext(
         me=peers,
         clock=base.clock,
+        ring_clock=base.ring_clock,
         nodes=lambda: ring.directory.nodes,
         alone=base.is_standalone,
         orders=BatchSender(peers, OrderBatch, "map-reduce-orders"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -46,11 +47,13 @@ class RingHooks(NamedTuple):
         refusal: returns why the node's disk cannot accept data right now, or "" if it can.
         announce: broadcasts a finished loop's id and history entry to all nodes.
         take_kept: see :class:`LenderHooks`.
+        confirmed_s: returns the Unix time that a majority of the nodes confirms, or 0.
     """
 
     refusal: Callable[[], str]
     announce: Callable[[str, bytes], None]
     take_kept: Callable[[str, Path], bool] | None
+    confirmed_s: Callable[[], float]
 
 
 def open_lending(
@@ -61,7 +64,7 @@ def open_lending(
     get_cache: Callable[[], CacheStore],
 ) -> LendingParts:
     """Create a node's lender and the components it uses. ``ring`` is None for an embedded node."""
-    history = _open_history(config, workers.scratch, alone=ring is None)
+    history = _open_history(config, workers.scratch, ring)
     printed = PrintedLines()
     done = WorkCounter()
 
@@ -102,8 +105,9 @@ def open_lending(
     return LendingParts(Lender(workers.pool, gpus, folder, hooks), history, printed, done, changes)
 
 
-def _open_history(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> History:
+def _open_history(config: NodeConfig, scratch: ScratchFolder, ring: RingHooks | None) -> History:
     """Open the node's job history. By default, an embedded node uses the user's own history."""
+    alone = ring is None
     if config.data_folder is not None:
         folder = config.data_folder / "history"
     else:
@@ -114,4 +118,5 @@ def _open_history(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) ->
         days_max=config.history_days_max,
         later=alone,
         command=current_command if alone else lambda: "",
+        wall_s=time.time if ring is None else ring.confirmed_s,
     )

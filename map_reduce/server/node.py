@@ -78,6 +78,7 @@ from map_reduce.messages.nodes import Usage
 from map_reduce.messages.timeouts import SELF_REQUEST_TIMEOUT_S
 from map_reduce.scheduling.effects import Steps
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.ring_clock import RingClock
 from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
 from map_reduce.scheduling.runner.shuffle_service import shuffle_handlers
 from map_reduce.server.components import NodeBase, build_parts
@@ -184,6 +185,7 @@ class Node:
                 cluster=self.cluster,
                 is_embedded=alone,
                 clock=self._clock,
+                ring_clock=RingClock(self._clock),
                 lateness=self._lateness,
                 changes=self.changes,
                 links=links,

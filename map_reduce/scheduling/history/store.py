@@ -162,6 +162,7 @@ class History:
         days_max: how many days to keep jobs. The files can hold up to twice both limits.
         later: whether to write in a background thread, so that a job never waits for the disk.
         command: returns the command line that started the program.
+        wall_s: returns the Unix time, or 0 if it is unknown. No job expires in that case.
     """
 
     def __init__(
@@ -449,7 +450,8 @@ class History:
         if counted is None:
             first = read_at(descriptor, PAST_BYTES_MAX + 2, 0).split(b"\n", 2)
             key = _key(first[1]) if len(first) > 1 else None
-            counted = _FileStats(self._wall_s() if key is None else key.ended_at_s)
+            now_s = self._wall_s() or time.time()
+            counted = _FileStats(now_s if key is None else key.ended_at_s)
             self._counted = {head: counted}
         if counted.first_s < self._retention_cutoff_s or size_bytes > FILE_BYTES_MAX:
             return True

@@ -23,6 +23,7 @@ from map_reduce.scheduling.jobs.scheduler import JobScheduler, SchedulerLimits
 from map_reduce.scheduling.jobs.stored_state import StageEnd
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.leases import LeasePolicy
+from map_reduce.scheduling.master.ring_clock import RingClock
 from map_reduce.util.environment import Secrets
 
 log = logging.getLogger("map_reduce.jobs.master.context")
@@ -80,6 +81,7 @@ class MasterContext(msgspec.Struct, frozen=True):
     """The settings and collaborators that the masters of one node share.
 
     Args:
+        ring_clock: the source of the Unix times in records, and of their ages.
         nodes: returns the nodes that can currently run tasks.
         alone: whether this node will always be the ring's only member, with its records in memory.
             If so, steps run synchronously in the calling thread.
@@ -103,6 +105,7 @@ class MasterContext(msgspec.Struct, frozen=True):
 
     me: LocalPeer
     clock: Clock
+    ring_clock: RingClock
     nodes: Callable[[], tuple[NodeSlots, ...]]
     alone: bool
     orders: OrderSender

@@ -131,6 +131,7 @@ class Journal:
     Args:
         lease: chooses the duration of the leases that are written.
         allowance_s: returns the extra time that this node currently adds to each request's timeout.
+        timestamp_s: returns the Unix time to store with the job's outcome.
     """
 
     def __init__(
@@ -140,6 +141,7 @@ class Journal:
         me: Member,
         lease: JobLease,
         allowance_s: Callable[[], float] = lambda: 0.0,
+        timestamp_s: Callable[[], float] = time.time,
     ) -> None:
         self.wrote_s = clock.now_s()  # time of the last successful write to any record
         self.renewed_s = self.wrote_s  # time of the last write to the job's own record
@@ -156,6 +158,7 @@ class Journal:
         self._members = birth.members  # members of the job's record at its last change
         self._me = me
         self._allowance_s = allowance_s
+        self._timestamp_s = timestamp_s
         self.lock = threading.Lock()
         # Between stages, the shards of the next stage are not known yet.
         self._is_in_stage = False
@@ -272,7 +275,7 @@ class Journal:
         if batch.cuts is not None:
             state = msgspec.structs.replace(state, cuts=batch.cuts)
         if batch.ending is not None:
-            ending = msgspec.structs.replace(batch.ending, ended_at_s=time.time())
+            ending = msgspec.structs.replace(batch.ending, ended_at_s=self._timestamp_s())
             state = JobState(None, (yield from self._store_parts(ending)))
         yield from self._write_state(state)
 

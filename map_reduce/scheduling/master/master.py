@@ -343,7 +343,12 @@ class JobMaster:
         birth = Birth.decode(spec.birth, self.job_id)
         me = context.me.member
         journal = Journal(
-            context.clock, birth, me, JobLease(context.leases), lambda: context.me.allowance_s
+            context.clock,
+            birth,
+            me,
+            JobLease(context.leases),
+            lambda: context.me.allowance_s,
+            context.ring_clock.timestamp_s,
         )
         with self._lock:
             self.state.name, self.state.journal = spec.name, journal

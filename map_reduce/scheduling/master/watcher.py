@@ -9,13 +9,16 @@ When a finished job expires (``retention.py``), the first watcher in ring order 
 nodes, because its master may have died. A client that has fetched the results notifies one watcher,
 which writes the time to the job's record. The other watchers see it there, because they reread the
 record periodically.
+
+A watcher that learns of a job's end or fetch from the record counts the time that has passed since
+then, so that a restart does not extend the job's lifetime. It does so only once a majority of the
+nodes confirms the current time (``ring_clock.py``).
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import chain, repeat
@@ -62,6 +65,7 @@ from map_reduce.scheduling.master.job_watch import JobWatch, WatchStep
 from map_reduce.scheduling.master.journal import record_timeout_s
 from map_reduce.scheduling.master.master import reported_job_id
 from map_reduce.scheduling.master.retention import Retention
+from map_reduce.scheduling.master.ring_clock import SKEW_S_MAX
 from map_reduce.scheduling.master.specification import read_specification
 
 log = logging.getLogger("map_reduce.jobs.master.watcher")
@@ -102,13 +106,6 @@ It is shorter than the time for which fetched results are retained.
 JOBS_PER_REQUEST_MAX = 1000
 
 
-AGE_S_MIN = 60.0
-"""Timestamps that are younger than this count as current, to allow for clock skew.
-
-A job that finished longer ago did so before this node started or learnt of it.
-"""
-
-
 TakeOver = Callable[[str, BlockRef, Lease], None]
 """Callback that makes this node a job's master, as successor to the given lease's holder."""
 
@@ -132,6 +129,8 @@ class _WatchedJob(msgspec.Struct):
         ended_s: when the job finished, or when this node learnt that it had.
         final_phase: set once the final state has been read from the record.
         fetched_s: when the results were fetched, according to the record.
+        ended_at_s, fetched_at_s: the record's Unix times whose ages have not been subtracted from
+            ``ended_s`` and ``fetched_s`` yet, or 0.
         has_unwritten_fetch: whether a client has reported a fetch that is not in the record yet.
         next_read_s: when to reread the record of the finished job.
         cancel: a cancellation reason that still has to be written to the record.
@@ -153,6 +152,8 @@ class _WatchedJob(msgspec.Struct):
     ended_s: float | None = None
     final_phase: str = ""
     fetched_s: float | None = None
+    ended_at_s: float = 0.0
+    fetched_at_s: float = 0.0
     has_unwritten_fetch: bool = False
     next_read_s: float = 0.0
     cancel: str = ""
@@ -323,6 +324,7 @@ class Watcher:
         """Run one round of checks on masters and finished jobs. Only one thread calls this."""
         self._apply_block_changes()
         now_s = self._context.clock.now_s()
+        unix_s = self._context.ring_clock.confirmed_s()
         by_master: dict[Member, list[str]] = {}
         with self._lock:
             for job_id, job in list(self._jobs.items()):
@@ -331,6 +333,8 @@ class Watcher:
                 if job.busy or (self._is_mine(job_id) and job.fetched_s is None):
                     continue
                 if job.ended_s is not None:
+                    if unix_s:
+                        _backdate(job, now_s, unix_s)
                     self._check_ended(job_id, job, now_s)
                     continue
                 if job.release and job.waiting_for:
@@ -477,9 +481,11 @@ class Watcher:
                 return None
             job.final_phase, job.next_read_s = ending.progress.phase, now_s + REREAD_S
             if job.ended_s is None:
-                job.ended_s = now_s - _age_s(ending.ended_at_s)
+                job.ended_s = now_s
+                job.ended_at_s = ending.ended_at_s
             if job.fetched_s is None and job_state.fetched_at_s:
-                job.fetched_s = now_s - _age_s(job_state.fetched_at_s)
+                job.fetched_s = now_s
+                job.fetched_at_s = job_state.fetched_at_s
         return ending
 
     def _load_final_state(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
@@ -534,7 +540,7 @@ class Watcher:
 
     def _write_fetch(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
         """Write the time of the first fetch to a finished job's record."""
-        fetched_at_s = time.time()
+        fetched_at_s = self._context.ring_clock.timestamp_s()
 
         def payload(stored: bytes) -> bytes | None:
             state = JobState.decode(stored)
@@ -578,11 +584,13 @@ class Watcher:
                     job.watch.record_no_response(denied=epoch == 0)
 
 
-def _age_s(at_s: float) -> float:
-    """Return the age of a timestamp in a record, or 0 if the timestamp is recent.
+def _backdate(job: _WatchedJob, now_s: float, unix_s: float) -> None:
+    """Convert the Unix times from a job's record to this node's monotonic clock, once each.
 
-    Using the age keeps a node's restart from extending a job's lifetime. Small ages are ignored,
-    because the nodes' clocks differ slightly.
+    Small ages are ignored, because the nodes' clocks differ slightly.
     """
-    age_s = time.time() - at_s if at_s else 0.0
-    return age_s if age_s > AGE_S_MIN else 0.0
+    if job.ended_at_s and unix_s - job.ended_at_s > SKEW_S_MAX:
+        job.ended_s = now_s - (unix_s - job.ended_at_s)
+    if job.fetched_at_s and unix_s - job.fetched_at_s > SKEW_S_MAX:
+        job.fetched_s = now_s - (unix_s - job.fetched_at_s)
+    job.ended_at_s = job.fetched_at_s = 0.0

@@ -48,6 +48,7 @@ from map_reduce.scheduling.master.leases import LeasePolicy
 from map_reduce.scheduling.master.lookup import find_master
 from map_reduce.scheduling.master.registry import MasterRegistry
 from map_reduce.scheduling.master.retention import Retention
+from map_reduce.scheduling.master.ring_clock import RingClock
 from map_reduce.scheduling.master.watcher import SpecificationStore
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.reporter import MasterContact
@@ -177,6 +178,7 @@ class SimulatedJobService:
         context = MasterContext(
             me=me,
             clock=clock,
+            ring_clock=RingClock(clock),
             nodes=nodes,
             alone=False,
             orders=SimulatedBatchSender(host, OrderBatch),

@@ -42,6 +42,7 @@ from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.context import MasterContext
 from map_reduce.scheduling.master.leases import LeasePolicy
 from map_reduce.scheduling.master.retention import UNFETCHED_TTL_S, Retention
+from map_reduce.scheduling.master.ring_clock import RingClock
 from map_reduce.scheduling.master.watcher import TTL_STAGGER_S, Watcher
 
 NODES = tuple(Member(Address(f"n{number}", 1), 1) for number in range(3))
@@ -49,6 +50,7 @@ ME, MASTER, OTHER = NODES
 BIRTH = Birth(b"about", b"nonce", (Replica(ME.address, 1),))
 JOB = BIRTH.name
 TTL_S = 3600.0
+NINE_DAYS_S = 9 * 86400.0
 
 
 class Me(NamedTuple):
@@ -89,9 +91,11 @@ class World:
             plan=plan,
         )
         self.spec = msgspec.msgpack.encode(spec)
+        self.ring_clock = RingClock(self)
         around = MasterContext(
             me=Me(),
             clock=self,
+            ring_clock=self.ring_clock,
             nodes=lambda: tuple(NodeSlots(member, 1) for member in NODES),
             alone=False,
             orders=None,
@@ -287,6 +291,48 @@ def test_results_expire_even_if_another_watcher_recorded_the_fetch():
         other.now += elapsed_s
         other.rounds(1)
     assert other.ended
+
+
+def restarted_world(ended_at_s: float, **state: float) -> World:
+    """Return one of three nodes, which has a finished job and knows no other node's clock yet."""
+    world = World(is_default=True)
+    world.ring_clock.nodes_expected = lambda: len(NODES)
+    ending = JobEnd(Progress("done"), ended_at_s=ended_at_s)
+    world.lease = Lease(1, None, 0.0, JobState(None, ending, **state).encode())
+    return world
+
+
+@pytest.mark.parametrize("others", [(), (OTHER,), (OTHER, MASTER)])
+@pytest.mark.parametrize("is_fetched", [False, True])
+def test_node_whose_clock_is_ahead_deletes_results_only_after_their_ttl(others, is_fetched):
+    true_s = time.time() - NINE_DAYS_S
+    world = restarted_world(true_s, fetched_at_s=true_s if is_fetched else 0.0)
+    for member in others:
+        world.ring_clock.record(member, true_s)
+    world.rounds(2 * LEASE_S + len(NODES) * TTL_STAGGER_S)
+    assert world.watcher.has_ended(JOB)
+    assert world.ended == []
+    world.now += TTL_S if is_fetched else UNFETCHED_TTL_S
+    world.rounds(len(NODES) * TTL_STAGGER_S)
+    assert world.ended
+
+
+def test_old_results_are_deleted_as_soon_as_a_majority_confirms_the_time():
+    world = restarted_world(time.time() - NINE_DAYS_S)
+    world.rounds(2 * LEASE_S + len(NODES) * TTL_STAGGER_S)
+    assert world.ended == []
+    world.ring_clock.record(OTHER, time.time())
+    world.rounds(0.25)
+    assert world.ended
+
+
+def test_node_whose_clock_is_behind_records_a_fetch_with_the_time_of_the_ring():
+    true_s = time.time() + NINE_DAYS_S
+    world = restarted_world(true_s)
+    world.ring_clock.record(OTHER, true_s)
+    world.watcher.mark_fetched(MarkFetched(JOB))
+    world.rounds(0.25)
+    assert JobState.decode(world.lease.payload).fetched_at_s == pytest.approx(true_s, abs=1)
 
 
 def test_watcher_lists_the_final_phase_of_a_job_without_a_master():
