@@ -102,6 +102,9 @@ class Ledger:
         self.tally = JobTally(stage.earlier)  # summed over all committed attempts
         self.records = 0  # input records mapped by committed attempts
         self.keys = 0  # keys reduced by committed attempts
+        # The size of the stage's output, summed over all committed attempts.
+        self.output_bytes = 0
+        self.output_items = 0
         self.splits: tuple[Split, ...] = ()
         self._cache: StageCache | None = None
         # (split, first record) -> task, for the tasks that start in the middle of a split.
@@ -362,15 +365,23 @@ class Ledger:
             self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
             self.maps_missing -= 1
             self.records += output.counts.records_in
+            if output.kept is not None:
+                self._count_output(output.kept.part, 1)
         elif isinstance(task, FinalTask) and isinstance(output, ReduceOutput):
             task.part = output.part
             task.tally = tally
             task.winner_node, task.counts = node, output.counts
             self.keys += output.part.records
+            self._count_output(output.part, 1)
             if isinstance(task, WholeTask):
                 self.records += output.counts.records_in
             self.finals_missing -= 1
         return task
+
+    def _count_output(self, part: OutputPart, sign: int) -> None:
+        """Add a part to the size of the stage's output, or subtract it if ``sign`` is -1."""
+        self.output_bytes += sign * part.size_bytes
+        self.output_items += sign * part.records
 
     def _promote_to_whole_task(self, task: MapTask) -> WholeTask:
         """Convert a job's only map task to a final task, because it has also done the reducing."""
@@ -402,6 +413,8 @@ class Ledger:
         task.output = task.winner = None
         self.tally.subtract(task.phase, task.place, output.tally)
         self.records -= output.counts.records_in
+        if output.kept is not None:
+            self._count_output(output.kept.part, -1)
         self.partition_bytes = list(map(sub, self.partition_bytes, output.sizes()))
         self.maps_missing += 1
         return output
