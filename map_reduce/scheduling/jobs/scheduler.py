@@ -163,6 +163,7 @@ from map_reduce.scheduling.jobs.progress import ProgressCounter
 from map_reduce.scheduling.jobs.retries import RetryPolicy
 from map_reduce.scheduling.jobs.running import RunningAttempts
 from map_reduce.scheduling.jobs.speculation import BackupPolicy, IdleNodes, choose_new_node
+from map_reduce.scheduling.jobs.stages import check_partial_broadcast
 from map_reduce.scheduling.jobs.stall_timeout import StallTimeout
 from map_reduce.scheduling.jobs.states import (
     JOB_TRANSITIONS,
@@ -997,6 +998,8 @@ class JobScheduler:
         if not isinstance(done, ReduceTask):
             self._progress.add(output.counts)
         if (failure := self.retry_policy.check_limits(self.ledger)) is not None:
+            self._fail(failure)
+        if (failure := check_partial_broadcast(self.ledger, output.counts)) is not None:
             self._fail(failure)
 
     def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:

@@ -56,6 +56,19 @@ def test_side_that_exceeds_memory_fails_and_is_not_suggested(inline, monkeypatch
     assert "broadcast=True" not in shuffled.explain()
 
 
+def test_side_that_exceeds_memory_fails_before_all_of_it_is_read(inline, monkeypatch, tmp_path):
+    monkeypatch.setattr(stages, "TABLE_BYTES_PER_ITEM", 1 << 50)
+    files = [tmp_path / f"{number}.txt" for number in range(20)]
+    for file in files:
+        file.write_text("x" * 100_000)
+    read = []
+    lines = inline.read(files)
+    right = lines.map(lambda line: read.append(line) or {"id": len(read)})
+    with pytest.raises(ConfigError, match=r"too large.* MiB for its first rows alone"):
+        inline.read(ORDERS).join(right, on="id", broadcast=True).collect()
+    assert len(read) < len(files) / 2
+
+
 def test_outer_join_gets_no_suggestion(inline):
     outer = join(inline, how="outer")
     assert outer.count() == 20
