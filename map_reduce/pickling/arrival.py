@@ -224,6 +224,8 @@ def _enter_folder(stamp: working_folder.FolderStamp) -> None:
 
         PROCESS.folder_problem, PROCESS.node_folder = problem, working_folder.current_folder()
         relative_paths.watch_relative_paths()
+    if PROCESS.node:
+        working_folder.track_folder_changes()
 
 
 class _InspectableUnpickler(pickle._Unpickler):

@@ -11,16 +11,31 @@ where that inode is stored: on a device of this running system, or on a file ser
 
 If the node cannot access the folder, the worker stays in its current one, and ``relative_paths.py``
 warns as soon as that affects a function.
+
+**A function that changes the folder and then raises** usually skips its own code to change back,
+which would break all later calls in that worker. So a worker wraps ``os.chdir``, which attaches the
+previous folder to its caller's frame. If that frame appears in an error's traceback, the change is
+undone. The frame of a function that has returned is in no traceback, so the changes of successful
+calls, set-ups and initializers stay. Calls that do not use ``os.chdir`` cost nothing.
 """
 
 from __future__ import annotations
 
+import functools
 import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import _GeneratorContextManager, suppress
+from types import FrameType
+from typing import Any
 
 from map_reduce.system import machine
 
 FolderStamp = tuple[str, int, str, str]
 """A folder's path ("" if it was deleted), inode, device name, and file server ("" if none)."""
+
+_ENTER_GENERATOR = _GeneratorContextManager.__enter__.__code__
 
 
 def current_folder() -> str:
@@ -95,3 +110,102 @@ def as_relative_path(value: object) -> str:
     path = os.fsdecode(value)
     # Names in angle brackets, such as "<string>", are not real files.
     return "" if os.path.isabs(path) or path.startswith(("/", "<")) else path
+
+
+@functools.cache
+def track_folder_changes() -> None:
+    """Permanently wrap ``os.chdir`` in this process, so that :func:`restore_folder` can work."""
+    tracked = _TrackedChdir(os.chdir)
+    if os.chdir in os.supports_fd:
+        os.supports_fd.add(tracked)
+    os.chdir = tracked
+    # Pickle finds the function in the module that defines it, which is ``posix`` or ``nt``.
+    vars(sys.modules[os.name])["chdir"] = tracked
+
+
+def restore_folder(error: BaseException | None) -> None:
+    """Undo the changes of the working folder by the functions that ``error`` has aborted.
+
+    Only this thread's changes are undone, because calls in other threads may still be running.
+    """
+    for frame in _list_aborted_frames(error):
+        previous = frame.f_trace
+        if isinstance(previous, _PreviousFolder) and previous.thread_id == threading.get_ident():
+            # The outermost frame made the first change.
+            previous.restore()
+            return
+
+
+def _list_aborted_frames(error: BaseException | None) -> Iterator[FrameType]:
+    """Yield the frames of an error and of the errors that it wraps, outermost first."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        traceback = error.__traceback__
+        while traceback is not None:
+            yield traceback.tb_frame
+            traceback = traceback.tb_next
+        error = error.__context__
+
+
+class _PreviousFolder:
+    """The working folder before a frame's first ``os.chdir``.
+
+    It is stored as the frame's trace function, which is the only writable attribute that lives as
+    long as the frame. A reference to the frame would instead keep the function's local variables
+    alive, and with them its unflushed files.
+    """
+
+    def __init__(self, path: str, trace: Callable[..., Any] | None) -> None:
+        self.thread_id = threading.get_ident()
+        self._path = path
+        self._trace = trace
+
+    def __call__(self, frame: FrameType, event: str, argument: object) -> None:
+        """Forward an event to the original trace function, such as a debugger's."""
+        if self._trace is not None:
+            self._trace(frame, event, argument)
+
+    def restore(self) -> None:
+        """Change back to the folder. An error can be reported twice, so this works only once."""
+        if self._path:
+            # If the folder was deleted, the function's own error is still the one to report.
+            with suppress(OSError):
+                os.chdir(self._path)
+        self._path = ""
+
+
+class _TrackedChdir:
+    """A wrapper of ``os.chdir`` that attaches the previous folder to the caller's frame.
+
+    Like a built-in function, it is pickled by name and is never bound as a method.
+    """
+
+    __wrapped__: Callable[..., None]
+
+    def __init__(self, chdir: Callable[..., None]) -> None:
+        functools.update_wrapper(self, chdir)
+
+    def __call__(self, path: Any) -> None:
+        previous = current_folder()
+        self.__wrapped__(path)
+        frame = _find_responsible_frame(sys._getframe(1))
+        if frame is not None and not isinstance(frame.f_trace, _PreviousFolder):
+            frame.f_trace = _PreviousFolder(previous, frame.f_trace)
+
+    def __reduce__(self) -> str:
+        return "chdir"
+
+
+def _find_responsible_frame(caller: FrameType) -> FrameType | None:
+    """Return the frame whose failure undoes an ``os.chdir`` in ``caller``, or None to keep it."""
+    # The library's frames outlive a single call, and an event loop interleaves its calls.
+    is_library = str(caller.f_globals.get("__name__")).startswith("map_reduce.")
+    asyncio = sys.modules.get("asyncio.events")
+    if is_library or (asyncio is not None and asyncio._get_running_loop() is not None):
+        return None
+    # The generator of a ``contextmanager`` changes the folder on behalf of a ``with`` statement.
+    outer = caller.f_back
+    if outer is not None and outer.f_code is _ENTER_GENERATOR:
+        return outer.f_back
+    return caller

@@ -38,6 +38,7 @@ from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.execution.user_code.lifecycle import start_task
 from map_reduce.messages.work import BOUNDS_BYTES_MAX, Sampled
+from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.system import signals
 from map_reduce.util.ordering import IncomparableError, in_order
 
@@ -194,8 +195,8 @@ class _SampledPairs:
                     self.origins[id(key)] = record
         except (MemoryError, OSError):
             raise
-        except Exception:  # noqa: BLE001  The job itself will report the error.
-            return
+        except Exception as error:  # noqa: BLE001  The job itself will report the error.
+            restore_folder(error)
 
 
 def _emitted_keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
