@@ -64,6 +64,7 @@ from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
+from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.util.user_warnings import get_collected_warnings
 
 WHERE_CHARACTERS_MAX = 300
@@ -126,6 +127,8 @@ class UserCodeFailure(Exception):
         unpicklable: bool = False,
     ) -> None:
         super().__init__(kind, where, headline, original)
+        # Errors are wrapped as soon as they are caught, so this precedes the next call.
+        restore_folder(original)
         self.kind = kind
         self.where = where
         self.headline = headline

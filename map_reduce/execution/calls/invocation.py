@@ -17,6 +17,7 @@ from typing import Any
 from map_reduce.calls import CONCURRENCY_MAX, is_async
 from map_reduce.errors import TaskTimeoutError
 from map_reduce.execution.shuffle.serialization import read_iterator
+from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.util.record_clock import using_clock_pause
 
 ResultOrError = tuple[Any, BaseException | None]
@@ -179,6 +180,9 @@ class Invoker:
         try:
             self._returned.append((outcome, (read_iterator(function(*arguments)), None)))
         except BaseException as error:  # noqa: BLE001  any error becomes the record's outcome
+            # Concurrent calls share the working folder, and so does a call that has timed out.
+            if self._threads_max == 1 and not outcome.done():
+                restore_folder(error)
             self._returned.append((outcome, (None, error)))
         self._add_call_duration(began_s)
         # Calls that finish at about the same time share one wake-up of the event loop.
