@@ -65,7 +65,6 @@ from map_reduce.server.cache import (
 from map_reduce.server.configs import ClusterConfig, DefaultSeconds, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.job_handlers import JobHandlers
-from map_reduce.server.job_outcomes import final_value, record_unreported_outcome
 from map_reduce.server.lending import LendingParts, RingHooks, open_lending
 from map_reduce.server.stores import (
     open_blocks,
@@ -215,6 +214,8 @@ def build_parts(
         local.lending.lender.end(job_id)
         if blocks:
             if not base.is_embedded:
+                from map_reduce.server.job_outcomes import record_unreported_outcome
+
                 record_unreported_outcome(local.lending.history, local.replica, job_id)
             ring.records.bury_job(job_id)
 
@@ -515,7 +516,7 @@ def _build_masters(
         ),
         changes=base.changes,
         note_past=local.lending.history.record,
-        final_value=partial(final_value, local.lending.history, local.replica),
+        final_value=partial(_find_final_value, local),
         ended=done.job_ended,
         has_free_slot=lambda: local.pool.busy() < local.pool.slots,
         store_stage=partial(store_stage, cache.store, ring.blocks, local.scratch.path),
@@ -524,6 +525,13 @@ def _build_masters(
     masters = MasterRegistry(context, local.store, retention=choose_retention(base.config))
     base.closers.callback(masters.close)
     return masters
+
+
+def _find_final_value(local: NodeResources, job_id: str) -> bytes | None:
+    # Import this here, because an embedded node can always read its records.
+    from map_reduce.server.job_outcomes import final_value
+
+    return final_value(local.lending.history, local.replica, job_id)
 
 
 def choose_retention(config: NodeConfig) -> Retention:
