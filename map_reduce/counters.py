@@ -135,6 +135,11 @@ def _too_many_counters(name: str) -> CounterError:
     )
 
 
+def has_counts() -> bool:
+    """Return whether the current attempt has changed any counter."""
+    return bool(_counts.find())
+
+
 def counting() -> AbstractContextManager[dict[str, int]]:
     """Return a context manager that collects counts from this thread and threads that it starts."""
     return _counts.bind({})

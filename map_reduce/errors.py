@@ -11,6 +11,7 @@
     │   ├── CounterError               a counter's name or amount, or too many counters
     │   ├── FunctionError              not callable, or cannot be sent to another process
     │   ├── TaskTimeoutError           a record or key took too long
+    │   ├── WorkerBrokenError          raise it yourself if your process can no longer work
     │   └── WorkerDiedError            a task killed its worker process
     ├── InputError                 your input
     │   ├── InputMissingError          no such file, or the pattern matches none
@@ -136,6 +137,24 @@ class FunctionError(UserCodeError):
 
 class TaskTimeoutError(UserCodeError):
     """A record or key took longer than the job's ``timeout_s``, or MR_MAX_TASK_TIMEOUT."""
+
+
+class WorkerBrokenError(UserCodeError):
+    """Raise this in your function if its process can no longer work.
+
+    For example::
+
+        try:
+            return scanner().scan(path)
+        except DeviceLost as error:
+            raise WorkerBrokenError("the scanner is gone") from error
+
+    The worker is replaced, and the record runs once more in the new worker, with new ``per_worker``
+    values. If it raises this error there too, it fails as with any other error.
+    """
+
+    # Set once the record has had its call in a new worker.
+    _is_final = False
 
 
 class WorkerDiedError(UserCodeError):

@@ -18,6 +18,7 @@ layout: first what happened, and then where.
 from __future__ import annotations
 
 import pickle
+from collections.abc import Sequence
 from itertools import islice
 from traceback import clear_frames
 from types import NoneType
@@ -60,7 +61,7 @@ from map_reduce.execution.diagnostics.failed_calls import (
 )
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.messages.tally import BadRecord, Suspect
+from map_reduce.messages.tally import BadRecord, Handover, Suspect
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
@@ -95,6 +96,13 @@ class CallsMovedError(FunctionError):
         self.numbers = numbers
 
 
+class CallsHandedOverError(FunctionError):
+    """Ends the calls of a record whose next call needs a new worker."""
+
+    def __init__(self) -> None:
+        super().__init__("the calls continue in a new worker")
+
+
 class UserCodeFailure(Exception):
     """Raised when an attempt fails because of user code or the values that it returns.
 
@@ -114,6 +122,9 @@ class UserCodeFailure(Exception):
         is_separated: whether the good items of the same record or key were kept.
         is_final: whether the record has used up the retries that the job allows.
         culprit: if the failure is inconclusive, the earlier one that can have broken the worker.
+        record_number: the number in its split of the failed record, or of a batch's first record.
+        handovers: in a step with call limits, the records whose calls continue in a new worker.
+        first_error: the error of the record's first call, if a retry has raised another one.
     """
 
     def __init__(
@@ -142,6 +153,9 @@ class UserCodeFailure(Exception):
         self.is_separated = False
         self.is_final = False
         self.culprit: UserCodeFailure | None = None
+        self.record_number = -1
+        self.handovers: Sequence[Handover] = ()
+        self.first_error = ""
 
     def attribute_to_step(self, step: StepLabel | None) -> None:
         """Attribute the failure to a pipeline step, unless it already has a step."""
@@ -185,6 +199,8 @@ class UserCodeFailure(Exception):
         # The function used a value that could not be sent to the worker.
         if isinstance(self.original, FunctionError):
             return True
+        if HEALTH.is_declared(self.original):
+            return True
         return self.location is None and not self.unpicklable and self.kind is not CombineError
 
     @property
@@ -212,6 +228,11 @@ class UserCodeFailure(Exception):
             return describe_set_up_failure(attempt, node, self.original.text, is_local=False)
         if HEALTH.is_inconclusive(self.original):
             return self._describe_broken_worker(attempt, node)
+        if isinstance(self.original, CallsHandedOverError):
+            failure = replace(self.failure(attempt, node), exception=b"")
+            return Failed(
+                failure, retry=True, cause=Cause.HANDOVER, handovers=tuple(self.handovers)
+            )
         suspect = None
         fault = self.fault
         if self.location is not None:
@@ -224,10 +245,23 @@ class UserCodeFailure(Exception):
             return Failed(
                 failure, retry=True, disconnected=self.original.numbers, cause=Cause.DISCONNECTED
             )
+        if HEALTH.is_declared(self.original):
+            return self._describe_declaration(failure, suspect)
         retry = not self.is_final and (
             fault is not Fault.RECORD or not self.is_deterministic_failure
         )
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
+
+    def _describe_declaration(self, failure: Failure, suspect: Suspect | None) -> Failed:
+        """Return the outcome for a ``WorkerBrokenError``, which hands the record over."""
+        number = self.record_number
+        if suspect is not None:
+            number = suspect.position if suspect.phase == "reduce" else number
+            suspect = replace(suspect, cause=type(self.original).__name__)
+        handovers = (Handover(number, is_declared=True),)
+        return Failed(
+            failure, retry=True, suspect=suspect, cause=Cause.DECLARED_BROKEN, handovers=handovers
+        )
 
     def _describe_broken_worker(self, attempt: AttemptId, node: str) -> Failed:
         """Return an outcome that blames the culprit, if it is known, as if it had crashed."""
@@ -236,7 +270,8 @@ class UserCodeFailure(Exception):
         if culprit is None or (location := culprit.location) is None:
             return failed
         cause = type(culprit.original).__name__
-        sure = not culprit.fault.is_temporary
+        # A record that has declared its worker broken is owed a call in a new worker.
+        sure = not (culprit.fault.is_temporary or HEALTH.is_declared(culprit.original))
         suspect = Suspect(location.phase, location.position, culprit.bad_record(), cause, sure)
         return replace(failed, suspect=suspect, is_local=culprit.fault.is_local)
 
@@ -250,6 +285,8 @@ class UserCodeFailure(Exception):
         if self.kind is ReduceError and attempt.phase == "map":
             attempt = replace(attempt, phase="map and reduce")
         lines.append(f"  {format_attempt(node, attempt)}")
+        if self.first_error:
+            lines.append(f"  this was a retry; an earlier call raised {self.first_error}")
         advice = advice or explain_limit(error)
         lines += [f"  {text}" for text in (advice, *_list_explanations(error)) if text]
         if error is not None:

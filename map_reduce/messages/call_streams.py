@@ -9,7 +9,7 @@ import msgspec
 
 from map_reduce.messages.base import Count, ObjectTokens
 from map_reduce.messages.splits import BlockItems, InlineItems
-from map_reduce.messages.tally import Tally
+from map_reduce.messages.tally import Handover, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, MapOutput
 
 
@@ -24,6 +24,7 @@ class CallStreamItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
         recovered: the row of a :class:`RecoveredCallResult`, which is used instead of making the
             call.
         is_moved: whether the item comes from a node on which its calls could not connect.
+        handover: set if the item has had calls in a worker that was then replaced.
     """
 
     split: InlineItems | BlockItems
@@ -31,6 +32,7 @@ class CallStreamItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes = b""
     recovered: bytes = b""
     is_moved: bool = False
+    handover: Handover | None = None
 
 
 class FeedCallStream(msgspec.Struct, frozen=True, tag="FeedLane", array_like=True):

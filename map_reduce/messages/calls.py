@@ -9,7 +9,7 @@ import math
 import msgspec
 
 from map_reduce.messages.base import Count, ObjectTokens
-from map_reduce.messages.tally import Failures
+from map_reduce.messages.tally import Failures, Handover
 
 OUTAGE_RECORDS = 100
 """Number of consecutive failures that abort a job if they look like a service outage."""
@@ -192,6 +192,9 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         pieces_max: the maximum number of partial outputs that the attempt can emit while it runs.
         can_move: whether another node could take the records whose calls cannot connect.
         moved: the numbers of the records that have already moved for that reason.
+        handovers: the records that have had calls in a worker that was then replaced.
+        retries_set_up: whether a failed ``per_worker`` set-up only fails the current call. This
+            holds once a retry has replaced a worker, whose database may still be restarting.
     """
 
     limits: CallLimits
@@ -202,6 +205,8 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     pieces_max: Count = 0
     can_move: bool = False
     moved: tuple[int, ...] = ()
+    handovers: tuple[Handover, ...] = ()
+    retries_set_up: bool = False
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -120,6 +120,21 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
     sure: bool = False
 
 
+class Handover(msgspec.Struct, frozen=True, array_like=True):
+    """A record whose next call runs in a new worker (``execution/diagnostics/worker_health.py``).
+
+    Attributes:
+        number: the record's number in its split, a key's hash, or -1 if there is no such record.
+        calls: the number of calls that the record has had, in a step with call limits.
+        is_declared: whether it has raised ``WorkerBrokenError``. Its next call then runs alone, so
+            that no other record can break the new worker first.
+    """
+
+    number: int
+    calls: int = 0
+    is_declared: bool = False
+
+
 def find_furthest_record(*suspects: Suspect) -> Suspect:
     """Return the suspected record that is furthest into the input.
 

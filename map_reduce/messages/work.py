@@ -11,7 +11,7 @@ from map_reduce.messages.cache import CacheWork
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split
-from map_reduce.messages.tally import Failures, Skipping, Suspect, Tally
+from map_reduce.messages.tally import Failures, Handover, Skipping, Suspect, Tally
 
 HEAVY_S = 0.001
 """Average processing time from which a record counts as heavy."""
@@ -469,6 +469,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
             to spend again.
         expected: the estimated exclusive end of the attempt's records.
         is_for_idle_slots: whether the records are returned only because slots are idle.
+        is_handover: whether the first record has raised ``WorkerBrokenError``.
     """
 
     first: Count
@@ -478,6 +479,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
     read_s: Seconds
     expected: Count = 0
     is_for_idle_slots: bool = False
+    is_handover: bool = False
 
 
 class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -501,6 +503,18 @@ class BatchSearch(msgspec.Struct, frozen=True, array_like=True):
 
     first: Count
     rest: Rest | None = None
+
+
+class WorkerChoice(Enum):
+    """The worker process in which an attempt runs."""
+
+    ANY = "any"
+
+    NEW = "new"
+    """A process that has run no attempt yet, because the task has handed-over records."""
+
+    FINAL = "final"
+    """Any process, and its errors count against their records. The task has used up its workers."""
 
 
 class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -531,6 +545,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     stage_label: Count = 0
     is_intermediate: bool = False
     search: BatchSearch | None = None
+    worker: WorkerChoice = WorkerChoice.ANY
 
     @property
     def display_attempt_id(self) -> AttemptId:
@@ -605,7 +620,13 @@ class Cause(Enum):
     """A ``HoldVerdict`` has moved records whose calls cannot connect from this node."""
 
     BROKEN_WORKER = "broken worker"
-    """The worker can have been broken (``execution/diagnostics/worker_health.py``)."""
+    """Another record can have broken the worker (``execution/diagnostics/worker_health.py``)."""
+
+    DECLARED_BROKEN = "declared broken"
+    """A function without call limits has raised ``WorkerBrokenError``."""
+
+    HANDOVER = "handover"
+    """Records of a step with call limits have calls left, which need a new worker."""
 
     @property
     def is_crowding(self) -> bool:
@@ -629,6 +650,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         cause: the circumstance that can excuse the failure.
         records_max: if many records together filled the worker's memory, the number that fit.
         disconnected: the numbers in their split of records that failed with connection errors.
+        handovers: the records whose next calls need a new worker.
     """
 
     failure: Failure
@@ -643,6 +665,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     cause: Cause = Cause.TASK
     records_max: Count = 0
     disconnected: tuple[int, ...] = ()
+    handovers: tuple[Handover, ...] = ()
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):

@@ -30,6 +30,13 @@ class RunningTask:
     def keep_alive(self) -> None:
         """Restart the timeout for the current record or key. Any thread can call this method."""
 
+    def hand_over_record(self, error: BaseException) -> bool:
+        """End the task before its current record, if that has raised ``WorkerBrokenError``.
+
+        Return whether it has ended. The record must not have produced any output.
+        """
+        return False
+
     def byte_range(self, path: str, line: int) -> tuple[int, int]:
         """Return a line's byte offset in an input file, and the task's byte count from there."""
         return 0, 0

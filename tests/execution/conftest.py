@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from types import ModuleType
 
 import pytest
 from execution_runs import patch_everywhere
@@ -46,3 +48,9 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
             patch.setattr(text_batches, "_try_lazy_lines", lambda data: None)
             patch.setattr(lines, "lines_of", native.python_lines_of)
         yield
+
+
+@pytest.fixture
+def gpu_library(monkeypatch):
+    """Provide the evidence that a CUDA error needs."""
+    monkeypatch.setitem(sys.modules, "pycuda", ModuleType("pycuda"))

@@ -320,6 +320,7 @@ def test_error_of_the_read_ahead_thread_fails_the_attempt(stage):
     assert "damaged" in stage.run("a").failure.message
 
 
+@pytest.mark.usefixtures("gpu_library")
 def test_item_that_broke_the_worker_becomes_the_suspect(stage):
     HEALTH.is_tracked = True
     stage.managed.per_item = True

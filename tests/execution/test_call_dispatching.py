@@ -223,12 +223,13 @@ def test_record_is_not_held_if_it_has_moved_or_a_result_would_be_lost(service):
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
+@pytest.mark.usefixtures("gpu_library")
 def test_breaking_error_is_inconclusive_if_calls_overlap(service, concurrency):
     HEALTH.is_tracked = True
     error = RuntimeError("CUDA error: device-side assert")
     service.errors = {"a": [error]}
     service.run("ab", Allowance(calls=concurrency, rate_per_s=20))
-    assert HEALTH.is_broken
+    assert HEALTH.needs_replacement
     assert HEALTH.is_inconclusive(error) == (concurrency > 1)
 
 
@@ -292,6 +293,7 @@ def test_items_are_called_singly_after_a_worker_has_broken(service):
 
 
 @pytest.mark.parametrize(("broken_workers", "called"), [(0, ["abc"]), (1, ["a", "b"])])
+@pytest.mark.usefixtures("gpu_library")
 def test_batch_that_breaks_the_worker_is_inconclusive(service, broken_workers, called):
     HEALTH.is_tracked = True
     service.culprits = CulpritSearch(Skipping(broken_workers=broken_workers), 1)

@@ -182,6 +182,7 @@ def test_changed_file_needs_confirmation_but_damaged_file_does_not(file):
     assert catch(skips.doubts.check).failed(ATTEMPT, "", None).failure.kind == "InputChangedError"
 
 
+@pytest.mark.usefixtures("gpu_library")
 def test_failure_in_broken_worker_blames_the_error_that_broke_it(file):
     HEALTH.is_tracked = True
     skips = make_filter(file)

@@ -213,6 +213,7 @@ def test_output_is_not_cached_if_a_transient_failure_is_mixed_into_it(
 
 
 @pytest.mark.parametrize("size", [0, 3])
+@pytest.mark.usefixtures("gpu_library")
 def test_broken_worker_releases_the_records_from_its_second_failure(tmp_path, size):
     HEALTH.is_tracked = True
     output = Letters(tmp_path, size).run("1g2g34")
@@ -253,6 +254,7 @@ def test_reused_list_is_copied_for_each_pair(tmp_path):
     assert text_of(Node(tmp_path).attempt(work, map_only(map), skipping=Skipping())) == "123"
 
 
+@pytest.mark.usefixtures("gpu_library")
 def test_probe_stops_at_first_record_that_does_not_fail_again(tmp_path):
     for third in "1x":
         letters = Letters(tmp_path)

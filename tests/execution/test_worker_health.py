@@ -1,11 +1,14 @@
-"""Which errors can break a worker, and which later failures are therefore inconclusive."""
+"""Which failures are inconclusive in a worker, and which calls need a new one."""
 
 import sqlite3
-from http.client import RemoteDisconnected
 
 import pytest
 
-from map_reduce.execution.diagnostics.worker_health import WorkerHealth, can_break_worker
+from map_reduce.errors import WorkerBrokenError
+from map_reduce.execution.diagnostics.worker_health import WorkerHealth
+from map_reduce.messages.calls import Allowance, CallLimits, CallWork
+from map_reduce.messages.tally import Skipping
+from map_reduce.messages.work import LaneWork, StartAttempt, TaskRules, WorkerChoice
 from map_reduce.pickling import PROCESS
 
 CUDA = "CUDA error: an illegal memory access was encountered"
@@ -15,31 +18,18 @@ CLOSED = "the connection is closed"
 AMBIGUOUS = "connection lost"
 
 
-@pytest.mark.parametrize(
-    ("error", "expected"),
-    [
-        (RuntimeError(CUDA), True),
-        (sqlite3.OperationalError(2006, "MySQL server has gone away"), True),
-        (sqlite3.OperationalError("server closed the connection unexpectedly"), False),
-        (sqlite3.InterfaceError(0, ""), True),
-        (sqlite3.InterfaceError("Error binding parameter 0"), False),
-        (sqlite3.OperationalError("connection refused"), False),
-        (sqlite3.IntegrityError("duplicate key 'connection lost'"), False),
-        (RuntimeError("CUDA error: out of memory"), False),
-        (RuntimeError("CUDA error: out of memory\nenable device-side assertions"), False),
-        (RuntimeError("CUDA error: invalid configuration argument"), False),
-        (RuntimeError("graph is not connected"), False),
-        (RuntimeError("invalid transaction 17"), False),
-        (RemoteDisconnected("Remote end closed connection without response"), False),
-        (type("UniqueViolation", (sqlite3.IntegrityError,), {})(CLOSED), False),
-        (AssertionError(CLOSED), False),
-        (ValueError(CUDA), False),
-        (FileNotFoundError(2, "No such file or directory", "connection closed"), False),
-    ],
-)
-def test_only_persistent_errors_can_break_worker(error, expected, monkeypatch):
+@pytest.fixture(autouse=True)
+def _holds_values(monkeypatch):
     monkeypatch.setattr(PROCESS, "holds_values", True)
-    assert can_break_worker(error) is expected
+
+
+def begin_attempt(worker=WorkerChoice.ANY, *, skips=True, calls_max=None):
+    work = LaneWork(CallWork(CallLimits(calls_max=calls_max), Allowance()), False)
+    skipping = Skipping() if skips else None
+    order = StartAttempt(None, 1, None, None, work, TaskRules(), False, skipping, worker=worker)
+    health = WorkerHealth()
+    health.begin_attempt(order)
+    return health
 
 
 @pytest.mark.parametrize(
@@ -56,8 +46,7 @@ def test_only_persistent_errors_can_break_worker(error, expected, monkeypatch):
     ],
 )
 def test_failure_is_inconclusive_if_earlier_failure_explains_it(earlier, message, expected):
-    health = WorkerHealth()
-    health.is_tracked = True
+    health = begin_attempt()
     errors = [RuntimeError(text) for text in (*earlier, message)]
     for error in errors:
         health.record_failure(error)
@@ -65,20 +54,18 @@ def test_failure_is_inconclusive_if_earlier_failure_explains_it(earlier, message
 
 
 def test_first_failure_is_inconclusive_beside_other_calls():
-    health = WorkerHealth()
-    health.is_tracked = True
+    health = begin_attempt()
     error = RuntimeError(CUDA)
     health.record_failure(error, is_alone=False)
     assert health.is_inconclusive(error)
 
 
 def test_failed_rollback_is_conclusive_if_same_call_lost_connection():
-    health = WorkerHealth()
-    health.is_tracked = True
+    health = begin_attempt()
     error = RuntimeError(CLOSED)
     error.__context__ = RuntimeError(TERMINATED)
     health.record_failure(error, is_alone=False)
-    assert not health.is_broken
+    assert not health.needs_replacement
 
 
 @pytest.mark.parametrize(
@@ -94,8 +81,7 @@ def test_later_success_refutes_only_ambiguous_error(
     message, holds_values, failures_before_success, expected, monkeypatch
 ):
     monkeypatch.setattr(PROCESS, "holds_values", holds_values)
-    health = WorkerHealth()
-    health.is_tracked = True
+    health = begin_attempt()
     health.record_failure(RuntimeError(message))
     health.record_success(failures_before_success)
     error = RuntimeError(message)
@@ -105,11 +91,64 @@ def test_later_success_refutes_only_ambiguous_error(
 
 @pytest.mark.parametrize("circumstances", [{"can_move": False}, {"is_alone": False}])
 @pytest.mark.parametrize(("earlier", "expected"), [(AMBIGUOUS, False), (CLOSED, True)])
-def test_ambiguous_errors_alone_restart_no_task(circumstances, earlier, expected, monkeypatch):
-    monkeypatch.setattr(PROCESS, "holds_values", True)
-    health = WorkerHealth()
-    health.is_tracked = True
+def test_ambiguous_errors_alone_restart_no_task(circumstances, earlier, expected):
+    health = begin_attempt()
     health.record_failure(RuntimeError(earlier))
     error = RuntimeError(AMBIGUOUS)
     health.record_failure(error, **circumstances)
     assert health.is_inconclusive(error) is expected
+
+
+@pytest.mark.parametrize(
+    ("rules", "error", "expected"),
+    [
+        ({}, RuntimeError(CLOSED), True),
+        ({"skips": False}, RuntimeError(CLOSED), False),
+        ({"worker": WorkerChoice.FINAL}, sqlite3.OperationalError(CLOSED), False),
+        ({"calls_max": 100}, RuntimeError(CLOSED), False),
+        ({"calls_max": 100}, sqlite3.OperationalError(CLOSED), True),
+        ({}, WorkerBrokenError(CLOSED), False),
+    ],
+)
+def test_attempt_decides_which_guesses_count(rules, error, expected):
+    health = begin_attempt(**rules)
+    health.record_failure(error, is_alone=False)
+    assert health.is_inconclusive(error) is expected
+
+
+@pytest.mark.parametrize(
+    ("error", "before_last_try", "before_other_tries"),
+    [
+        (sqlite3.OperationalError(TERMINATED), True, True),
+        (sqlite3.OperationalError(AMBIGUOUS), True, True),
+        (RuntimeError(CUDA), True, True),
+        (RuntimeError(AMBIGUOUS), True, False),
+        (sqlite3.OperationalError("deadlock detected"), True, False),
+        (RuntimeError("try again"), False, False),
+    ],
+)
+def test_retry_needs_new_worker_after_lost_connection(error, before_last_try, before_other_tries):
+    needs_new_worker = begin_attempt(skips=False).needs_new_worker
+    assert needs_new_worker(error, is_last_try=True, skips=False) is before_last_try
+    assert needs_new_worker(error, is_last_try=False, skips=False) is before_other_tries
+
+
+def test_failed_query_keeps_worker_if_its_record_can_be_skipped():
+    error = sqlite3.IntegrityError("duplicate key")
+    assert not begin_attempt().needs_new_worker(error, is_last_try=True, skips=True)
+
+
+def test_wrapped_declaration_counts_until_it_is_accepted():
+    health = begin_attempt(skips=False)
+    error = RuntimeError("the retries are exhausted")
+    error.__cause__ = WorkerBrokenError()
+    assert health.is_declared(error)
+    health.accept_declaration(error)
+    assert health.is_retired
+    assert not health.is_declared(error)
+
+
+@pytest.mark.parametrize("health", [WorkerHealth(), begin_attempt(WorkerChoice.FINAL)], ids="ab")
+def test_process_that_is_not_replaced_hands_nothing_over(health):
+    assert not health.is_declared(WorkerBrokenError())
+    assert not health.needs_new_worker(RuntimeError(CLOSED), is_last_try=True, skips=False)

@@ -47,7 +47,7 @@ from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
 from map_reduce.execution.diagnostics.error_text import format_error, sanitize_text
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.failures import CallsMovedError, UserCodeFailure
+from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError, UserCodeFailure
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.operations.record_steps import SEPARATION_HINT
 from map_reduce.execution.placed import without_place
@@ -148,10 +148,15 @@ class AttemptCalls:
         self._culprits = CulpritSearch(skipping, self._calls.limits.concurrency)
         if (is_traced or skipping.broken_workers) and not self._is_serial:
             self._serial_calls = 4 * self._calls.limits.concurrency + skipping.broken_workers
-        self._buffer = ReorderBuffer(math.inf if self._serial_calls else -1)
+        self._handovers = {handover.number: handover for handover in self._calls.handovers}
+        # Calls run one at a time until each record that has declared a worker broken has had one.
+        declared = [handover.number for handover in self._calls.handovers if handover.is_declared]
+        ahead_from = max(declared) + 1 if declared else -1
+        self._buffer = ReorderBuffer(math.inf if self._serial_calls else ahead_from)
         self._thread_id = threading.get_ident()
         # The error of the last record, or the errors of the items in the last batch.
         self._last_errors: list[BaseException | None] = []
+        self._first_error = ""
         self._records_kept = 0.0
         self._extra_failed = 0
         # Increments for the fields of Counts since the last partial output.
@@ -228,6 +233,7 @@ class AttemptCalls:
                 yield
             except UserCodeFailure as failure:
                 failure.culprit = self._culprits.culprit or failure.culprit
+                failure.handovers = dispatcher.handovers
                 self._mark_if_final(failure)
                 raise
 
@@ -319,6 +325,7 @@ class AttemptCalls:
         kind = BatchCall if self._managed.per_item else RecordCall
         call = kind(number, origin, self._managed.pick(without_place(record)))
         call.is_moved = number in self._calls.moved
+        call.resume(self._handovers.get(number))
         if self._calls.limits.has_batches:
             call.length = len(call.item)
         if (seeder := self._managed.seeder) is not None:
@@ -360,7 +367,7 @@ class AttemptCalls:
         if call.error is not None and HEALTH.is_inconclusive(call.error):
             raise call.error
         write_printed(call.printed)
-        if isinstance(call.error, CallsMovedError):
+        if isinstance(call.error, CallsMovedError | CallsHandedOverError):
             raise call.error
         self._last_errors = [call.error]
         self._counts["extra_items"] += call.length - 1
@@ -375,6 +382,7 @@ class AttemptCalls:
                     subject="a whole batch",
                 )
             self._extra_failed += call.length - 1
+            self._first_error = call.describe_first_error()
             raise call.error
         if self._managed.per_item:
             self._last_errors = [one.error for one in call.result if type(one) is FailedItem]
@@ -415,7 +423,10 @@ class AttemptCalls:
 
     def _mark_if_final(self, failure: UserCodeFailure) -> None:
         error = failure.original
-        if error is not None and id(error) in map(id, self._last_errors) and is_final(error):
+        if error is None or id(error) not in map(id, self._last_errors):
+            return
+        failure.first_error = self._first_error
+        if is_final(error):
             failure.is_final = True
             if isinstance(error, CallTimeoutError):
                 failure.kind = TaskTimeoutError

@@ -17,7 +17,7 @@ from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.diagnostics.error_text import exception_chain
-from map_reduce.execution.diagnostics.worker_health import HEALTH, can_break_worker
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.messages.tally import Skipping
 
@@ -121,16 +121,26 @@ class CulpritSearch:
             if call.raised is None or is_job_wide_error(call.error):
                 batch.error = call.error
                 return
-            position = _item_position(batch, batch.parts.index(part))
-            location = RecordLocation("item", position, "an item of a batch", "")
-            self.culprit = UserCodeFailure(MapError, "", original=call.error, location=location)
+            self._blame(batch, call)
         batch.restrict_to([])
+
+    def abort_batch(self, batch: BatchCall, subset: BatchCall) -> None:
+        """Leave a batch to a new worker, because a subset has declared this one broken."""
+        HEALTH.mark_inconclusive(subset.error)
+        batch.error = subset.error
+        if len(subset.missing) == 1:
+            self._blame(batch, subset)
+
+    def _blame(self, batch: BatchCall, single: BatchCall) -> None:
+        position = _item_position(batch, batch.parts.index(single.missing[0]))
+        location = RecordLocation("item", position, "an item of a batch", "")
+        self.culprit = UserCodeFailure(MapError, "", original=single.error, location=location)
 
 
 def check_failed_batch(batch: BatchCall) -> None:
     """Make a batch's failure inconclusive if one of its items can have broken the worker."""
     for part in batch.missing:
-        if type(part.result) is FailedItem and can_break_worker(part.result.error):
+        if type(part.result) is FailedItem and HEALTH.can_break_worker(part.result.error):
             batch.error = part.result.error
             HEALTH.mark_inconclusive(batch.error)
             return

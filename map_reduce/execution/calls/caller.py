@@ -7,6 +7,9 @@
 A record counts against the attempt's quota until it has an outcome. So while a service is failing,
 the admitted records wait and no new records start. While a service is throttling, calls are also
 limited to their step's adaptive rate (``scheduling/jobs/call_rate.py``).
+
+If a record's next call needs a new process, the worker retires (``diagnostics/worker_health.py``).
+The calls in flight finish, and each record that has a call left is handed over with its call count.
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
+from map_reduce.execution.diagnostics.error_text import format_error
 from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.failures import CallsHandedOverError
 from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.tally import Failures
@@ -80,6 +85,7 @@ class CallRunner:
         self._allowance = allowance, time.monotonic()
         self._admitted: dict[RecordCall, asyncio.Task[None]] = {}
         self._in_flight = self._waiting = self._started = self._retried = 0
+        self._backing_off = 0
         self._finished = 0
         self._failures = Failures()
         self._refused = 0
@@ -211,10 +217,14 @@ class CallRunner:
         if can_hold and await self._held.hold_before_first_call(call):
             return True
         # A moved record has used its other calls on the previous node.
-        for number in itertools.count(calls_max if call.is_moved else 1):
+        for number in itertools.count(calls_max if call.is_moved else call.calls_made + 1):
             await self._await_rate_limit(call, number - 1)
             if self._is_ending or self._tracker.is_stopped:
                 return False
+            if can_hold and HEALTH.is_retired:
+                call.conclude(None, CallsHandedOverError())
+                break
+            call.calls_made = number
             call.counters = {}
             serve_call(call.counters, call.query_origin)
             if call.set_seeds is not None:
@@ -234,12 +244,13 @@ class CallRunner:
             if is_throttled(call.error):
                 self._refused += 1
                 self._refused_retries += number > 1
-            if (wait_s := self._retry_wait_s(call.error, number)) is None:
+            if (wait_s := self._plan_next_call(call, can_hand_over=can_hold)) is None:
                 break
+            call.first_error = call.first_error or format_error(call.error)
             if not self._failures.first_retried:
                 self._failures += Failures(first_retried=call.describe_error())
             started = self._started
-            await asyncio.sleep(wait_s)
+            await self._back_off(wait_s)
             if can_hold and await self._held.hold_before_retry(call, number, started):
                 break
         return True
@@ -261,6 +272,37 @@ class CallRunner:
         if quota.total is not None and self._started >= quota.total:
             return Allowance(rate_per_s=0.0), received_s
         return quota, received_s
+
+    async def _back_off(self, wait_s: float) -> None:
+        self._backing_off += 1
+        try:
+            await asyncio.sleep(wait_s)
+        finally:
+            self._backing_off -= 1
+
+    def _plan_next_call(self, call: RecordCall, *, can_hand_over: bool) -> float | None:
+        """Return the delay before a failed record's next call, or None if it gets no further call.
+
+        If that call needs a new process, retire this one.
+        """
+        error = call.error
+        assert error is not None
+        wait_s = self._retry_wait_s(error, call.calls_made)
+        if HEALTH.is_declared(error):
+            if not can_hand_over:
+                return None
+            if wait_s is None and call.has_declared:
+                HEALTH.accept_declaration(error)
+                return None
+            call.has_declared = True
+            HEALTH.retire()
+            return wait_s or 0.0
+        if wait_s is not None and can_hand_over:
+            assert self._managed.retry is not None
+            is_last_try = call.calls_made + 1 == self._managed.retry.attempts
+            if HEALTH.needs_new_worker(error, is_last_try=is_last_try, skips=self._skips):
+                HEALTH.retire()
+        return wait_s
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

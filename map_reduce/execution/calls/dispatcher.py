@@ -29,16 +29,20 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.diagnostics.symptoms import find_declaration
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.failures import CallsMovedError
+from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.calls import Allowance
-from map_reduce.messages.tally import Failures
+from map_reduce.messages.tally import Failures, Handover
 
 JOURNAL_BYTES_MAX = 16 << 20
 
 SETTLE_S_MAX = 2.0
-"""Maximum time that a failing attempt waits for its calls in flight, to save their results."""
+"""Maximum time that a failing attempt waits for its calls in flight, to save their results.
+
+If the attempt fails only because of its worker, it waits until they have finished.
+"""
 
 
 class DispatchRules(NamedTuple):
@@ -60,7 +64,11 @@ class DispatchRules(NamedTuple):
 
 
 class Dispatcher(CallRunner):
-    """Admits the records of a split in order, runs their calls, and journals the outcomes."""
+    """Admits the records of a split in order, runs their calls, and journals the outcomes.
+
+    Attributes:
+        handovers: the records that have had calls but no outcome. Complete once :meth:`run` ends.
+    """
 
     def __init__(
         self,
@@ -84,6 +92,7 @@ class Dispatcher(CallRunner):
             can_move=rules.can_move,
             skips=not rules.stops_at_error,
         )
+        self.handovers: list[Handover] = []
         self._rules = rules
         self._journal = journal
         self._buffer = buffer
@@ -138,13 +147,27 @@ class Dispatcher(CallRunner):
                     flushed_s = time.monotonic()
                 self.beats += self._buffer.is_awaited
                 await self._await_change()
-            deadline_s = time.monotonic() + SETTLE_S_MAX
-            while self._in_flight and time.monotonic() < deadline_s:
-                await self._await_change()
+            await self._settle()
         finally:
             records.close()
+            for call in self._admitted:
+                self._record_handover(call)
             self._cancel_calls()
             self._journal.flush()
+
+    async def _settle(self) -> None:
+        """Wait for the calls in flight, so that the next attempt does not repeat them."""
+        deadline_s = time.monotonic() + SETTLE_S_MAX
+        while self._in_flight and time.monotonic() < deadline_s:
+            await self._await_change()
+        # A new worker would make a retry immediately, so its backoff delay has to pass here.
+        while HEALTH.needs_replacement and (self._in_flight or self._backing_off):
+            self.beats += 1
+            await self._await_change()
+
+    def _record_handover(self, call: RecordCall) -> None:
+        if call.calls_made:
+            self.handovers.append(Handover(call.number, call.calls_made, call.has_declared))
 
     def _apply_preemption(self, upcoming: RecordCall | None) -> None:
         """Stop calls from running ahead of the map loop while the attempt is preempted.
@@ -191,13 +214,19 @@ class Dispatcher(CallRunner):
             return False
         if call.error is None:
             self._search.failed_probes = 0
+        elif find_declaration(call.error):
+            # This worker has retired, so the search has to wait for the next one.
+            if can_search and len(call.missing) > 1:
+                HEALTH.mark_inconclusive(call.error)
+            return True
         elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
             if can_search:
                 subsets = self._search.iter_subset_calls(call)
                 # Do not retry a bad item, because the whole batch has already been retried.
                 if not await self._call_subsets(call, subsets, self._search.can_blame_item):
                     return False
-            call.keep_good_parts()
+            if not HEALTH.is_inconclusive(call.error):
+                call.keep_good_parts()
         if can_search and call.error is not None and HEALTH.is_tracked:
             check_failed_batch(call)
         return True
@@ -212,6 +241,9 @@ class Dispatcher(CallRunner):
         for subset in subsets:
             if not await self._call(subset, needs_no_retry):
                 return False
+            if HEALTH.is_declared(subset.error):
+                self._culprits.abort_batch(batch, subset)
+                break
             self._journal_partial_results(subset, batch)
         return True
 
@@ -229,7 +261,9 @@ class Dispatcher(CallRunner):
             self._journal.add(row)
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._is_admitting = False
-        if not isinstance(call.error, CallsMovedError):
+        if isinstance(call.error, CallsHandedOverError):
+            self._record_handover(call)
+        elif not isinstance(call.error, CallsMovedError):
             self._count_outcome(call)
             # Another node would repeat the calls of a record whose outcome is not journaled.
             self._held.can_move &= bool(rows) or call.is_restored

@@ -20,9 +20,10 @@ from map_reduce.execution.diagnostics.error_text import (
     format_error,
     sanitize_text,
 )
+from map_reduce.execution.diagnostics.symptoms import find_declaration
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.messages.tally import BadRecord
+from map_reduce.messages.tally import BadRecord, Handover
 from map_reduce.pickling import PROTOCOL, dumps
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.markers import ATOMS
@@ -53,6 +54,9 @@ class RecordCall:
         set_seeds: seeds the generators for the call. It is set only if calls do not overlap.
         length: the number of items, if the record is a batch.
         is_moved: whether the record comes from a node on which its calls could not connect.
+        calls_made: the number of its calls so far, including those in replaced workers.
+        has_declared: whether one of these calls has raised ``WorkerBrokenError``.
+        first_error: the error of the first call in this worker, if it was retried.
     """
 
     number: int
@@ -72,6 +76,19 @@ class RecordCall:
     set_seeds: Callable[[], None] | None = None
     length: int = 1
     is_moved: bool = False
+    calls_made: int = 0
+    has_declared: bool = False
+    first_error: str = ""
+
+    def resume(self, handover: Handover | None) -> None:
+        """Continue from the calls that the record has had in an earlier worker, if any."""
+        if handover is not None:
+            self.calls_made = handover.calls
+            self.has_declared = handover.is_declared
+
+    def describe_first_error(self) -> str:
+        """Return the error of the record's first call if it differs from the last one, or ""."""
+        return "" if self.first_error == format_error(self.error) else self.first_error
 
     @property
     def origin_digest(self) -> bytes:
@@ -204,4 +221,7 @@ def is_final(error: BaseException) -> bool:
 
     It is not final if another node or process might have something that is missing here.
     """
-    return not is_job_wide_error(error) and classify(error) is not Fault.RESOURCE
+    if is_job_wide_error(error):
+        return False
+    # A record that declares its worker broken has already had a call in another process.
+    return classify(error) is not Fault.RESOURCE or find_declaration(error) is not None

@@ -6,97 +6,151 @@ about its record. A map attempt then ends before that record, and releases the r
 that is impossible, the attempt fails, and ``scheduling/jobs/retries.py`` decides what follows.
 Either way, the node replaces the worker.
 
-An inconclusive failure repeats calls, which can be paid. The loss of a connection is therefore not
-enough: the function might reconnect, or open a connection for each call. Repeated errors that
-do not say when the connection was lost can move a failed record, but never restart a task.
+    HEALTHY ──any failure──▶ TAINTED ──an ambiguous error──▶ SUSPECT ──a success──▶ TAINTED
+    any of these ──an unusable connection or GPU──▶ BROKEN
+    any state ──a handover──▶ RETIRED
+
+``symptoms.py`` guesses the events from errors, and ``_TRANSITIONS`` has the complete rules. An
+inconclusive failure repeats a call, which can be paid. The loss of a connection is therefore not
+enough: the function might reconnect, or open a connection for each call.
+
+A record is *handed over* if its next call must run in a new process: either its function has
+*declared* the worker broken by raising ``WorkerBrokenError``, or it has a retry left after an error
+that can have broken the worker. Neither needs an attempt that skips bad records.
 """
 
 from __future__ import annotations
 
-import re
+from enum import Enum, auto
 
-from map_reduce.execution.diagnostics.error_text import exception_chain
+from map_reduce.execution.diagnostics.symptoms import Diagnosis, Symptom, diagnose, find_declaration
+from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
 from map_reduce.pickling import PROCESS
-
-_UNUSABLE = (
-    r"transaction (is|was|has been) (aborted|rolled back)|aborted transaction"
-    r"|InFailedSqlTransaction|TransactionManagementError|PendingRollbackError"
-    r"|(connection|cursor) (is |already )+closed|the connection is lost|connection not available"
-    r"|closed (database|connection|cursor)|database has been invalidated|Bad file descriptor"
-    r"|no connection to the server|server has gone away|Communication link failure"
-    r"|DP[IY]-\d+: not connected|^InterfaceError\s*\Z"
-)
-"""Errors that report an unusable connection, which any earlier failure can have left behind."""
-
-_STICKY = (
-    r"(CUDA|HIP|cuDNN|NCCL)[ _]?(runtime )?error"
-    r"(?!.*(out.of.memory|alloc|invalid.(conf|arg|value)|not.supported|bad.param))"
-    r"|device-side assert\b|illegal memory access"
-)
-"""GPU errors that persist for the rest of a process's life."""
-
-_JUST_LOST = (
-    r"terminating connection|server terminated abnormally|SSL (SYSCALL|connection)|reset by peer"
-    r"|server during query|closed in the middle"
-)
-"""Errors that occur once per connection. They show that the call had a usable connection."""
-
-_AMBIGUOUS = (
-    r"closed the connection|lost connection|^not connected|BrokenPipeError"
-    r"|connection (is |was |has been )?(closed|lost|dropped|broken|reset|not open)"
-)
-"""Errors that do not say when the connection was lost. They count only until a call succeeds."""
-
-_RECONNECTING = r"(aiohttp|botocore|grpc|http|httpcore|httpx|pymongo|redis|requests|urllib)\d?\b"
-"""Packages whose clients replace their lost connections."""
-
-_DATA_ERRORS = {"AssertionError", "DataError", "IntegrityError", "LookupError", "ValueError"}
-"""Base classes of errors that often quote the record, which can contain any text."""
+from map_reduce.util.job_local import is_in_script
 
 
-def can_break_worker(error: BaseException | None) -> bool:
-    """Return whether later calls in the same process can fail because of this error.
+class WorkerState(Enum):
+    """How far a worker can be trusted. From ``SUSPECT`` on, it is replaced after its attempt."""
 
-    An ambiguous error does not count, because it does not justify restarting a task.
-    """
-    return _find_pattern(error) not in (None, _AMBIGUOUS)
+    HEALTHY = auto()
+
+    TAINTED = auto()
+    """A call has failed, and can have left a connection unusable."""
+
+    SUSPECT = auto()
+    """A connection was lost, and no call has succeeded since."""
+
+    BROKEN = auto()
+    """A connection or device is unusable. A call that succeeds might just not have used it."""
+
+    RETIRED = auto()
+    """The worker starts no further calls."""
 
 
-def _find_pattern(error: BaseException | None) -> str | None:
-    """Return the pattern that matches the earliest recognized error in an exception's chain."""
-    found = None
-    for cause in exception_chain(error):
-        kind = type(cause)
-        if re.match(_RECONNECTING, str(kind.__module__)):
-            break
-        if any(base.__name__ in _DATA_ERRORS for base in kind.__mro__):
-            continue
-        text = "\n".join(part for part in (kind.__name__, *cause.args) if type(part) is str)
-        for pattern in (_UNUSABLE, _STICKY, _JUST_LOST, _AMBIGUOUS):
-            # Without a per_worker value, a connection rarely outlives its call.
-            if (pattern is _AMBIGUOUS or isinstance(cause, OSError)) and not PROCESS.holds_values:
-                break
-            if re.search(pattern, text, re.IGNORECASE | re.MULTILINE):
-                found = pattern
-                break
-    return found
+class _Event(Enum):
+    """An event other than a :class:`Symptom`."""
+
+    SUCCESS = auto()
+    INCONCLUSIVE_FAILURE = auto()
+    HANDOVER = auto()
+
+
+class _Blame(Enum):
+    """Whether a failure counts against its record, or against the worker."""
+
+    RECORD = auto()
+    WORKER = auto()
+
+    RECORD_IF_ALONE = auto()
+    """Against the worker if other calls are running, since any of them can be the cause."""
+
+    WORKER_IF_CHEAP = auto()
+    """Against the worker only if that neither restarts the task nor interrupts other calls."""
+
+
+_HEALTHY, _TAINTED, _SUSPECT, _BROKEN, _RETIRED = WorkerState
+
+_TRANSITIONS: dict[WorkerState, dict[Symptom | _Event, tuple[WorkerState, _Blame]]] = {
+    _HEALTHY: {
+        Symptom.NONE: (_TAINTED, _Blame.RECORD),
+        Symptom.FAILED_QUERY: (_TAINTED, _Blame.RECORD),
+        Symptom.JUST_LOST: (_TAINTED, _Blame.RECORD),
+        Symptom.AMBIGUOUS: (_SUSPECT, _Blame.RECORD),
+        Symptom.UNUSABLE: (_BROKEN, _Blame.RECORD_IF_ALONE),
+        Symptom.GPU: (_BROKEN, _Blame.RECORD_IF_ALONE),
+        _Event.INCONCLUSIVE_FAILURE: (_BROKEN, _Blame.WORKER),
+        _Event.HANDOVER: (_RETIRED, _Blame.WORKER),
+    },
+    _TAINTED: {
+        Symptom.AMBIGUOUS: (_SUSPECT, _Blame.RECORD),
+        Symptom.UNUSABLE: (_BROKEN, _Blame.WORKER),
+        Symptom.GPU: (_BROKEN, _Blame.RECORD_IF_ALONE),
+        _Event.INCONCLUSIVE_FAILURE: (_BROKEN, _Blame.WORKER),
+        _Event.HANDOVER: (_RETIRED, _Blame.WORKER),
+    },
+    _SUSPECT: {
+        Symptom.AMBIGUOUS: (_SUSPECT, _Blame.WORKER_IF_CHEAP),
+        Symptom.UNUSABLE: (_BROKEN, _Blame.WORKER),
+        Symptom.GPU: (_BROKEN, _Blame.WORKER),
+        _Event.SUCCESS: (_TAINTED, _Blame.RECORD),
+        _Event.INCONCLUSIVE_FAILURE: (_BROKEN, _Blame.WORKER),
+        _Event.HANDOVER: (_RETIRED, _Blame.WORKER),
+    },
+    _BROKEN: {
+        Symptom.AMBIGUOUS: (_BROKEN, _Blame.WORKER),
+        Symptom.UNUSABLE: (_BROKEN, _Blame.WORKER),
+        Symptom.GPU: (_BROKEN, _Blame.WORKER),
+        _Event.HANDOVER: (_RETIRED, _Blame.WORKER),
+    },
+    _RETIRED: {
+        Symptom.AMBIGUOUS: (_RETIRED, _Blame.WORKER),
+        Symptom.UNUSABLE: (_RETIRED, _Blame.WORKER),
+        Symptom.GPU: (_RETIRED, _Blame.WORKER),
+    },
+}
+"""The next state and the blame for each event. Any other event changes nothing."""
 
 
 class WorkerHealth:
-    """The effect of failed calls on a process.
+    """The state of this process. Only a node's workers call :meth:`begin_attempt`.
 
     Attributes:
         is_tracked: whether the attempt skips bad records, in a process that can be replaced.
-        is_broken: whether an error can have broken the process.
+        is_replacement: whether this process was started for an attempt's handed-over records.
+        retries_set_up: as in ``CallWork``.
         failures: the number of recorded failures.
     """
 
     def __init__(self) -> None:
         self.is_tracked = False
-        self.is_broken = False
+        self.is_replacement = False
+        self.retries_set_up = False
         self.failures = 0
-        self._can_recover = True
+        self._state = WorkerState.HEALTHY
+        self._is_replaceable = False
+        self._has_call_budget = False
         self._inconclusive: list[BaseException | None] = []
+
+    def begin_attempt(self, order: StartAttempt) -> None:
+        """Adopt the rules of the worker's next attempt."""
+        calls = order.work.calls if isinstance(order.work, MapWork | LaneWork) else None
+        self._is_replaceable = order.worker is not WorkerChoice.FINAL
+        self._has_call_budget = calls is not None and calls.limits.calls_max is not None
+        self.is_tracked = self._is_replaceable and order.skipping is not None
+        self.is_replacement = order.worker is WorkerChoice.NEW
+        self.retries_set_up = calls is not None and calls.retries_set_up
+
+    @property
+    def needs_replacement(self) -> bool:
+        return self._state not in (WorkerState.HEALTHY, WorkerState.TAINTED)
+
+    @property
+    def is_retired(self) -> bool:
+        return self._state is WorkerState.RETIRED
+
+    def _advance(self, event: Symptom | _Event) -> _Blame:
+        self._state, blame = _TRANSITIONS[self._state].get(event, (self._state, _Blame.RECORD))
+        return blame
 
     def record_failure(
         self, error: BaseException | None, *, is_alone: bool = True, can_move: bool = True
@@ -107,37 +161,87 @@ class WorkerHealth:
             is_alone: False if other calls are in progress.
             can_move: whether another worker can take the record without restarting the task.
         """
-        pattern = _find_pattern(error) if self.is_tracked else None
-        if pattern is _AMBIGUOUS and self._can_recover:
-            if self.is_broken and is_alone and can_move:
-                self._inconclusive.append(error)
-            self.is_broken = True
-        elif pattern not in (None, _JUST_LOST):
-            is_explained = self.failures and pattern is _UNUSABLE
-            if self.is_broken or is_explained or not is_alone:
-                self.mark_inconclusive(error)
-            self.is_broken = True
-            self._can_recover = False
+        blame = self._advance(self._diagnose(error).symptom)
         self.failures += 1
+        is_inconclusive = {
+            _Blame.RECORD: False,
+            _Blame.RECORD_IF_ALONE: not is_alone,
+            _Blame.WORKER_IF_CHEAP: is_alone and can_move,
+            _Blame.WORKER: True,
+        }[blame]
+        if is_inconclusive:
+            self._inconclusive.append(error)
+
+    def _diagnose(self, error: BaseException | None) -> Diagnosis:
+        # A function that raises WorkerBrokenError leaves nothing to guess.
+        if not self.is_tracked or find_declaration(error):
+            return Diagnosis(Symptom.NONE)
+        diagnosis = diagnose(error)
+        # The repeated calls of a false alarm could exhaust calls_max, which fails the run.
+        if diagnosis.is_weak and self._has_call_budget:
+            return Diagnosis(Symptom.NONE)
+        return diagnosis
 
     def mark_inconclusive(self, error: BaseException | None) -> None:
         """Make a failed call run again in another worker."""
+        self._advance(_Event.INCONCLUSIVE_FAILURE)
         self._inconclusive.append(error)
-        self.is_broken = True
-        self._can_recover = False
 
     def record_success(self, earlier_failures: int) -> None:
-        """Record a successful call, given the value of ``failures`` when it started.
-
-        This refutes only ambiguous errors, because the call might not have used the
-        connection or device.
-        """
-        if self._can_recover and earlier_failures == self.failures:
-            self.is_broken = False
+        """Record a successful call, given the value of ``failures`` when it started."""
+        if earlier_failures and earlier_failures == self.failures:
+            self._advance(_Event.SUCCESS)
 
     def is_inconclusive(self, error: BaseException | None) -> bool:
         """Return whether another record can have caused this recorded error."""
         return id(error) in map(id, self._inconclusive)
+
+    def is_weak_guess(self, error: BaseException | None) -> bool:
+        """Return whether only its text and a ``per_worker`` value implicate the worker."""
+        return self._diagnose(error).is_weak
+
+    def can_break_worker(self, error: BaseException | None) -> bool:
+        """Return whether an error shows that later calls in this process can fail too.
+
+        An ambiguous error does not count, because it does not justify restarting a task.
+        """
+        return self._diagnose(error).symptom in (Symptom.UNUSABLE, Symptom.GPU, Symptom.JUST_LOST)
+
+    def is_declared(self, error: BaseException | None) -> bool:
+        """Return whether an error declares this worker broken, and is not its record's outcome."""
+        if not self._is_replaceable or is_in_script():
+            return False
+        declaration = find_declaration(error)
+        return declaration is not None and not declaration._is_final
+
+    def accept_declaration(self, error: BaseException | None) -> None:
+        """Let a ``WorkerBrokenError`` count against its record, and retire the worker."""
+        declaration = find_declaration(error)
+        assert declaration is not None
+        # The mark is on the error, because a later attempt can restore it from a journal.
+        declaration._is_final = True
+        self.retire()
+
+    def retire(self) -> None:
+        """Record that a record is handed over to a new worker."""
+        self._advance(_Event.HANDOVER)
+
+    def needs_new_worker(self, error: BaseException, *, is_last_try: bool, skips: bool) -> bool:
+        """Return whether the retry of a failed call should run in a new worker.
+
+        Args:
+            skips: whether the run continues if the retry fails too.
+        """
+        if not self._is_replaceable or is_in_script():
+            return False
+        symptom, is_weak = diagnose(error)
+        # Without retries, such a run would repeat the call in a new worker after any error.
+        if symptom is Symptom.FAILED_QUERY:
+            return is_last_try and PROCESS.holds_values and not skips
+        # The function might reconnect, so its per_worker values are kept as long as possible.
+        if is_weak and symptom in (Symptom.JUST_LOST, Symptom.AMBIGUOUS):
+            return is_last_try
+        return symptom is not Symptom.NONE
 
 
 HEALTH = WorkerHealth()

@@ -21,6 +21,7 @@ from map_reduce.execution.tracking.early_results import EarlyResults
 from map_reduce.execution.tracking.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import MapWork, StartAttempt
+from map_reduce.util.running_task import running_task
 from map_reduce.util.size_meter import SizeMeter
 
 PICKLED_BYTES_MAX = 8 << 20
@@ -112,6 +113,8 @@ class _ItemMap(PerTask):
                 result = function(item)
             except BaseException as error:
                 self.finished = None
+                if running_task().hand_over_record(error):
+                    return
                 raise StepFailure(self._label, item, error) from error
             if self.finished is not None:
                 self.finished.append(result)

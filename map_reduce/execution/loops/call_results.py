@@ -24,7 +24,7 @@ from map_reduce.messages.call_streams import CallStreamItem, ItemOutcome
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.identifiers import UNCHECKED
 from map_reduce.messages.splits import BlockRef
-from map_reduce.messages.tally import Tally
+from map_reduce.messages.tally import Handover, Tally
 from map_reduce.messages.work import (
     AttemptId,
     Counts,
@@ -80,6 +80,9 @@ class ResponseBuilder:
                 StepFailure(self._loop.label, fed.read().values[0], call.error)
             )
             failure.is_final = is_final(call.error)
+            failure.first_error = call.describe_first_error()
+            # The scheduler has a task for each item, in which it is the first record.
+            failure.handovers = [Handover(0, call.calls_made, call.has_declared)]
             if failure.is_final and isinstance(call.error, CallTimeoutError):
                 failure.kind = TaskTimeoutError
             return self._fail(fed, failure)

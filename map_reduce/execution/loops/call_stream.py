@@ -4,11 +4,11 @@
                                                  │
     node ◀── responses and journals ── outbox ◀──┘
 
-A call stream closes if an item fails, if another job needs its slot, or if its quota has expired.
-It then releases the items that it has not admitted, and ends when the admitted items have finished.
-An idle stream ends after a short timeout, or immediately if its node needs the slot for another
-job. In inline mode, a stream ends after its first response, because the same thread has to deliver
-the result to the user.
+A call stream closes if an item fails, if its worker retires, if another job needs its slot, or if
+its quota has expired. It then releases the items that it has not admitted, and ends when the
+admitted items have finished. An idle stream ends after a short timeout, or immediately if its node
+needs the slot for another job. In inline mode, a stream ends after its first response, because the
+same thread has to deliver the result to the user.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.printing import divert_streams
 from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
 from map_reduce.execution.diagnostics.error_text import format_error, format_value
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.loops.call_results import ReceivedItem, ResponseBuilder
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
@@ -171,6 +172,7 @@ def _read_feed(
             yield fed, error
             continue
         call.is_moved = item.is_moved
+        call.resume(item.handover)
         if loop.seeder is not None and concurrency <= 1:
             call.set_seeds = partial(
                 loop.seeder.prepare, loop.function, loop.find_seed_path(number, call.item)
@@ -297,7 +299,7 @@ class _CallStreamRunner(CallRunner):
         outbox = self._outbox
         self._is_ending |= self._is_single and self._tracker.is_stopped
         can_call = now_s - received_s <= quota.lease_s and not self._is_ending
-        outbox.is_closing |= self._tracker.is_preempted or self._is_ending
+        outbox.is_closing |= self._tracker.is_preempted or self._is_ending or HEALTH.is_retired
         if outbox.is_closing or not can_call:
             self._release_queued()
         # If the queue is empty, send immediately, because the script sends more items only after it

@@ -132,6 +132,11 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
         # Any error except an interruption of the script is delivered through the call's future.
         if is_inline_interruption(error):
             raise
+        if HEALTH.is_declared(error):
+            # A replacement worker gets an attempt with only the call that was handed over.
+            if not HEALTH.is_replacement:
+                raise
+            HEALTH.accept_declaration(error)
         # The standard classes keep their workers and never repeat a call. Programs can rely on
         # that, unless they use per_worker, whose values a new worker recreates.
         if pickling.PROCESS.holds_values:
@@ -141,7 +146,7 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
         return _make_failed_outcome(
             error, arguments=arguments[1] if function is run_chunk else arguments
         )
-    if HEALTH.is_broken:
+    if HEALTH.failures:
         HEALTH.record_success(HEALTH.failures)
     if type(result) in PLAIN_TYPES:
         return result

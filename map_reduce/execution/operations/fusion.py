@@ -31,6 +31,7 @@ from map_reduce.execution.shuffle.values_in_use import (
     objects_in_use,
 )
 from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.util.running_task import running_task
 
 ITEMS_AT_FIRST = 1 << 4
 """Number of items in the first chunk that is read from a generator."""
@@ -127,6 +128,8 @@ def _transform(
             try:
                 result = function(item)
             except BaseException as error:
+                if count.is_leading and running_task().hand_over_record(error):
+                    return
                 raise StepFailure(label, item, error) from error
             passed += 1
             yield result
@@ -175,6 +178,8 @@ def _select(
                 if not function(item):
                     continue
             except BaseException as error:
+                if count.is_leading and running_task().hand_over_record(error):
+                    return
                 raise StepFailure(label, items.whole_row() if get_row else item, error) from error
             passed += 1
             if get_row is None:
@@ -233,6 +238,8 @@ def _expand(
             try:
                 results = function(item)
             except BaseException as error:
+                if count.is_leading and running_task().hand_over_record(error):
+                    return
                 raise StepFailure(label, item, error) from error
             if type(results) is list:
                 length = len(results)

@@ -35,6 +35,7 @@ class StepCount:
         has_moved: set when a call of the step's function starts. The watcher thread clears it and
             restarts the timeout.
         generator_s: the time spent in the current call's generator, excluding later steps.
+        is_leading: whether each call of the step precedes all output of its record.
     """
 
     def __init__(self, label: StepLabel) -> None:
@@ -43,6 +44,7 @@ class StepCount:
         self.latest = 0
         self.has_moved = False
         self.generator_s = 0.0
+        self.is_leading = False
 
 
 def estimate_sibling_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:

@@ -193,6 +193,8 @@ class GoodRecords:
             if bad_records.can_repeat:
                 HEALTH.record_success(failures)
             bad_records.doubts.record_success("map")
+            if self._steps.batched is None and not run.bad_items:
+                bad_records.doubts.record_working_process()
             if not is_single and (enough is None or self._length < enough):
                 self._length = choose_length(run.items, start_s)
             yield run.items
@@ -260,21 +262,35 @@ class GoodRecords:
                 yield from self._repeat(cursor, run.current, rehearses=False, has_failed=False)
                 return None
 
-    def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure:
-        """Roll back the current record's items and counters, and return its failure."""
+    def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure | None:
+        """Roll back the current record's items and counters, and return its failure.
+
+        Return None if the record is handed over to a new worker.
+        """
         failure = map_failure(cursor, error)
         if isinstance(error, StepFailure):
             failure.items_lost = estimate_sibling_items(error, self._steps.counts)
             # Clearing the frames closes the earlier steps' generators, which then update their item
             # counts.
             clear_frames(error.__traceback__)
-        if failure.is_out_of_memory or failure.affects_whole_job:
+        is_handed_over = run.start >= 0 and self._hand_over(cursor, failure)
+        if not is_handed_over and (failure.is_out_of_memory or failure.affects_whole_job):
             raise failure
         if run.start < 0:
             raise ItemsAlreadyEmitted(failure)
         del run.items[run.start :]
         self._bad_records.restore_counters(run.counters)
+        if is_handed_over:
+            run.bad_items.clear()
+            return None
         return failure
+
+    def _hand_over(self, cursor: SplitCursor, failure: UserCodeFailure) -> bool:
+        """Release a record that has declared the worker broken, and return whether it was."""
+        if not HEALTH.is_declared(failure.original):
+            return False
+        window = self._context.tracker.window
+        return self._bad_records.release_from(window, cursor.number, is_handover=True)
 
     def _skip_item(
         self,
@@ -346,11 +362,8 @@ class GoodRecords:
         # A record whose good items have been emitted cannot move to another task.
         can_move = not failure.is_separated and window.can_release_from(number)
         if not bad_records.is_conclusive(failure, can_move=can_move):
-            if not (can_move and window.release_from(number)):
+            if not (can_move and bad_records.release_from(window, number)):
                 raise failure
-            bad_records.released_from = number
-            # The cache expects a transient failure to be the last record of its output.
-            bad_records.is_storable &= bad_records.settled is None
             return False
         given = cursor.task_input()
         record = identify_record(cursor)

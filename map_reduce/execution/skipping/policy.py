@@ -41,11 +41,12 @@ from msgspec.structs import replace
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError, shortened
 from map_reduce.execution.batches import TaskInput, UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
-from map_reduce.execution.diagnostics.worker_health import HEALTH, can_break_worker
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.operations.record_steps import ItemSkipper
 from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason
 from map_reduce.execution.skipping.unconfirmed_failures import UnconfirmedFailureTracker
+from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
@@ -214,6 +215,7 @@ class BadRecordFilter:
         self._on_skip(skipped, bad)
         counted = skipped - self._unconfirmed - self._further_items
         if 0 <= self._skips_left < counted:
+            self.doubts.check_worker()
             raise UserCodeFailure(
                 BadRecordsError,
                 "",
@@ -226,19 +228,34 @@ class BadRecordFilter:
         return self.can_repeat and self.doubts.needs_second_try(record, failure.fault)
 
     def is_conclusive(self, failure: UserCodeFailure, *, can_move: bool = False) -> bool:
-        """Record a failure as soon as it occurs, and return whether the worker was healthy."""
+        """Record a failure as soon as it occurs. Return whether it counts against its record."""
         # A step with call limits has recorded the error when its call ended.
         if self.can_repeat:
             HEALTH.record_failure(failure.original, can_move=can_move)
         culprit = self.doubts.culprit
         if HEALTH.is_inconclusive(failure.original):
             failure.culprit = culprit
-            return False
+            # Neither a record that can move nor a step with a journal repeats a successful call.
+            if can_move or not self.can_repeat or not self.doubts.postpone_restart(failure):
+                return False
+            self.is_storable = False
+            return True
         # Blaming a batch for one bad item would lose the batch's good items.
         if failure.is_separated and not self.can_repeat:
             return True
-        if not (HEALTH.is_broken and culprit and can_break_worker(culprit.original)):
+        if not (HEALTH.needs_replacement and culprit and HEALTH.can_break_worker(culprit.original)):
             self.doubts.culprit = failure
+        return True
+
+    def release_from(self, window: RecordWindow, number: int, *, is_handover: bool = False) -> bool:
+        """Leave the records from ``number`` on to another worker. Return False if impossible."""
+        if not window.release_from(number, is_handover=is_handover):
+            return False
+        if is_handover:
+            HEALTH.retire()
+        self.released_from = number
+        # The cache expects a transient failure to be the last record of its output.
+        self.is_storable &= self.settled is None
         return True
 
     def expect(self, failure: UserCodeFailure) -> None:

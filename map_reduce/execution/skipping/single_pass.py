@@ -24,7 +24,7 @@ from typing import Any
 
 from map_reduce.counters import TaskFunction
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
+from map_reduce.execution.failures import ItemsAlreadyEmitted, RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.operations.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.operations.record_steps import MapSections
@@ -209,12 +209,26 @@ class _BatchedMapper(_UnbatchedMapper):
                 # Close the steps' generators now, so that they do not update their counts after the
                 # rollback.
                 clear_frames(error.__traceback__)
-                self._raise_if_final(failure)
-                HEALTH.record_failure(failure.original)
+                if HEALTH.is_declared(failure.original):
+                    self._hand_over_group(failure)
+                else:
+                    self._raise_if_final(failure)
+                    HEALTH.record_failure(failure.original)
                 return False
             if len(results) < count + length:
                 return True
             length = choose_length(results[count:], start_s)
+
+    def _hand_over_group(self, failure: UserCodeFailure) -> None:
+        """Release the group whose batch has declared the worker broken, or raise its failure."""
+        assert self._group is not None
+        first = self._group.start
+        window = self._context.tracker.window
+        if self._has_escaped or not self._bad_records.release_from(window, first, is_handover=True):
+            # The cursor is at the batch's last record, which must not be blamed.
+            failure.location = RecordLocation(BATCH_PHASE, -1, "a batch", "")
+            failure.record_number = first
+            raise failure
 
     def _raise_if_final(self, failure: UserCodeFailure) -> None:
         # Running out of memory is not final either. Only individual records can be skipped, so the
@@ -227,6 +241,8 @@ class _BatchedMapper(_UnbatchedMapper):
     def _end_group(self, is_good: bool) -> ItemLists:
         assert self._group is not None
         if is_good:
+            if self._items_in:
+                self._bad_records.doubts.record_working_process()
             self._flush_reports()
             yield self._results
         else:
@@ -255,6 +271,8 @@ class _BatchedMapper(_UnbatchedMapper):
             else self._unbatched_mapper
         )
         stop = int(min(group.stop, self._bad_records.released_from))
+        if stop <= group.start:
+            return
         cursor, batches = self._create_rereader.read(group.start, stop)
         with self._bad_records.remapping_earlier_records():
             for keys, records in batches:

@@ -7,12 +7,16 @@ such records, and then reports their identifiers. They are reported along with t
 can confirm them (``map/probe.py``), and otherwise as a failure of the attempt.
 
 The master decides which of them can be skipped (``scheduling/jobs/bad_record_evidence.py``).
+
+A weak guess that the worker is broken needs confirmation too, before it restarts a task. The
+attempt skips such records for now, and restarts only if no later call succeeds.
 """
 
 from __future__ import annotations
 
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.diagnostics.error_causes import Fault, is_connection_error
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest, Unconfirmed
@@ -25,6 +29,9 @@ STREAK_MAX = 4
 After more failures, the cause is assumed to be the process rather than the records. The process may
 have lost a connection, for example. Another attempt then retries the records in a new process.
 """
+
+POSTPONED_MAX = 16
+"""Number of consecutive inconclusive failures that confirm a weak guess about the worker."""
 
 PROBED_MAX = 10_000
 """Maximum number of unconfirmed failures for which the attempt's output is kept.
@@ -96,6 +103,10 @@ class UnconfirmedFailureTracker:
         # For each phase, the first few records that have failed twice since the last success.
         self._trailing: dict[str, list[tuple[int | str, UserCodeFailure, int]]] = {}
         self._has_results = False
+        # The inconclusive failures that have been skipped since the last success.
+        self._postponed: list[UserCodeFailure] = []
+        # Whether a call has succeeded although the worker appeared to be broken.
+        self._is_guess_refuted = False
         self.has_bad_file = False
         self.culprit: UserCodeFailure | None = None
         self.keeps_output = skipping.keeps_output
@@ -111,6 +122,31 @@ class UnconfirmedFailureTracker:
         """Record a success, which shows that the process did not cause the earlier failures."""
         self._has_results = True
         self._trailing.pop(phase, None)
+
+    def record_working_process(self) -> None:
+        """Record that all of the user's functions have succeeded for a record or key."""
+        self._has_results = True
+        self._postponed.clear()
+        self._is_guess_refuted |= HEALTH.needs_replacement
+
+    def postpone_restart(self, failure: UserCodeFailure) -> bool:
+        """Return whether to skip an inconclusive failure's record instead of restarting the task.
+
+        Raises:
+            UserCodeFailure: the first such failure, if too many have followed it.
+        """
+        if not (self._has_results and HEALTH.is_weak_guess(failure.original)):
+            return False
+        if not self._is_guess_refuted:
+            self._postponed.append(failure)
+        if len(self._postponed) >= POSTPONED_MAX:
+            self.check_worker()
+        return True
+
+    def check_worker(self) -> None:
+        """Raise the first postponed failure, unless a later success has refuted it."""
+        if self._postponed:
+            raise self._postponed[0]
 
     def is_confirmed_by_retry(
         self, phase: str, record: int | str, failure: UserCodeFailure, number: int
@@ -185,7 +221,9 @@ class UnconfirmedFailureTracker:
 
         Raises:
             UnconfirmedRecords: there are unconfirmed failures that probes cannot confirm.
+            UserCodeFailure: the attempt's last calls have failed in a worker that appears broken.
         """
+        self.check_worker()
         for phase, trailing in self._trailing.items():
             can_probe = self.keeps_output and phase == "map"
             # Without probes, confirming a failure also reruns the good records. If some calls have

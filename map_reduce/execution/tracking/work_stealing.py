@@ -548,10 +548,10 @@ class RecordWindow:
         keeps_records = number > self._first or self._bytes_before > 0
         return keeps_records and math.isfinite(self._slow_record_s) and number >= self._kept_before
 
-    def release_from(self, number: int) -> bool:
+    def release_from(self, number: int, *, is_handover: bool = False) -> bool:
         """Release the records from ``number`` on, although some have started and failed.
 
-        Return False if the task cannot be divided there.
+        Return False if the task cannot be divided there. ``is_handover`` is as in :class:`Rest`.
         """
         with self._lock:
             part = self._range
@@ -562,7 +562,9 @@ class RecordWindow:
             self._remaining.released += started
             self._last = number
             kept_bytes = self._bytes_before + max(0, part.read.bytes_at(index) - self._first_bytes)
-            self.rest = Rest(number, number, kept_bytes, record_s=0.0, read_s=0.0)
+            self.rest = Rest(
+                number, number, kept_bytes, record_s=0.0, read_s=0.0, is_handover=is_handover
+            )
             return True
 
     def _estimate_unread(self, read: _BatchPosition) -> float:

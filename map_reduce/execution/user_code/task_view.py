@@ -7,6 +7,8 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
+from map_reduce.counters import has_counts
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages import names
 from map_reduce.messages.local_files import LocalInput
@@ -29,6 +31,7 @@ class TaskView(RunningTask):
         self.shared_files = {names.last_part(side.end.name): path for side, path in sides}
         self._block = local.split
         self._tracker = tracker
+        self._skips = order.skipping is not None
         if isinstance(work, ReduceWork):
             self.number = work.first_partition
         elif isinstance(work, MapWork):
@@ -37,6 +40,16 @@ class TaskView(RunningTask):
 
     def keep_alive(self) -> None:
         self._tracker.is_alive = True
+
+    def hand_over_record(self, error: BaseException) -> bool:
+        window = self._tracker.window
+        # Only the wrappers that skip records can roll back a record's counts.
+        if self._skips or has_counts() or not (window.is_mapping and HEALTH.is_declared(error)):
+            return False
+        if not window.release_from(window.record_number(), is_handover=True):
+            return False
+        HEALTH.retire()
+        return True
 
     def byte_range(self, path: str, line: int) -> tuple[int, int]:
         part = self._parts.get(path)

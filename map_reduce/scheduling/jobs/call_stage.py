@@ -153,11 +153,19 @@ class CallStage:
         return max(0, min(tasks, free_slots, self._concurrent_attempts - len(self._attempts)))
 
     def start_attempt(
-        self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float
+        self,
+        id_: AttemptId,
+        task: Task,
+        work: Work,
+        openings: int,
+        now_s: float,
+        *,
+        retries_set_up: bool = False,
     ) -> Work:
         """Register a new attempt, and return its work with a call quota added.
 
         ``openings`` is the number of attempts that are starting now and share the free quota.
+        ``retries_set_up`` is as in ``CallWork``.
         """
         assert isinstance(work, MapWork)
         total = None if self.budget is None else self.budget.start_attempt(id_, openings)
@@ -172,6 +180,8 @@ class CallStage:
             self._spec.name,
             can_move=self._can_move,
             moved=tuple(task.moved),
+            handovers=task.list_handovers(),
+            retries_set_up=retries_set_up,
         )
         if (
             self._ledger.stage.has_partial_outputs

@@ -14,6 +14,7 @@ import msgspec
 
 from map_reduce.messages import Allowance, AttemptId, Skipping, Work
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.work import WorkerChoice
 from map_reduce.scheduling.jobs.stored_state import JobEnd, Shard, StageEnd
 
 
@@ -21,7 +22,7 @@ class Start(msgspec.Struct, frozen=True):
     """Effect that starts an attempt on a node.
 
     ``careful`` is set if an earlier attempt failed, and makes the worker trace each input record.
-    ``skipping`` specifies which bad records the attempt can skip.
+    ``skipping`` specifies which bad records the attempt can skip, and ``worker`` its process.
     """
 
     node: Member
@@ -29,6 +30,7 @@ class Start(msgspec.Struct, frozen=True):
     work: Work
     careful: bool
     skipping: Skipping | None = None
+    worker: WorkerChoice = WorkerChoice.ANY
 
 
 class Stop(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from map_reduce.errors import (
     ProtocolError,
     Refused,
 )
-from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
+from map_reduce.messages import AttemptId, BadRecord, Failed, Failure, Outcome
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.tally import format_bad_records
 from map_reduce.scheduling.jobs.tasks import Task
@@ -52,6 +52,61 @@ def repeated(task: Task, last: Failure) -> Failure:
     return replace(
         last, message=f"{last.message}\nThe same happened in {tries}, so it was not tried again."
     )
+
+
+def declared_twice(last: Failure) -> Failure:
+    """Return the failure for a record that has raised ``WorkerBrokenError`` in two workers."""
+    note = "The worker was replaced, and the new worker raised this error too."
+    return replace(last, message=f"{last.message}\n{note}")
+
+
+def explain_first_failure(first: Failed, last: Failed, verdict: Failure) -> Failure:
+    """Return a task's final failure, which includes its first error if that was another one.
+
+    A retry repeats a task's side effects, so an insert can then fail at a row that it has already
+    written. Such an error must not hide the one that caused the retry.
+
+    Args:
+        verdict: the last attempt's failure, as it would be reported otherwise.
+    """
+    if verdict.kind != last.failure.kind or _is_same_error(first, last):
+        return verdict
+    repeated_task = "the task was repeated, with its side effects"
+    if _is_root_cause(first, last):
+        note = f"After this error, {repeated_task}. It then failed with {_summarize(last)}"
+        return replace(first.failure, message=f"{first.failure.message}\n{note}")
+    note = f"The first attempt had failed with {_summarize(first)}\nSo {repeated_task}."
+    return replace(verdict, message=f"{verdict.message}\n{note}")
+
+
+def _is_same_error(first: Failed, last: Failed) -> bool:
+    # Only a traced attempt knows the record at which it has crashed or timed out.
+    if first.suspect is None or last.suspect is None:
+        return first.failure.kind == last.failure.kind
+    return first.suspect.bad.error == last.suspect.bad.error
+
+
+def _is_root_cause(first: Failed, last: Failed) -> bool:
+    """Return whether a task's first error would still occur if its last error were fixed."""
+    earlier = first.suspect
+    later = last.suspect
+    if earlier is None or later is None or not (first.failure.exception and last.failure.exception):
+        return False
+    # The first error can have been transient, or specific to its node.
+    if first.is_local or not earlier.cause:
+        return False
+    # Only records have an order. The position of a key is its hash.
+    has_passed = earlier.phase == "map" and (
+        later.phase != "map" or later.position > earlier.position >= 0
+    )
+    return not has_passed
+
+
+def _summarize(failed: Failed) -> str:
+    if failed.suspect is not None:
+        return failed.suspect.bad.line
+    headline = failed.failure.message.partition("\n")[0]
+    return f"{failed.failure.kind} ({headline})"
 
 
 def append_unfit_nodes(task: Task, last: Failure) -> Failure:

@@ -20,6 +20,9 @@ The task is either retried, possibly skipping an input record, or it fails::
     worker killed or crashed                              retried, up to attempts_max
     an earlier error has broken the worker                retried record by record; no failure
                                                           is counted, and the culprit is skipped
+    WorkerBrokenError, or a retry after a lost connection the record is handed over to a new
+                                                          worker (``broken_workers.py``)
+    WorkerBrokenError at the same record again            fails, or the record is skipped
     timeout                                               retried once
 
 If the job allows skipping bad records, the worker itself skips records that raise an exception or
@@ -48,6 +51,8 @@ from map_reduce.scheduling.jobs.connectivity import Connectivity
 from map_reduce.scheduling.jobs.job_failures import (
     append_earlier_skips,
     append_unfit_nodes,
+    declared_twice,
+    explain_first_failure,
     make_skip_limit_failure,
     repeated,
     retries_exhausted,
@@ -66,12 +71,6 @@ KNOWN_BAD_MAX = 100
 Each such record costs one retry of the task. Records that break workers have their own limit.
 """
 
-BROKEN_WORKERS_MAX = 1000
-"""Maximum number of a task's attempts that can fail in broken workers before the task fails.
-
-An outage of a database can break all workers of a cluster at the same time.
-"""
-
 CROWDED_KILLS_MAX = 8
 """Maximum number of a task's attempts whose deaths are blamed on other records' memory usage.
 
@@ -79,6 +78,8 @@ The limit is reached if the task cannot be shortened, or if other tasks never le
 """
 
 MEMORY_WARNING_SUBJECT = "memory pressure"
+
+_WORKER_CAUSES = (Cause.BROKEN_WORKER, Cause.DECLARED_BROKEN, Cause.HANDOVER)
 
 
 class HasTally(Protocol):
@@ -99,12 +100,16 @@ class RetryPolicy:
 
     Args:
         attempts_max: maximum number of failed attempts per task, not counting lost attempts.
+
+    Attributes:
+        retries_set_up: as in ``CallWork``.
     """
 
     def __init__(
         self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: EligibleNodes
     ) -> None:
         self.connectivity = Connectivity(nodes.list_eligible_nodes, self._warn)
+        self.retries_set_up = False
         self._nodes = nodes
         self._rules = rules
         self._attempts_max = attempts_max
@@ -119,37 +124,40 @@ class RetryPolicy:
     def verdict(self, attempt: Attempt, failed: Failed) -> Failure | None:
         """Record a failed attempt. Return the job's failure, or None to retry the task."""
         task = attempt.task
-        suspect = failed.suspect
         self.connectivity.record_failure(attempt, failed)
+        self.warn_if_crowded(attempt.node, failed)
         if failed.cause is Cause.DISCONNECTED:
             return None
-        self.warn_if_crowded(attempt.node, failed)
-        if (
-            failed.cause.is_crowding or failed.records_max
-        ) and task.crowded_kills < CROWDED_KILLS_MAX:
+        is_crowded = failed.cause.is_crowding or failed.records_max > 0
+        if is_crowded and task.crowded_kills < CROWDED_KILLS_MAX:
             task.crowded_kills += 1
             return None
+        if failed.cause in _WORKER_CAUSES and failed.retry:
+            task.replaced_workers += 1
+            return self._judge_broken_worker(attempt, failed)
+        # The next attempt starts all of its records afresh.
+        task.handovers = ()
+        first = task.first_failed or failed
+        task.first_failed = first
+        failure = self._judge_task(attempt, failed)
+        if failure is None:
+            return None
+        return explain_first_failure(first, failed, failure)
+
+    def _judge_task(self, attempt: Attempt, failed: Failed) -> Failure | None:
+        """Return the verdict on a failure that counts against its task."""
+        task = attempt.task
+        node = attempt.node.member
+        suspect = failed.suspect
         if not failed.retry:
             return append_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
-        node = attempt.node.member
-        if failed.cause is Cause.BROKEN_WORKER:
-            task.broken_workers += 1
-            if task.broken_workers > BROKEN_WORKERS_MAX:
-                return failed.failure
-            if suspect is None:
-                return None
         if failed.doubtful:
             if self.record_unconfirmed_failures(attempt, failed):
                 return None
         elif failed.is_local:
-            task.avoid |= {node}
-            task.unfit |= {node}
-            if suspect is not None and suspect.sure:
-                task.last_crash = suspect = find_furthest_record(
-                    suspect, task.last_crash or suspect
-                )
-            if self._list_suitable_nodes(task):
+            if self._tries_other_node(task, node, suspect):
                 return None
+            suspect = task.last_crash if suspect and suspect.sure else suspect
         if self._rules.skips and suspect is not None and should_skip(task, suspect):
             return self._skip_record(task, suspect)
         if is_repeated_failure(task, failed):
@@ -160,6 +168,51 @@ class RetryPolicy:
             return append_unfit_nodes(task, retries_exhausted(task, failed.failure))
         if suspect is not None:
             self._first_retried = self._first_retried or suspect.bad.line
+        return None
+
+    def _tries_other_node(self, task: Task, node: Member, suspect: Suspect | None) -> bool:
+        """Record a failure that the node can have caused. Return whether another node is left."""
+        task.avoid |= {node}
+        task.unfit |= {node}
+        if suspect is not None and suspect.sure:
+            task.last_crash = find_furthest_record(suspect, task.last_crash or suspect)
+        return bool(self._list_suitable_nodes(task))
+
+    def _judge_broken_worker(self, attempt: Attempt, failed: Failed) -> Failure | None:
+        """Return the verdict on a failure in a broken worker, which never counts as an attempt."""
+        task = attempt.task
+        if failed.cause is Cause.BROKEN_WORKER:
+            task.broken_workers += 1
+            task.handovers = ()
+            return self._judge_culprit(attempt, failed)
+        if failed.cause is Cause.DECLARED_BROKEN and failed.handovers[0] in task.handovers:
+            return self._judge_second_declaration(task, failed)
+        task.hand_over(*failed.handovers)
+        self.retries_set_up |= any(one.calls and not one.is_declared for one in failed.handovers)
+        return None
+
+    def _judge_culprit(self, attempt: Attempt, failed: Failed) -> Failure | None:
+        """Skip the record that has broken a worker, once that is confirmed."""
+        task = attempt.task
+        culprit = failed.suspect
+        if culprit is None or culprit.position < 0:
+            return None
+        if failed.is_local and self._tries_other_node(task, attempt.node.member, culprit):
+            return None
+        if culprit.sure or any(_is_same_record(culprit, other) for other in task.culprits):
+            return self._skip_record(task, culprit)
+        task.culprits += (culprit,)
+        return None
+
+    def _judge_second_declaration(self, task: Task, failed: Failed) -> Failure | None:
+        """Return the verdict on a record that has also declared a new worker broken."""
+        suspect = failed.suspect
+        if not self._rules.skips or suspect is None:
+            return declared_twice(failed.failure)
+        if suspect.position >= 0:
+            return self._skip_record(task, suspect)
+        # A batch hides its bad record, so the next attempt maps the records one by one.
+        task.broken_workers += 1
         return None
 
     def warn_if_crowded(self, node: NodeState, failed: Failed) -> None:
@@ -202,14 +255,17 @@ class RetryPolicy:
         task.unfit = frozenset()
         task.last_crash = None
         task.crowded_kills = 0
+        task.first_failed = None
         if any(_is_same_record(suspect, known) for known in task.known_bad):
             # The attempt, such as a backup, started before the record was known to be bad.
             return None
         task.known_bad += (suspect,)
         known = [skipped_record.bad for skipped_record in task.known_bad]
-        if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
-            return self._make_skip_limit_failure(known)
-        if len(known) > KNOWN_BAD_MAX + task.broken_workers:
+        task.unreported_bad += 1
+        count = self._ledger.tally.skipped + task.unreported_bad
+        if 0 <= self._rules.skips_max < count:
+            return self._make_skip_limit_failure(count, known)
+        if len(known) > KNOWN_BAD_MAX + task.replaced_workers:
             what = f"{len(known)} records of one task each caused an attempt to fail, and at most"
             return make_skip_limit_failure(f"{what} {KNOWN_BAD_MAX} may be", known)
         return None
@@ -247,7 +303,9 @@ class RetryPolicy:
         mapped = not ledger.maps_missing
         reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
         if rules.skips_max >= 0:
-            return self._make_skip_limit_failure([]) if tally.skipped > rules.skips_max else None
+            if tally.skipped > rules.skips_max:
+                return self._make_skip_limit_failure(tally.skipped, [])
+            return None
         records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
         records_skipped -= tally.further_items - ledger.stage.earlier.further_items
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
@@ -265,13 +323,21 @@ class RetryPolicy:
                 )
         return None
 
-    def _make_skip_limit_failure(self, known: Sequence[BadRecord]) -> Failure:
+    def _make_skip_limit_failure(self, count: int, known: Sequence[BadRecord]) -> Failure:
         tally = self._ledger.tally
-        count = tally.skipped + len(known)
         noun = "record or key" if count == 1 else "records and keys"
         many = f"{count} {noun} cannot be processed"
         limit = f"at most {self._rules.skips_max} may be"
         return make_skip_limit_failure(f"{many}, and {limit}", [*tally.shown().skipped, *known])
+
+
+def count_records_to_keep(task: Task, failed: Failed) -> int:
+    """Return the number of records to which a failed task is shortened, or 0 to keep all."""
+    is_key = failed.suspect is not None and failed.suspect.phase == "reduce"
+    if failed.cause is not Cause.DECLARED_BROKEN or is_key:
+        return failed.records_max
+    # A handed-over record comes first in its worker, or an earlier one could break that too.
+    return max(0, failed.handovers[0].number - task.place[1])
 
 
 def should_skip(task: Task, suspect: Suspect) -> bool:

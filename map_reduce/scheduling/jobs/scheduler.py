@@ -137,6 +137,7 @@ from map_reduce.messages.timeouts import (
 )
 from map_reduce.messages.work import Cause, Outcome, Probed
 from map_reduce.scheduling.jobs import job_failures
+from map_reduce.scheduling.jobs.broken_workers import choose_worker, record_release
 from map_reduce.scheduling.jobs.commits import CommitBatcher
 from map_reduce.scheduling.jobs.effects import Finish, SchedulerEffect, Share, Start, Stop, Withdraw
 from map_reduce.scheduling.jobs.events import (
@@ -160,7 +161,7 @@ from map_reduce.scheduling.jobs.partitioning import (
 )
 from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.progress import ProgressCounter
-from map_reduce.scheduling.jobs.retries import RetryPolicy
+from map_reduce.scheduling.jobs.retries import RetryPolicy, count_records_to_keep
 from map_reduce.scheduling.jobs.running import RunningAttempts
 from map_reduce.scheduling.jobs.speculation import BackupPolicy, IdleNodes, choose_new_node
 from map_reduce.scheduling.jobs.stages import check_partial_broadcast
@@ -684,7 +685,10 @@ class JobScheduler:
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first, stage)
         work = self.ledger.work(task, self.divider.patience_s(task))
         if self.calls is not None:
-            work = self.calls.start_attempt(id_, task, work, openings, self._now_s)
+            retries_set_up = self.retry_policy.retries_set_up
+            work = self.calls.start_attempt(
+                id_, task, work, openings, self._now_s, retries_set_up=retries_set_up
+            )
         is_slow = self.calls is not None or self.divider.sizer.has_slow_records
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
@@ -701,8 +705,9 @@ class JobScheduler:
         known = self._known_readers
         if task.readers_only and known and node.member.address not in known:
             work = replace(work, checks_files=True)
+        skipping = self._get_skip_rules(task, node)
         self._effects.append(
-            Start(node.member, id_, work, task.needs_tracing, self._get_skip_rules(task, node))
+            Start(node.member, id_, work, task.needs_tracing, skipping, choose_worker(task))
         )
 
     def _offer_slots(self, attempt: Attempt) -> bool:
@@ -751,6 +756,7 @@ class JobScheduler:
             if other is not attempt:
                 self._drop(other, stop=True)
         self._offer_slots(attempt)
+        record_release(task, rest)
         self.divider.requeue_released(task, rest, self.map_queue, attempt.slots_offered)
         attempt.size_bytes = task.size_bytes
         return True
@@ -1011,7 +1017,7 @@ class JobScheduler:
             self._stop_attempts(task)
             self._requeue(task)
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
-            self.divider.shorten_retry(task, outcome.records_max, self.map_queue)
+            self.divider.shorten_retry(task, count_records_to_keep(task, outcome), self.map_queue)
             self.commits.failed(task, self._now_s)
             self._requeue(task)
         elif self.stream and isinstance(task, MapTask) and self.stream.postpone_failure(failure):

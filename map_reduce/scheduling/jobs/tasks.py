@@ -29,7 +29,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.calls import HoldVerdict
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.work import Unconfirmed
+from map_reduce.messages.tally import Handover
+from map_reduce.messages.work import Failed, Unconfirmed
 from map_reduce.scheduling.jobs.bad_record_evidence import NO_EVIDENCE, Evidence
 from map_reduce.scheduling.jobs.states import (
     FINAL_TASK_TRANSITIONS,
@@ -175,6 +176,8 @@ class Task(msgspec.Struct, eq=False):
     endings: tuple[Ending, ...] = ()
     # Records that caused attempts to fail, and are now skipped.
     known_bad: tuple[Suspect, ...] = ()
+    # How many of them no other part of a divided task can have reported as skipped.
+    unreported_bad: int = 0
     # Number of attempts and outputs that were lost for reasons unrelated to the task.
     losses: int = 0
     # Number of attempts that were killed while other workers or records held the memory.
@@ -188,6 +191,14 @@ class Task(msgspec.Struct, eq=False):
     last_crash: Suspect | None = None
     # Number of attempts that failed because their worker was broken.
     broken_workers: int = 0
+    # Number of failed attempts that replaced a worker, including those that handed records over.
+    replaced_workers: int = 0
+    # The records whose next calls need a new worker.
+    handovers: tuple[Handover, ...] = ()
+    # The records that may have broken a worker once. A second time confirms it.
+    culprits: tuple[Suspect, ...] = ()
+    # The first failure that counted against the task.
+    first_failed: Failed | None = None
     evidence: Evidence = NO_EVIDENCE
     # While an output is held, all of the task's attempts are probes.
     held: HeldOutput | None = None
@@ -208,6 +219,15 @@ class Task(msgspec.Struct, eq=False):
     def needs_tracing(self) -> bool:
         """Whether the next attempt traces its records, so that a crash can be attributed to one."""
         return bool(self.endings or self.known_bad or self.unfit) or self.crowded_kills > 1
+
+    def list_handovers(self) -> tuple[Handover, ...]:
+        """Return the handovers of the records that the task still covers."""
+        return self.handovers
+
+    def hand_over(self, *handovers: Handover) -> None:
+        """Add handovers, which replace any earlier ones of the same records."""
+        by_number = {handover.number: handover for handover in (*self.handovers, *handovers)}
+        self.handovers = tuple(by_number.values())
 
     @property
     def own_failures(self) -> tuple[Ending, ...]:
@@ -270,6 +290,13 @@ class MapTask(Task, eq=False, kw_only=True):
             return False
         return self.last is None or (last is not None and last <= self.last)
 
+    def list_handovers(self) -> tuple[Handover, ...]:
+        return tuple(
+            handover
+            for handover in self.handovers
+            if handover.number < 0 or self.has(handover.number, handover.number + 1)
+        )
+
     def divide(self, at: int, kept_bytes: int) -> MapTask:
         """Truncate this task before record ``at``, and return a new task for the remaining records.
 
@@ -286,6 +313,7 @@ class MapTask(Task, eq=False, kw_only=True):
             following=self.following,
             endings=self.endings,
             known_bad=self.known_bad,
+            handovers=self.handovers,
             # The records after the moved ones can run on any node again.
             avoid=self.unfit if at > max(self.moved, default=at) else self.avoid,
             unfit=self.unfit,
@@ -296,6 +324,10 @@ class MapTask(Task, eq=False, kw_only=True):
             disconnects=self.disconnects,
             moved=self.moved,
         )
+        # Only the records up to the failed one are being repeated.
+        if self.first_failed is not None and at <= self.first_failed.record:
+            rest.first_failed = self.first_failed
+        self.unreported_bad = 0
         self.last = at
         self.following = rest
         self.size_bytes = kept_bytes

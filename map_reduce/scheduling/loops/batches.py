@@ -38,11 +38,14 @@ from map_reduce.messages.work import (
     HEAVY_S,
     AttemptId,
     BatchProgressed,
+    Cause,
     Failed,
     MapOutput,
     MapWork,
     Rest,
 )
+from map_reduce.scheduling.jobs.broken_workers import record_release
+from map_reduce.scheduling.jobs.retries import count_records_to_keep
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
@@ -234,6 +237,10 @@ class BatchScheduler(LoopScheduler):
             items_by_time = (PART_S + self.round_trip_s) / item_s
             items_by_size = PART_BYTES / max(1.0, self._result_bytes.get(task.index, 0.0))
             self.ledger.divide(task, task.first + math.ceil(min(items_by_time, items_by_size)))
+        if self._settings.sends_early_results and task.list_handovers():
+            # An executor's worker delivers a second WorkerBrokenError as the call's outcome, so no
+            # other call may follow in that attempt.
+            self.ledger.divide(task, task.first + 1)
         id_ = AttemptId(
             self._settings.job_id, "map", task.index, task.attempts_begun, 1, task.first
         )
@@ -277,6 +284,7 @@ class BatchScheduler(LoopScheduler):
 
     def _shorten(self, attempt: Attempt, task: MapTask, rest: Rest) -> None:
         """Create a new task for the items that an attempt has returned unprocessed."""
+        record_release(task, rest)
         if self.ledger.divide(task, rest.first) is not None:
             self._rest_item_s[task.index] = max(rest.record_s, 1e-9)
             # Stop any backups. They still cover the task's old range, so their results would
@@ -314,8 +322,10 @@ class BatchScheduler(LoopScheduler):
     def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
         """Retry a failed task, or fail the loop once all earlier items are done (rule 4)."""
         self._end(attempt, "failed")
-        # A task's first crowded attempt does not suggest an error, so it preempts no other task.
-        if task.crowded_kills or not failed.cause.is_crowding:
+        # Neither a task's first crowded attempt nor a broken worker suggests an error, so they
+        # preempt no other task.
+        is_excused = failed.cause.is_crowding and not task.crowded_kills
+        if not is_excused and failed.cause is not Cause.DECLARED_BROKEN:
             self._errors.add(task, None if failed.suspect is None else failed.record)
         # Keep the retry policy from waiting for failures on nodes that will never get the task.
         task.unfit |= self.ledger.batches[task.index].avoided
@@ -323,7 +333,7 @@ class BatchScheduler(LoopScheduler):
             if self._settings.sends_early_results:
                 self._split_after_skipped(task)
             if not task.attempts:
-                self.ledger.divide(task, task.first + failed.records_max)
+                self.ledger.divide(task, task.first + count_records_to_keep(task, failed))
             self._requeue(task)
             return
         self._stop_all([*task.attempts])

@@ -29,6 +29,8 @@ attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
     (``scheduling/jobs/connectivity.py``). With ``concurrency=1`` they stay, to keep the call order.
 11. If a failure would stop a loop that has no result yet, no new item is sent during a moved item's
     last call. Otherwise, the freed quota would cause additional calls to a service that is down.
+12. An item that is handed over goes to a stream in a new worker, which was opened after the item's
+    own worker retired. If the item has declared that worker broken, the stream is isolated.
 """
 
 from __future__ import annotations
@@ -118,6 +120,8 @@ class _OpenCallStream(msgspec.Struct, eq=False):
         is_withdrawn: whether its node was asked to stop it if it is still waiting for a slot.
         is_idle: whether the stream was last told that the loop has no items for it.
         started, retried: its call counts so far, according to its status reports and results.
+        is_new_worker: whether the stream was opened in a new worker, for a handed-over item.
+        retired_at: the number of streams that had been opened when its first item was handed over.
     """
 
     attempt: Attempt
@@ -135,6 +139,8 @@ class _OpenCallStream(msgspec.Struct, eq=False):
     answers_per_s: float = 0.0
     store_s: float = 0.0
     tokens: ObjectTokens = ()
+    is_new_worker: bool = False
+    retired_at: int = 0
 
     @property
     def load(self) -> float:
@@ -169,6 +175,7 @@ class CallStreamScheduler(LoopScheduler):
         self._tokens: ObjectTokens = ()
         self._crashes: Counter[int] = Counter()  # batch index -> crashes involving its item
         self._recovered: dict[int, bytes] = {}  # batch index -> result recovered from a journal
+        self._retired_at: dict[int, int] = {}  # batch index -> `retired_at` of its last stream
         self._item_bytes = self._result_bytes = 0.0
         self._is_ending = False
         # The index of the moved item that was sent last.
@@ -349,7 +356,12 @@ class CallStreamScheduler(LoopScheduler):
             if task.moved:
                 self._last_moved = batch.split.first_index
             item = CallStreamItem(
-                batch.split, len(task.endings), batch.digest, recovered, is_moved=bool(task.moved)
+                batch.split,
+                len(task.endings),
+                batch.digest,
+                recovered,
+                is_moved=bool(task.moved),
+                handover=next(iter(task.handovers), None),
             )
             feeds.setdefault(lane, []).append(item)
         for lane, items in feeds.items():
@@ -383,6 +395,8 @@ class CallStreamScheduler(LoopScheduler):
         if task.avoid or has_exclusions:
             nodes = self._choose_nodes(task)
             lanes = [lane for lane in lanes if lane.attempt.node in nodes]
+        if task.handovers:
+            lanes = [lane for lane in lanes if self._is_replacement(lane, task)]
         if self._errors.is_urgent(task):
             lanes = [lane for lane in lanes if not self._would_wait_for_later_items(lane)]
         return min(lanes, key=attrgetter("load"), default=None)
@@ -391,7 +405,16 @@ class CallStreamScheduler(LoopScheduler):
         is_full = len(lane.items) >= lane.calls
         return is_full and not all(map(self._errors.is_urgent, lane.items.values()))
 
+    def _is_replacement(self, lane: _OpenCallStream, task: MapTask) -> bool:
+        """Return whether a stream can take a handed-over item, now or later (rule 12)."""
+        is_later = lane.attempt.id.task >= self._retired_at.get(task.index, 0)
+        is_open = lane.takes_items or not lane.has_begun
+        is_suitable = lane.is_new_worker and lane.is_isolated == self._is_suspect(task)
+        return is_later and is_open and is_suitable
+
     def _is_suspect(self, task: MapTask) -> bool:
+        if task.handovers and task.handovers[0].is_declared and self._limits.concurrency > 1:
+            return True
         return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
 
     def _count_capacity(self, lane: _OpenCallStream) -> int:
@@ -427,11 +450,16 @@ class CallStreamScheduler(LoopScheduler):
         is_isolated = self._is_suspect(task)
         # After a failure, an item may need an isolated stream or another node, so stop deferring
         # streams.
-        if task.endings or task.moved or self._crashes:
+        if task.endings or task.moved or task.handovers or self._crashes:
             self._streams_allowed = math.inf
         for openings in range(
             self._quotas.count_startable(self._count_missing_streams(task), now_s), 0, -1
         ):
+            # One new worker is enough. Each further one would repeat its per_worker set-up.
+            if task.handovers and any(
+                self._is_replacement(lane, task) for lane in self._streams.values()
+            ):
+                return
             if len(self._streams) + 1 > self._streams_allowed:
                 self._deferred_streams = openings
                 return
@@ -445,12 +473,22 @@ class CallStreamScheduler(LoopScheduler):
             has_other_node = len(self.nodes) + len(self.pending_nodes) > 1
             can_move = has_other_node and self._limits.concurrency != 1
             work = LaneWork(
-                CallWork(self._limits, allowance, label=self._settings.label, can_move=can_move),
+                CallWork(
+                    self._limits,
+                    allowance,
+                    label=self._settings.label,
+                    can_move=can_move,
+                    retries_set_up=self._retries.retries_set_up,
+                ),
                 self._has_cached_results,
             )
             attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
             self._streams[id_] = _OpenCallStream(
-                attempt, is_isolated, CallStatus(allowance), allowance.calls
+                attempt,
+                is_isolated,
+                CallStatus(allowance),
+                allowance.calls,
+                is_new_worker=bool(task.handovers),
             )
 
     def _reserve(self) -> None:
@@ -532,6 +570,9 @@ class CallStreamScheduler(LoopScheduler):
             if not self.ledger.is_open(task):
                 continue
             if isinstance(outcome, Failed):
+                if outcome.cause is Cause.HANDOVER:
+                    lane.retired_at = lane.retired_at or self._streams_opened
+                    self._retired_at[task.index] = lane.retired_at
                 self._on_failure(lane.attempt.node, task, outcome)
             else:
                 self._complete(task, outcome)
@@ -547,6 +588,7 @@ class CallStreamScheduler(LoopScheduler):
     def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
         self._crashes.pop(task.index, None)
         self._recovered.pop(task.index, None)
+        self._retired_at.pop(task.index, None)
         self.metrics.count_item()
         if isinstance(output, bytes):
             self.ledger.complete_with_outcomes(task, output)
@@ -579,7 +621,7 @@ class CallStreamScheduler(LoopScheduler):
         if (
             failure := self._apply_retry_policy(Attempt(id_, task, node, self._now_s()), failed)
         ) is None:
-            if failed.cause is not Cause.DISCONNECTED:
+            if failed.cause not in (Cause.DISCONNECTED, Cause.HANDOVER):
                 self._errors.add(task)
             self.ledger.put_back(task)
         else:

@@ -21,6 +21,7 @@ from map_reduce.messages.tally import Failures, Skipping
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX, NO_NODE_S_MAX
 from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt, TaskRules, Work
 from map_reduce.scheduling.jobs import job_failures
+from map_reduce.scheduling.jobs.broken_workers import choose_worker
 from map_reduce.scheduling.jobs.retries import RetryPolicy
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.scheduling.loops.ledger import LoopBatch, LoopLedger
@@ -280,6 +281,7 @@ class LoopScheduler:
             careful=is_isolated,
             skipping=skipping,
             side_inputs=batch.side_inputs,
+            worker=choose_worker(task),
         )
         self._order(node, order)
         return attempt

@@ -75,6 +75,7 @@ class Orders:
             side_inputs=stage.side_inputs,
             stage_label=stage.label,
             is_intermediate=stage.is_intermediate,
+            worker=effect.worker,
         )
         on_response = partial(self._on_start_response, effect.attempt, effect.node)
         self._sender.put(effect.node.address, effect.attempt, order, on_response)

@@ -275,7 +275,7 @@ class WorkerProcess:
         outcome: Outcome
         mb_max = lower_limit(run.order.rules.memory_mb_max, self._limits.memory_mb_max)
         PROCESS.memory_mb_max = mb_max
-        HEALTH.is_tracked = run.order.skipping is not None
+        HEALTH.begin_attempt(run.order)
         try:
             if run.order.careful:
                 trace = TraceWriter(trace_file_path(run.folder, run.number))
@@ -393,7 +393,7 @@ class WorkerProcess:
         has_other_nodes = skipping is not None and skipping.has_other_nodes
         if self._functions is None:
             return "the functions of its job could not be loaded"
-        if HEALTH.is_broken:
+        if HEALTH.needs_replacement:
             return "an error may have broken one of its connections or devices"
         if isinstance(outcome, MapOutput | ReduceOutput) and outcome.unconfirmed is not None:
             outcome = outcome.unconfirmed.failed

@@ -160,19 +160,20 @@ class IdleWorkers:
         )
         self._thread.start()
 
-    def take(self, job: JobKey) -> WorkerHandle | None:
+    def take(self, job: JobKey, *, can_reuse: bool = True) -> WorkerHandle | None:
         """Take one of the job's idle workers, or else a spare. Return None if neither is available.
 
-        A spare may still be starting, or may have failed to start.
+        A spare may still be starting, or may have failed to start. Without ``can_reuse``, only a
+        spare is taken.
         """
-        worker = self._take_assigned(job)
+        worker = self._take_assigned(job) if can_reuse else None
         if worker is None and not (job.is_limited or self._spawner.has_packages(job.imports)):
             worker = self._take_spare(job)
         if worker is not None:
             self._assign(worker, job)
         return worker
 
-    def start(self, job: JobKey) -> WorkerHandle:
+    def start(self, job: JobKey, *, can_reuse: bool = True) -> WorkerHandle:
         """Start a worker for the job. Call without the lock.
 
         If a spare is currently being started, take that instead, since a new worker would queue
@@ -182,10 +183,10 @@ class IdleWorkers:
             OSError: the process cannot be started.
         """
         if job.is_limited:
-            return self._start_worker_within_limits(job)
+            return self._start_worker_within_limits(job, can_reuse)
         with self._arrived:
             self._arrived.wait_for(lambda: self._spares or not self._spares_starting)
-            if (worker := self.take(job)) is not None:
+            if (worker := self.take(job, can_reuse=can_reuse)) is not None:
                 return worker
         self._free_memory(job)
         worker = WorkerHandle(self._spawner, job.imports)
@@ -193,7 +194,7 @@ class IdleWorkers:
             self._assign(worker, job)
         return worker
 
-    def _start_worker_within_limits(self, job: JobKey) -> WorkerHandle:
+    def _start_worker_within_limits(self, job: JobKey, can_reuse: bool) -> WorkerHandle:
         """Start a worker for a job that has a worker limit or needs GPUs.
 
         If other workers hold the required resources, wait for them to exit. The queue guarantees
@@ -201,7 +202,7 @@ class IdleWorkers:
         """
         with self._arrived:
             while (share := self._shares.take(job)) is None:
-                if (worker := self.take(job)) is not None:
+                if (worker := self.take(job, can_reuse=can_reuse)) is not None:
                     return worker
                 self._retire_if_at_limit(job)
                 self._free_gpus(job)

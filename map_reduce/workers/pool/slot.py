@@ -31,7 +31,7 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
-from map_reduce.messages.work import Cause, Failed, Outcome, Rest, WrittenLine
+from map_reduce.messages.work import Cause, Failed, Outcome, Rest, WorkerChoice, WrittenLine
 from map_reduce.system.files import discard_file, replace_file
 from map_reduce.system.machine import memory_bytes, read_process_tree_memory
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
@@ -295,6 +295,9 @@ class Slot:
             if self.closing or len(self._queue) < self._backlog_min:
                 return
             ahead = self._queue.reserve_next_task(worker.job)
+            if ahead is not None and ahead.order.worker is WorkerChoice.NEW:
+                self._requeue(ahead)
+                return
             self.ahead = ahead
         if ahead is None:
             return
@@ -622,6 +625,9 @@ class Slot:
             if self._queue.needs_new_worker(task):
                 self._release_worker()
                 self._idle.retire_assigned(task.job.job_id)
+            elif task.order.worker is WorkerChoice.NEW and self._worker is not None:
+                self._idle.discard(self._worker)
+                self._worker = None
         reason = ""
         for _ in range(START_TRIES):
             try:
@@ -651,10 +657,11 @@ class Slot:
         return None if worker is None else worker.pid
 
     def _take_worker(self, task: Assignment) -> WorkerHandle:
+        can_reuse = task.order.worker is not WorkerChoice.NEW
         with self._lock:
-            self._worker = self._idle.take(task.job)
+            self._worker = self._idle.take(task.job, can_reuse=can_reuse)
         if self._worker is None:
-            self._worker = self._idle.start(task.job)
+            self._worker = self._idle.start(task.job, can_reuse=can_reuse)
         return self._worker
 
     def _release_worker(self) -> None:

@@ -265,7 +265,15 @@ def steps_since_0_9_0():
     yield "column after a broadcast join, calls", sorted(asked, key=repr)
 
 def steps_since_0_10_0():
-    yield from ()
+    from map_reduce.errors import WorkerBrokenError
+
+    def checked(item):
+        if item is None:
+            raise WorkerBrokenError("no item")
+        return called(item)
+
+    numbers = server.read(range(3), options=CACHE)
+    yield "broken worker, calls", numbers.map(checked, retry=1).collect()
 
 GENERATOR = random.Random(1)
 

@@ -1,0 +1,188 @@
+"""Recognizes the errors after which a worker process can no longer work.
+
+Any error can quote a log line or a remote server, so its text alone proves nothing. A pattern
+counts only with evidence that this process has something that can break: a database driver's error
+in the chain, a GPU library, or a ``per_worker`` value. An error of a remote service refutes it.
+
+The patterns are frozen. For any other error, users raise ``WorkerBrokenError``.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from enum import Enum, auto
+from traceback import walk_tb
+from typing import NamedTuple
+
+from map_reduce.errors import WorkerBrokenError
+from map_reduce.execution.diagnostics.error_causes import CHAIN_LENGTH_MAX
+from map_reduce.execution.diagnostics.error_text import exception_chain
+from map_reduce.pickling import PROCESS
+
+
+class Symptom(Enum):
+    """What an error says about the process in which it was raised."""
+
+    NONE = auto()
+
+    FAILED_QUERY = auto()
+    """Any other error of a database driver. It can have aborted a transaction."""
+
+    JUST_LOST = auto()
+    """The connection was lost during this call, so the call started with a usable one."""
+
+    AMBIGUOUS = auto()
+    """The connection was lost, either during this call or earlier."""
+
+    UNUSABLE = auto()
+    """The connection was already unusable. Any earlier failure can have left it that way."""
+
+    GPU = auto()
+    """A GPU error that persists for the rest of the process's life."""
+
+
+class Diagnosis(NamedTuple):
+    """An error's symptom. It is weak if a ``per_worker`` value is the only evidence for it."""
+
+    symptom: Symptom
+    is_weak: bool = False
+
+
+_PATTERNS = {
+    Symptom.UNUSABLE: (
+        r"transaction (is|was|has been) (aborted|rolled back)|aborted transaction"
+        r"|InFailedSqlTransaction|TransactionManagementError|PendingRollbackError"
+        r"|(connection|cursor) (is |already )+closed|the connection is lost"
+        r"|connection not available|closed (database|connection|cursor)"
+        r"|database has been invalidated|Bad file descriptor|no connection to the server"
+        r"|server has gone away|Communication link failure"
+        r"|DP[IY]-\d+: not connected|^InterfaceError\s*\Z"
+    ),
+    Symptom.GPU: (
+        r"(?<![a-z])(CUDA|HIP|cuDNN|NCCL)[ _]?(runtime )?error"
+        r"(?!.*(out.of.memory|alloc|invalid.(conf|arg|value)|not.supported|bad.param))"
+        r"|device-side assert\b|illegal memory access"
+    ),
+    Symptom.JUST_LOST: (
+        r"terminating connection|server terminated abnormally|SSL (SYSCALL|connection)"
+        r"|reset by peer|server during query|closed in the middle"
+    ),
+    Symptom.AMBIGUOUS: (
+        r"closed the connection|lost connection|^not connected|BrokenPipeError"
+        r"|connection (is |was |has been )?(closed|lost|dropped|broken|reset|not open)"
+    ),
+}
+
+_REMOTE_CLIENTS = (
+    r"(aiohttp|botocore|grpc|http|httpcore|httpx|pymongo|redis|requests|subprocess|urllib)\d?\b"
+)
+"""Packages whose errors concern another process, or that replace their lost connections."""
+
+_DRIVER_ERRORS = {
+    *("DatabaseError", "InterfaceError", "InternalError", "OperationalError", "ProgrammingError"),
+    *("PostgresError", "SQLAlchemyError"),
+}
+"""The exception classes of the DB-API, and the base classes of asyncpg and SQLAlchemy."""
+
+_DATA_ERRORS = {"AssertionError", "DataError", "IntegrityError", "LookupError", "ValueError"}
+"""Base classes of errors that often quote the record, which can contain any text."""
+
+_DATA_SQLSTATES = ("22", "23")
+
+_GPU_LIBRARIES = (
+    *("torch", "tensorflow", "jax", "paddle", "mxnet", "onnxruntime", "tensorrt", "ctranslate2"),
+    *("cupy", "cuda", "numba.cuda", "pycuda", "rmm", "warp", "taichi", "faiss", "llama_cpp"),
+)
+
+
+def find_declaration(error: BaseException | None) -> WorkerBrokenError | None:
+    """Return the ``WorkerBrokenError`` in an exception's chain, if there is one."""
+    declarations = (link for link in exception_chain(error) if isinstance(link, WorkerBrokenError))
+    return next(declarations, None)
+
+
+def diagnose(error: BaseException | None) -> Diagnosis:
+    """Return the symptom of the earliest recognized error in an exception's chain."""
+    related = [*_iter_related_errors(error)]
+    if any(map(_is_remote, related)):
+        return Diagnosis(Symptom.NONE)
+    has_driver = any(map(_is_from_driver, related))
+    for link in _iter_original_errors(error):
+        symptom = _match(link)
+        if symptom is Symptom.NONE:
+            continue
+        if symptom is Symptom.GPU:
+            is_strong = any(name in sys.modules for name in _GPU_LIBRARIES)
+            is_plausible = isinstance(link, RuntimeError)
+        else:
+            # Without a per_worker value, a connection rarely outlives its call.
+            needs_value = symptom is Symptom.AMBIGUOUS or isinstance(link, OSError)
+            is_strong = has_driver and (PROCESS.holds_values or not needs_value)
+            is_plausible = True
+        if is_strong or (is_plausible and PROCESS.holds_values):
+            return Diagnosis(symptom, is_weak=not is_strong)
+    return Diagnosis(Symptom.FAILED_QUERY if has_driver else Symptom.NONE)
+
+
+def _iter_related_errors(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error's whole chain, including the errors that ``raise … from None`` hides."""
+    for _ in range(CHAIN_LENGTH_MAX):
+        if error is None:
+            return
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _iter_original_errors(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield the errors of a chain whose text can describe this process, earliest first."""
+    is_known = False
+    for link in reversed([*exception_chain(error)]):
+        is_from_driver = _is_from_driver(link)
+        is_about_data = _has_base(link, _DATA_ERRORS)
+        # The wrapper of a known error only adds context, which often includes the record.
+        is_wrapper = is_known and link.__cause__ is not None and not is_from_driver
+        is_known = is_from_driver or is_about_data or is_wrapper
+        if not (is_about_data or is_wrapper):
+            yield link
+
+
+def _match(error: BaseException) -> Symptom:
+    parts = [type(error).__name__]
+    for argument in error.args:
+        # pg8000 passes the fields of the server's message in a dict. "C" is the SQLSTATE.
+        if type(argument) is not dict:
+            parts.append(argument)
+        elif not str(argument.get("C")).startswith(_DATA_SQLSTATES):
+            parts += argument.values()
+    text = "\n".join(part for part in parts if type(part) is str)
+    for symptom, pattern in _PATTERNS.items():
+        if re.search(pattern, text, re.IGNORECASE | re.MULTILINE):
+            return symptom
+    return Symptom.NONE
+
+
+def _has_base(error: BaseException, names: set[str]) -> bool:
+    return any(base.__name__ in names for base in type(error).__mro__)
+
+
+def _is_from_driver(error: BaseException) -> bool:
+    module = sys.modules.get(str(type(error).__module__))
+    return _has_base(error, _DRIVER_ERRORS) or "apilevel" in getattr(module, "__dict__", ())
+
+
+def _is_remote(error: BaseException) -> bool:
+    """Return whether an error comes from an HTTP client, or from a similar one."""
+    # Imported lazily, because that module imports ``email``.
+    from map_reduce.util.retry_after import read_http_status
+
+    modules = [base.__module__ for base in type(error).__mro__]
+    # A client can also let a socket's built-in error escape.
+    modules += (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
+    if any(re.match(_REMOTE_CLIENTS, str(module)) for module in modules):
+        return True
+    try:
+        return read_http_status(error) is not None
+    except Exception:  # noqa: BLE001  a property of the user's class can raise anything
+        return False

@@ -1,0 +1,33 @@
+"""The part of the retry policy that chooses a task's worker process after one has broken.
+
+``execution/diagnostics/worker_health.py`` describes when a worker hands records over. Other workers
+have often lost their connections at the same moment, so these records get a process that is new.
+
+None of this state is stored. After a takeover, a record can therefore get more calls.
+"""
+
+from __future__ import annotations
+
+from map_reduce.messages.tally import Handover
+from map_reduce.messages.work import Rest, WorkerChoice
+from map_reduce.scheduling.jobs.tasks import Task
+
+REPLACED_WORKERS_MAX = 1000
+"""Number of a task's attempts that can replace a worker without counting as failures.
+
+Beyond it, each error counts against its record. The limit is high, because an outage of a database
+can break all workers of a cluster at the same time.
+"""
+
+
+def choose_worker(task: Task) -> WorkerChoice:
+    """Return the kind of process in which a task's next attempt runs."""
+    if task.replaced_workers >= REPLACED_WORKERS_MAX:
+        return WorkerChoice.FINAL
+    return WorkerChoice.NEW if task.list_handovers() else WorkerChoice.ANY
+
+
+def record_release(task: Task, rest: Rest) -> None:
+    """Record why an attempt has released records. Call this before the task is divided."""
+    if rest.is_handover:
+        task.hand_over(Handover(rest.first, is_declared=True))

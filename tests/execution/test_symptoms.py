@@ -1,0 +1,130 @@
+"""Which errors show that a worker process can no longer work."""
+
+import sqlite3
+import subprocess
+import sys
+from http.client import HTTPConnection, RemoteDisconnected
+from itertools import pairwise
+from types import SimpleNamespace
+
+import pytest
+
+from map_reduce.execution.diagnostics import symptoms
+from map_reduce.execution.diagnostics.symptoms import Diagnosis, Symptom, diagnose
+from map_reduce.pickling import PROCESS
+
+CUDA = "CUDA error: an illegal memory access was encountered"
+ABORTED = "current transaction is aborted, commands ignored until end of transaction block"
+CLOSED = "the connection is closed"
+
+
+class ServiceError(Exception):
+    pass
+
+
+class DatabaseError(Exception):
+    pass
+
+
+def chain(*errors, attribute="__cause__"):
+    for outer, inner in pairwise(errors):
+        setattr(outer, attribute, inner)
+    return errors[0]
+
+
+@pytest.fixture(autouse=True)
+def _without_gpu_libraries(monkeypatch):
+    monkeypatch.setattr(symptoms, "_GPU_LIBRARIES", ["pycuda"])
+
+
+@pytest.fixture
+def holds_values(monkeypatch):
+    monkeypatch.setattr(PROCESS, "holds_values", True)
+
+
+@pytest.mark.usefixtures("holds_values", "gpu_library")
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (RuntimeError(CUDA), Symptom.GPU),
+        (RuntimeError("hipErrorIllegalAddress"), Symptom.GPU),
+        (sqlite3.OperationalError(2006, "MySQL server has gone away"), Symptom.UNUSABLE),
+        (sqlite3.InterfaceError(0, ""), Symptom.UNUSABLE),
+        (DatabaseError({"C": "25P02", "M": ABORTED}), Symptom.UNUSABLE),
+        (chain(ServiceError("row 7"), sqlite3.OperationalError(CLOSED)), Symptom.UNUSABLE),
+        (chain(RuntimeError(CUDA), KeyError("cache"), attribute="__context__"), Symptom.GPU),
+        (sqlite3.OperationalError("terminating connection"), Symptom.JUST_LOST),
+        (sqlite3.OperationalError("server closed the connection unexpectedly"), Symptom.AMBIGUOUS),
+        (sqlite3.InterfaceError("Error binding parameter 0"), Symptom.FAILED_QUERY),
+        (sqlite3.OperationalError("connection refused"), Symptom.FAILED_QUERY),
+        (sqlite3.IntegrityError("duplicate key 'connection lost'"), Symptom.FAILED_QUERY),
+        (type("UniqueViolation", (sqlite3.IntegrityError,), {})(CLOSED), Symptom.FAILED_QUERY),
+        (DatabaseError({"C": "23502", "D": f"Failing row ({CLOSED})"}), Symptom.FAILED_QUERY),
+        (chain(ServiceError(f"row {CLOSED}"), sqlite3.IntegrityError()), Symptom.FAILED_QUERY),
+        (chain(ServiceError(CLOSED), ServiceError(CLOSED), ValueError()), Symptom.NONE),
+        (type("MembershipError", (RuntimeError,), {})("no such member"), Symptom.NONE),
+        (RuntimeError("CUDA error: out of memory"), Symptom.NONE),
+        (RuntimeError("CUDA error: out of memory\nenable device-side assertions"), Symptom.NONE),
+        (RuntimeError("CUDA error: invalid configuration argument"), Symptom.NONE),
+        (RuntimeError("graph is not connected"), Symptom.NONE),
+        (RuntimeError("invalid transaction 17"), Symptom.NONE),
+        (AssertionError(CLOSED), Symptom.NONE),
+        (ValueError(CUDA), Symptom.NONE),
+        (FileNotFoundError(2, "No such file or directory", "connection closed"), Symptom.NONE),
+    ],
+)
+def test_error_has_symptom(error, expected):
+    assert diagnose(error).symptom is expected
+
+
+@pytest.mark.parametrize("text", [CUDA, ABORTED, CLOSED, "connection lost", "reset by peer"])
+def test_text_without_evidence_is_no_symptom(text):
+    assert diagnose(RuntimeError(text)) == Diagnosis(Symptom.NONE)
+
+
+def test_driver_is_strong_evidence_even_if_hidden():
+    error = chain(ServiceError(CLOSED), sqlite3.ProgrammingError(CLOSED), attribute="__context__")
+    error.__suppress_context__ = True
+    assert diagnose(error) == Diagnosis(Symptom.UNUSABLE, is_weak=False)
+
+
+@pytest.mark.usefixtures("gpu_library")
+def test_gpu_library_is_strong_evidence_only_for_gpu_errors():
+    assert diagnose(ServiceError(CUDA)) == Diagnosis(Symptom.GPU, is_weak=False)
+    assert diagnose(ServiceError(CLOSED)) == Diagnosis(Symptom.NONE)
+
+
+@pytest.mark.usefixtures("holds_values")
+def test_per_worker_value_is_weak_evidence():
+    assert diagnose(ServiceError(CLOSED)) == Diagnosis(Symptom.UNUSABLE, is_weak=True)
+    assert diagnose(RuntimeError(CUDA)) == Diagnosis(Symptom.GPU, is_weak=True)
+    assert diagnose(ServiceError(CUDA)) == Diagnosis(Symptom.NONE)
+
+
+def raise_from_socket():
+    def send(_):
+        raise BrokenPipeError(CLOSED)
+
+    connection = HTTPConnection("127.0.0.1")
+    connection.sock = SimpleNamespace(sendall=send)
+    with pytest.raises(BrokenPipeError) as raised:
+        connection.request("GET", "/")
+    return raised.value
+
+
+@pytest.mark.usefixtures("holds_values", "gpu_library")
+@pytest.mark.parametrize("attribute", ["__cause__", "__context__"])
+@pytest.mark.parametrize("depth", [0, 1, 10])
+@pytest.mark.parametrize(
+    "make_remote",
+    [
+        lambda: RemoteDisconnected("Remote end closed connection without response"),
+        lambda: type("ApiError", (Exception,), {"status_code": 500})(CUDA),
+        lambda: subprocess.CalledProcessError(1, [sys.executable], stderr=CUDA),
+        raise_from_socket,
+    ],
+)
+def test_remote_error_anywhere_in_chain_refutes_text(make_remote, depth, attribute):
+    wrappers = [sqlite3.OperationalError(f"{CLOSED}; {CUDA}") for _ in range(depth)]
+    error = chain(*wrappers, make_remote(), attribute=attribute)
+    assert diagnose(error) == Diagnosis(Symptom.NONE)

@@ -1,0 +1,320 @@
+"""``WorkerBrokenError`` and ``retry`` move a record's next call to a new worker."""
+
+import os
+import sqlite3
+import threading
+from collections import Counter
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+from waiting import eventually, take_time
+
+from map_reduce import Options, Pool, Retry, ServerInterface, counter, per_worker
+from map_reduce.errors import MapError, WorkerBrokenError
+
+pytestmark = [
+    pytest.mark.long,
+    # The cached tests share a server, and their functions have one name.
+    pytest.mark.filterwarnings("ignore:.*starts over"),
+]
+
+NUMBERS = range(60)
+SKIP = Options(on_bad_record="skip:5")
+RETRY = Retry(attempts=2, backoff_s=0.001)
+
+
+@per_worker
+def device():
+    return {}
+
+
+def log_call(log, number):
+    with log.open("a") as file:
+        file.write(f"{number} {os.getpid()}\n")
+
+
+def read_calls(log):
+    return [tuple(map(int, line.split())) for line in log.read_text().splitlines()]
+
+
+def count_calls(log):
+    return Counter(number for number, _ in read_calls(log))
+
+
+def make_function(log, name="", *, once=(), always=()):
+    """Return a function that breaks its worker at some numbers, and logs its calls."""
+
+    def function(number):
+        # Only a call that was already in flight can run in a worker that is declared broken.
+        assert "concurrent" in name or not device()
+        log_call(log, number)
+        if number in always or (number in once and count_calls(log)[number] == 1):
+            device()["is_lost"] = True
+            raise WorkerBrokenError("the device is lost") from OSError("no response")
+        return number
+
+    return function
+
+
+def run_loop(server, function, options=None, **limits):
+    return [*server.map(function, NUMBERS, options=options, **limits)]
+
+
+def run_step(server, function, options=None, **limits):
+    return server.read(NUMBERS, options=options).map(function, **limits).collect()
+
+
+def run_chain(server, function, options=None):
+    numbers = server.read(NUMBERS, options=options).filter(lambda _: True)
+    return numbers.flat_map(lambda number: [function(number)]).map(int).sort().collect()
+
+
+def run_batches(server, function, options=None, **limits):
+    numbers = server.read(NUMBERS, options=options)
+    return numbers.map_batches(lambda batch: [*map(function, batch)], 8, **limits).collect()
+
+
+def run_after_flat_map(server, function, options=None):
+    tens = server.read(NUMBERS[::10], options=options)
+    return tens.flat_map(lambda first: range(first, first + 10)).map(function).collect()
+
+
+def run_job(server, function, options=None):
+    job = server.startup(NUMBERS, lambda _, n: [(function(n), 1)], lambda *_: 1, options=options)
+    return sorted(job.result())
+
+
+def run_reduce(server, function, options=None):
+    pairs = server.read(NUMBERS, options=options).map(lambda number: (number, 1))
+    return sorted(dict(pairs.reduce_by_key(lambda key, _: function(key)).collect()))
+
+
+RUNS_THAT_KEEP_RESULTS = {
+    "loop": run_loop,
+    "step": run_step,
+    "chain": run_chain,
+    "retried loop": partial(run_loop, retry=RETRY),
+    "retried step": partial(run_step, retry=RETRY),
+    "concurrent loop": partial(run_loop, concurrency=8),
+    "concurrent step": partial(run_step, concurrency=8),
+}
+RUNS = {
+    **RUNS_THAT_KEEP_RESULTS,
+    "batches": run_batches,
+    "concurrent batches": partial(run_batches, per_item=True, concurrency=4),
+    "job": run_job,
+    "reduce": run_reduce,
+}
+OPTIONS = {
+    "plain": None,
+    "skipping": SKIP,
+    "cached": Options(cache=True),
+    "cached skipping": Options(cache=True, on_bad_record="skip:5"),
+}
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("name", RUNS)
+def test_record_that_breaks_one_worker_succeeds_in_new_one(server, name, options, tmp_path):
+    log = tmp_path / "log"
+    once = (0, 37, 59)
+    assert RUNS[name](server, make_function(log, name, once=once), OPTIONS[options]) == [*NUMBERS]
+    if name in RUNS_THAT_KEEP_RESULTS:
+        assert count_calls(log) == Counter([*NUMBERS, *once])
+
+
+@pytest.mark.parametrize("options", ["plain", "skipping"])
+def test_record_with_several_items_is_repeated_without_duplicates(server, options, tmp_path):
+    function = make_function(tmp_path / "log", once=[37])
+    assert run_after_flat_map(server, function, OPTIONS[options]) == [*NUMBERS]
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_record_that_breaks_new_worker_too_fails_run(server, name, tmp_path):
+    log = tmp_path / "log"
+    with pytest.raises(WorkerBrokenError, match="the device is lost"):
+        RUNS[name](server, make_function(log, name, always=[37]))
+    assert count_calls(log)[37] == 2
+
+
+@pytest.mark.parametrize("options", ["skipping", "cached skipping"])
+@pytest.mark.parametrize("name", RUNS)
+def test_record_that_breaks_new_worker_too_is_skipped(server, name, options, tmp_path):
+    log = tmp_path / "log"
+    bad = (0, 20, 21, 58)
+    with pytest.warns(UserWarning, match=r"\b4 "):
+        results = RUNS[name](server, make_function(log, name, always=bad), OPTIONS[options])
+    assert results == [number for number in NUMBERS if number not in bad]
+    if name in RUNS_THAT_KEEP_RESULTS:
+        assert count_calls(log) == Counter([*NUMBERS, *bad])
+
+
+@pytest.mark.parametrize("name", [*RUNS_THAT_KEEP_RESULTS, "job"])
+def test_workers_that_wear_out_are_replaced_repeatedly(server, name):
+    def function(number):
+        state = device()
+        state["calls"] = state.get("calls", 0) + 1
+        if state["calls"] > 12:
+            raise WorkerBrokenError("the session has expired")
+        return number
+
+    assert RUNS[name](server, function) == [*NUMBERS]
+
+
+@pytest.mark.parametrize("options", ["plain", "skipping"])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_second_call_runs_in_process_without_earlier_calls(server, run, options, tmp_path):
+    log = tmp_path / "log"
+    run(server, make_function(log, once=[37]), OPTIONS[options])
+    calls = read_calls(log)
+    [_, second] = [call for call in calls if call[0] == 37]
+    assert next(call for call in calls if call[1] == second[1]) == second
+
+
+@pytest.mark.parametrize("options", ["plain", "skipping"])
+@pytest.mark.parametrize("batch_size", [1, 8])
+def test_handover_counts_each_record_once(server, batch_size, options, tmp_path):
+    function = make_function(tmp_path / "log", once=[37, 59])
+
+    def count(number):
+        counter("calls").add()
+        return function(number)
+
+    numbers = server.read(NUMBERS, options=OPTIONS[options])
+    if batch_size == 1:
+        run = numbers.map(count).start()
+    else:
+        run = numbers.map_batches(lambda batch: [*map(count, batch)], batch_size).start()
+    assert run.count() == len(NUMBERS)
+    assert run.counters == {"calls": len(NUMBERS)}
+
+
+def test_executor_repeats_call_once_and_delivers_second_error(server, tmp_path):
+    log = tmp_path / "log"
+    function = make_function(log, once=[0, 37], always=[20, 21])
+    with server.executor() as executor:
+        futures = [executor.submit(function, number) for number in NUMBERS]
+        errors = {n: future.exception() for n, future in enumerate(futures) if future.exception()}
+    assert {number: type(error) for number, error in errors.items()} == {
+        20: WorkerBrokenError,
+        21: WorkerBrokenError,
+    }
+    assert count_calls(log) == Counter([*NUMBERS, 0, 37, 20, 21])
+
+
+def test_pool_replaces_worker_and_runs_its_initializer(tmp_path):
+    log = tmp_path / "log"
+    with Pool(1, initializer=log_call, initargs=(tmp_path / "set-ups", 0)) as pool:
+        assert pool.map(make_function(log, once=[37]), NUMBERS, chunksize=1) == [*NUMBERS]
+    assert count_calls(log) == Counter([*NUMBERS, 37])
+    assert count_calls(tmp_path / "set-ups") == {0: 2}
+
+
+def test_inline_run_treats_error_like_any_other(tmp_path):
+    log = tmp_path / "log"
+    with ServerInterface("inline") as server, pytest.raises(WorkerBrokenError) as raised:
+        run_loop(server, make_function(log, once=[37]))
+    assert isinstance(raised.value, MapError)
+    assert count_calls(log)[37] == 1
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_calls_in_flight_finish_before_their_worker_is_replaced(run, tmp_path):
+    log = tmp_path / "log"
+    function = make_function(log, "concurrent", once=[5])
+    started = tmp_path / "started"
+
+    def call(number):
+        if number == 5:
+            eventually(started.exists)
+        result = function(number)
+        if number == 6:
+            started.touch()
+            take_time(3)
+        return result
+
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        assert run(server, call, concurrency=4) == [*NUMBERS]
+    assert count_calls(log) == Counter([*NUMBERS, 5])
+
+
+@per_worker
+def database():
+    return sqlite3.connect(":memory:", check_same_thread=False), threading.Lock()
+
+
+def make_query(log, closes_at):
+    def query(number):
+        connection, lock = database()
+        with lock:
+            log_call(log, number)
+            if closes_at(number, count_calls(log)[number]):
+                connection.close()
+            return connection.execute("select ?", (number,)).fetchone()[0]
+
+    return query
+
+
+@pytest.mark.parametrize("options", ["plain", "skipping"])
+@pytest.mark.parametrize("concurrency", [None, 8])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_retry_after_lost_connection_runs_in_new_worker(
+    server, run, concurrency, options, tmp_path
+):
+    log = tmp_path / "log"
+    query = make_query(log, lambda number, calls: (number, calls) == (37, 1))
+    results = run(server, query, OPTIONS[options], retry=RETRY, concurrency=concurrency)
+    assert results == [*NUMBERS]
+    assert count_calls(log)[37] == 2
+    assert max(count_calls(log).values()) == 2
+
+
+@pytest.mark.parametrize("options", ["plain", "skipping"])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_new_workers_add_no_calls_to_those_of_retry(server, run, options, tmp_path):
+    log = tmp_path / "log"
+    query = make_query(log, lambda number, _: number == 37)
+    expected = (
+        pytest.warns(UserWarning, match="closed")
+        if OPTIONS[options]
+        else pytest.raises(sqlite3.Error)
+    )
+    with expected:
+        run(server, query, OPTIONS[options], retry=Retry(attempts=3, backoff_s=0.001))
+    processes = [pid for number, pid in read_calls(log) if number == 37]
+    assert len(processes) == len(set(processes)) == 3
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_retry_covers_set_up_while_database_restarts(run, tmp_path):
+    log = tmp_path / "log"
+
+    @per_worker
+    def connection():
+        log_call(log, -1)
+        if count_calls(log)[-1] in (2, 3, 4, 5):
+            raise sqlite3.OperationalError("the database system is starting up")
+        return sqlite3.connect(":memory:")
+
+    def query(number):
+        connection()
+        if number == 37 and count_calls(log)[-1] == 1:
+            connection().close()
+        return connection().execute("select ?", (number,)).fetchone()[0]
+
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        assert run(server, query, retry=Retry(attempts=8, backoff_s=0.001)) == [*NUMBERS]
+
+
+@pytest.mark.slow
+@pytest.mark.posix
+@pytest.mark.parametrize("options", ["plain", "skipping"])
+@pytest.mark.parametrize("name", RUNS)
+def test_ring_hands_records_over(local_cluster, name, options, tmp_path):
+    always = [20] if OPTIONS[options] else []
+    function = make_function(tmp_path / "log", name, once=[0, 37], always=always)
+    skips = pytest.warns(UserWarning, match=r"\b1 ") if always else nullcontext()
+    with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server, skips:
+        results = RUNS[name](server, function, OPTIONS[options])
+    assert results == [number for number in NUMBERS if number not in always]
