@@ -419,8 +419,8 @@ def _read_proportional_memory(pid: int) -> int:
 class CgroupMemory:
     """Measures the free memory under this process's cgroup limits.
 
-    The page cache counts as free, because the kernel reclaims it on demand. So does any swap space
-    that the cgroup can use.
+    The page cache and the kernel's caches of file names and inodes count as free, because the
+    kernel reclaims them on demand. So does any swap space that the cgroup can use.
     """
 
     def __init__(self, groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> None:
@@ -482,7 +482,7 @@ class _CgroupV2:
 
     limit = "memory.max"
     used = "memory.current"
-    file_cache = "active_file ", "inactive_file "
+    caches: tuple[str, ...] = "active_file ", "inactive_file ", "slab_reclaimable "
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -495,12 +495,12 @@ class _CgroupV2:
         return [int(line) for line in (self._folder / "cgroup.procs").read_text().splitlines()]
 
     def left(self, limit: float) -> float:
-        statistics = (self._folder / "memory.stat").read_text().splitlines()
-        file_cache = sum(
-            int(line.split()[1]) for line in statistics if line.startswith(self.file_cache)
-        )
-        left = limit - self.number(self.used, 0) + file_cache
+        left = limit - self.number(self.used, 0) + self.reclaimable_bytes()
         return left + min(_free_swap(), max(0, self.free_swap_bytes(limit)))
+
+    def reclaimable_bytes(self) -> float:
+        statistics = (self._folder / "memory.stat").read_text().splitlines()
+        return sum(int(line.split()[1]) for line in statistics if line.startswith(self.caches))
 
     def free_swap_bytes(self, limit: float) -> float:
         return self.number("memory.swap.max") - self.number("memory.swap.current", 0)
@@ -511,7 +511,12 @@ class _CgroupV1(_CgroupV2):
 
     limit = "memory.limit_in_bytes"
     used = "memory.usage_in_bytes"
-    file_cache = "total_active_file ", "total_inactive_file "
+    caches = "total_active_file ", "total_inactive_file "
+
+    def reclaimable_bytes(self) -> float:
+        # Version 1 does not report which kernel memory is reclaimable. If much of it is not, the
+        # kernel kills a process before the OOM guard does.
+        return super().reclaimable_bytes() + self.number("memory.kmem.usage_in_bytes", 0)
 
     def free_swap_bytes(self, limit: float) -> float:
         both = self.number("memory.memsw.limit_in_bytes")

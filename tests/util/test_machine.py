@@ -118,6 +118,30 @@ def test_cgroup_v1_headroom_includes_page_cache_and_swap(
         assert room.measure_headroom() == MemoryHeadroom(left_mb * MIB, 64 * MIB)
 
 
+@pytest.mark.parametrize("version", [1, 2])
+def test_reclaimable_kernel_memory_counts_as_free(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    if version == 1:
+        groups.cgroup_file.write_text("4:memory:/\n")
+        groups.write("memory/memory.limit_in_bytes", 64 * MIB)
+        groups.write("memory/memory.usage_in_bytes", 63 * MIB)
+        groups.write("memory/memory.kmem.usage_in_bytes", 40 * MIB)
+        groups.write("memory/memory.stat", f"total_inactive_file {MIB}")
+    else:
+        groups.cgroup_file.write_text("0::/\n")
+        groups.write("cgroup.controllers", "memory")
+        groups.write("memory.max", 64 * MIB)
+        groups.write("memory.current", 63 * MIB)
+        slabs = f"slab_reclaimable {40 * MIB}\nslab_unreclaimable {5 * MIB}\nslab {45 * MIB}"
+        groups.write("memory.stat", f"inactive_file {MIB}\n{slabs}")
+    monkeypatch.setattr(machine, "MEMINFO", groups.folder / "meminfo")
+    groups.write("meminfo", "SwapFree: 0 kB")
+    room = CgroupMemory(groups.folder, groups.cgroup_file)
+    assert room.measure_headroom() == MemoryHeadroom(42 * MIB, 64 * MIB)
+    assert not machine.is_memory_tight(room)
+
+
 def test_cgroup_without_usage_statistics_is_not_monitored(groups: Groups) -> None:
     groups.cgroup_file.write_text("0::/pod\n")
     groups.write("cgroup.controllers", "memory")
