@@ -608,13 +608,10 @@ class Cause(Enum):
     """``checks_files`` found files missing on the node, so no record was read."""
 
     CROWDED = "crowded"
-    """The worker was killed for an unknown reason, while other workers held significant memory."""
+    """A process was killed while other workers held memory that it could have used."""
 
     MEMORY_PRESSURE = "memory pressure"
-    """Like ``CROWDED``, but the node assumes that memory ran out, and now runs fewer workers."""
-
-    LEAK = "leak"
-    """The worker was killed after its keys had retained significant memory."""
+    """Like ``CROWDED``, and the run's own workers do not fit together, so the run warns."""
 
     DISCONNECTED = "disconnected"
     """A ``HoldVerdict`` has moved records whose calls cannot connect from this node."""
@@ -649,6 +646,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         calls_started: the number of calls with call limits that the attempt started, if known.
         cause: the circumstance that can excuse the failure.
         records_max: if many records together filled the worker's memory, the number that fit.
+        leaked_bytes: if the worker was killed after a leak, the memory that its keys had retained.
+            Dividing the task helps then, even if the worker was also crowded.
         disconnected: the numbers in their split of records that failed with connection errors.
         handovers: the records whose next calls need a new worker.
     """
@@ -664,6 +663,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     calls_started: Count | None = None
     cause: Cause = Cause.TASK
     records_max: Count = 0
+    leaked_bytes: Count = 0
     disconnected: tuple[int, ...] = ()
     handovers: tuple[Handover, ...] = ()
 

@@ -1013,7 +1013,8 @@ class JobScheduler:
         self._progress.attempts_failed += 1
         if outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
-        elif outcome.cause is Cause.LEAK and self._divide_after_leak(task):
+        elif outcome.leaked_bytes and self._divide_after_leak(task):
+            self.retry_policy.warn_if_crowded(attempt.node, outcome)
             self._stop_attempts(task)
             self._requeue(task)
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:

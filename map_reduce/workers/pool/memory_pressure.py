@@ -21,7 +21,6 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from map_reduce.messages import Failed
-from map_reduce.messages.work import Cause
 from map_reduce.workers.interface import Assignment
 
 HOLD_S_MIN = 15.0
@@ -75,9 +74,7 @@ def blame_leak(failed: Failed, leaked_bytes: int, used_bytes: int, limit_bytes: 
         failed = replace(failed, failure=failure, suspect=replace(failed.suspect, position=-1))
     elif leaked_bytes <= SMALL_WORKER_BYTES:
         return failed
-    # A crowded task first gets more room. If it is killed again, it is divided.
-    cause = failed.cause if failed.cause.is_crowding else Cause.LEAK
-    return replace(failed, cause=cause, records_max=0)
+    return replace(failed, leaked_bytes=leaked_bytes, records_max=0)
 
 
 class MemoryPressure:

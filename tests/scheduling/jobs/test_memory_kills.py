@@ -69,8 +69,9 @@ def start_skipping_job(splits):
     return cluster
 
 
-def kill_at_key(cluster, leaked_mb):
+def kill_at_key(cluster, leaked_mb, cause=Cause.TASK):
     killed = failed_at("reduce", 3, "WorkerDiedError", kind="WorkerDiedError")
+    killed = replace(killed, cause=cause)
     outcome = blame_leak(killed, leaked_mb << 20, 950 << 20, 1 << 30)
     cluster.feed(cluster.end(*cluster.running()[0], outcome))
     cluster.take_all()
@@ -88,6 +89,18 @@ def test_leaking_reduce_is_divided_with_same_result(splits, takeover):
     cluster.writes_at_once = True
     if takeover != "none":
         cluster.take_over()
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_crowded_leak_is_divided_at_once_and_never_fails_job():
+    cluster = start_skipping_job(3)
+    ledger = cluster.scheduler.ledger
+    before = len(ledger.finals)
+    kill_at_key(cluster, 900, Cause.MEMORY_PRESSURE)
+    assert len(ledger.finals) > before
+    for _ in range(CROWDED_KILLS_MAX):
+        kill_at_key(cluster, 900, Cause.MEMORY_PRESSURE)
     cluster.settle()
     cluster.check_result()
 
