@@ -16,17 +16,18 @@ EXIT_START_FAILED = 115
 
 
 def describe_oom_kill(used_mb: int, limit_mb: int) -> str:
-    """Explain why the OOM guard killed a worker, and how to prevent that."""
+    """Explain why the OOM guard killed a worker, and how to prevent that.
+
+    Fewer workers would not help, because the node has tried that before a run fails.
+    """
     if hint := hints.more_memory_hint():
         return (
             f"it used {used_mb} MiB, more than the others, when the {limit_mb} MiB that this node "
-            f"and its workers share were nearly full; {hint}, or run fewer workers at once with "
-            "Options(workers_per_node=…)"
+            f"and its workers share were nearly full; {hint}"
         )
     return (
         f"it used {used_mb} MiB, more than the others, when the {limit_mb} MiB that this node's "
-        "container or service can use were nearly full. Raise that limit, or give the node fewer "
-        "worker processes (MR_SLOTS)"
+        "container or service can use were nearly full. Raise that limit"
     )
 
 

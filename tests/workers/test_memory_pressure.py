@@ -8,9 +8,16 @@ from map_reduce.messages import AttemptId, Functions, MapWork, StartAttempt, Tas
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import InlineItems
+from map_reduce.messages.work import Cause, Failed, Failure
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.fair_queue import FairQueue
-from map_reduce.workers.pool.memory_pressure import HOLD_S_MIN, count_records_that_fit, is_crowded
+from map_reduce.workers.pool.kills import charge_kill
+from map_reduce.workers.pool.memory_pressure import (
+    HOLD_S_MIN,
+    Kill,
+    count_records_that_fit,
+    is_crowded,
+)
 
 SLOTS = 8
 _numbers = count()
@@ -108,18 +115,116 @@ def test_traced_retry_runs_alone_in_new_worker(node):
     assert node.fill() == SLOTS - 1
 
 
-def test_traced_retry_holds_back_jobs_that_crowded_it(node):
+def test_limit_never_falls_to_zero(node):
+    node.kill(SLOTS + 1)
+    assert node.fill() == 1
+
+
+def test_traced_retry_never_holds_back_another_job(node):
     node.kill()
     for _ in range(100):
         node.queue.put(make_task("other"))
     node.fill()
     node.running.reverse()
     node.kill()
-    retry = make_task(is_traced=True)
-    node.queue.put(retry)
+    node.queue.put(make_task(is_traced=True))
     for _ in range(SLOTS):
         node.finish()
-    assert node.running == [retry]
+        assert len(node.running) == SLOTS
+
+
+class SharedNode:
+    """A node of 800 MiB in virtual time, on which one task of a job is killed repeatedly."""
+
+    def __init__(self):
+        self.now_s = 0.0
+        self.queue = FairQueue(lambda: self.now_s, slots=SLOTS)
+
+    def kill(self, killed_mb, siblings_mb=(), rivals_mb=(), *, is_traced=False, job="job"):
+        task = make_task(job, is_traced=is_traced)
+        self.queue.mark_running(task)
+        rivals = {"other" if job == "job" else "job": [size << 20 for size in rivals_mb]}
+        siblings = [size << 20 for size in siblings_mb]
+        kill = Kill(killed_mb << 20, siblings, rivals, 800 << 20, is_certain=True)
+        failed = charge_kill(self.queue, task, Failed(Failure("", "killed"), True), kill)
+        self.queue.end(task)
+        return failed
+
+    def measure_wait_s(self, job="job"):
+        """Queue a traced retry, and return the time until it starts."""
+        began_s = self.now_s
+        self.queue.put(make_task(job, is_traced=True))
+        while (retry := self.queue.take()) is None:
+            self.now_s += 1
+        self.queue.end(retry)
+        return self.now_s - began_s
+
+
+@pytest.mark.parametrize(
+    ("killed_mb", "siblings_mb", "rivals_mb", "cause"),
+    [
+        (200, [200, 200], [], Cause.MEMORY_PRESSURE),
+        (200, [200], [200], Cause.MEMORY_PRESSURE),
+        (600, [100], [], Cause.CROWDED),
+        (350, [], [350], Cause.CROWDED),
+        (150, [], [70] * 8, Cause.CROWDED),
+        (0, [], [400], Cause.CROWDED),
+        (300, [], [90] * 4, Cause.TASK),
+        (707, [], [90], Cause.TASK),
+        (0, [], [90], Cause.TASK),
+    ],
+)
+def test_kill_is_charged_by_sizes_of_workers(killed_mb, siblings_mb, rivals_mb, cause):
+    assert SharedNode().kill(killed_mb, siblings_mb, rivals_mb).cause is cause
+
+
+def test_oversized_call_counts_once_it_has_waited_for_small_sibling():
+    node = SharedNode()
+    node.kill(707, [90])
+    assert node.kill(707, [90], is_traced=True).cause is Cause.TASK
+
+
+def test_oversized_call_waits_once_for_smaller_job_and_names_it():
+    node = SharedNode()
+    node.kill(300, rivals_mb=[90] * 4)
+    assert node.measure_wait_s() == HOLD_S_MIN
+    failed = node.kill(300, rivals_mb=[90] * 4, is_traced=True)
+    assert node.measure_wait_s() == 0
+    assert "other jobs held 360 MiB" in failed.failure.message
+    assert not node.queue.list_idle_rivals(make_task().job)
+
+
+def test_wait_for_competing_job_doubles_and_ends_with_that_job():
+    node = SharedNode()
+    for factor in (1, 2, 4):
+        node.kill(350, rivals_mb=[350], is_traced=True)
+        assert node.measure_wait_s() == factor * HOLD_S_MIN
+    node.kill(350, rivals_mb=[350], is_traced=True)
+    assert node.queue.list_idle_rivals(make_task().job) == {"other"}
+    node.queue.end_job("other")
+    assert node.measure_wait_s() == 0
+
+
+def test_jobs_that_kill_each_other_compete_and_only_one_waits():
+    node = SharedNode()
+    node.kill(550, rivals_mb=[150])
+    assert node.kill(550, rivals_mb=[150], job="other").cause is Cause.CROWDED
+    assert node.measure_wait_s("job") == 0
+    assert node.measure_wait_s("other") == HOLD_S_MIN
+
+
+def test_job_that_waits_for_memory_takes_no_slots_from_its_rival():
+    node = SharedNode()
+    node.kill(350, rivals_mb=[350])
+    for _ in range(SLOTS):
+        node.queue.put(make_task(is_traced=True))
+        node.queue.put(make_task("other"))
+    running = [*iter(node.queue.take, None)]
+    for _ in range(5):
+        node.now_s += 1
+        assert not node.queue.rebalance()
+    assert len(running) == SLOTS
+    assert not node.queue.are_other_jobs_waiting(running[0].job)
 
 
 def test_traced_retry_stops_waiting_for_blocked_tasks(node):

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from map_reduce.workers.interface import Assignment, JobKey
@@ -110,11 +110,11 @@ class FairQueue:
         return any(task.is_preempted for share in preempted_jobs for task in share.running)
 
     def are_other_jobs_waiting(self, job: JobKey) -> bool:
-        """Return whether another job that is below its worker limit has queued tasks."""
+        """Return whether another job that is below its limits has queued tasks."""
         return any(
             share.waiting and not 0 < other.workers_max <= len(share.running)
             for other, share in self._shares.items()
-            if other != job.whole
+            if other != job.whole and not self._awaits_memory(other)
         )
 
     def rebalance(self) -> list[Assignment]:
@@ -122,6 +122,9 @@ class FairQueue:
         self._forget_idle()
         now_s = self._now_s()
         shares = [*self._shares.values()]
+        # Other jobs must not give up slots for tasks that wait for memory.
+        for share in shares:
+            share.usable_slots = max(len(share.running), self._get_memory_limit(share))
         divide_slots(shares, self._slots, self._gpus, now_s)
         clamp_used_time_lag(shares, now_s)
         self._enforces_shares = (
@@ -148,7 +151,12 @@ class FairQueue:
     def record_kill(
         self, task: Assignment, *, by_guard: bool, was_crowded: bool, is_severe: bool
     ) -> None:
-        """Record that a running task's worker was killed (see ``memory_pressure.py``)."""
+        """Record that a running task's worker was killed (see ``memory_pressure.py``).
+
+        Args:
+            is_severe: whether the other workers hold a large part of the node's memory, so that it
+                is worth waiting for long tasks.
+        """
         # Imported lazily, because few workers are killed.
         from map_reduce.workers.pool.memory_pressure import MemoryPressure
 
@@ -156,10 +164,30 @@ class FairQueue:
         pressure = self._pressures.setdefault(task.job.job_id, MemoryPressure())
         pressure.is_confirmed = is_confirmed
         if is_confirmed and was_crowded:
-            running = dict(
-                item for share in self._shares.values() for item in share.running.items()
-            )
-            pressure.lower(task, running, self._now_s(), is_severe)
+            now_s = self._now_s()
+            running = self._shares[task.job.whole].running
+            # A call stream's age says nothing about the length of its calls, unless it is traced.
+            starts_s = (running[one] for one in running if one.calls is None or one.order.careful)
+            run_s = now_s - min(starts_s, default=now_s) if is_severe else 0.0
+            pressure.lower(len(running) - 1, now_s, run_s)
+
+    def await_rivals(self, job: JobKey, rivals: Collection[str], *, compete: bool) -> None:
+        """Make a job's traced attempts wait for other jobs. Call after :meth:`record_kill`."""
+        self._pressures[job.job_id].await_rivals(rivals, self._now_s(), compete=compete)
+        # Two jobs must not wait for each other.
+        for rival in self._pressures.keys() & rivals:
+            self._pressures[rival].rivals.discard(job.job_id)
+
+    def list_idle_rivals(self, job: JobKey) -> set[str]:
+        """Return the ids of the jobs that compete with a job for memory, but have no tasks."""
+        pressure = self._pressures.get(job.job_id)
+        if pressure is None or not pressure.rivals_compete:
+            return set()
+        return pressure.rivals - {other.job_id for other in self._shares}
+
+    def has_lost_worker(self, job_id: str) -> bool:
+        """Return whether any of the job's workers was killed."""
+        return job_id in self._pressures
 
     def is_short_of_memory(self, job: JobKey) -> bool:
         """Return whether the job's workers appear to have been killed for lack of memory."""
@@ -174,22 +202,21 @@ class FairQueue:
         return not self.is_short_of_memory(job) and self.has_capacity(job)
 
     def _awaits_memory(self, job: JobKey) -> bool:
-        """Return whether the job is at its lowered limit, or a task has to run alone."""
-        if not self._pressures:
-            return False
+        """Return whether a lack of memory keeps the job from starting another task."""
+        share = self._shares.get(job.whole) if self._pressures else None
+        return share is not None and len(share.running) >= self._get_memory_limit(share)
+
+    def _get_memory_limit(self, share: JobShare) -> float:
+        """Return the number of tasks up to which a job can start further ones."""
+        pressure = self._pressures.get(share.job.job_id)
+        if pressure is None:
+            return math.inf
         now_s = self._now_s()
-        own = self._shares.get(job.whole)
-        pressure = self._pressures.get(job.job_id)
-        if own and pressure and len(own.running) >= pressure.get_limit(now_s):
-            return True
-        groups = (each.get_rivals(now_s) for each in self._pressures.values())
-        ids = {job_id for group in groups if job.job_id in group for job_id in group}
-        rivals = [share for share in self._shares.values() if share.job.job_id in ids]
-        running = [task for share in rivals for task in share.running]
-        if own and own.waiting and self.needs_new_worker(own.waiting[0]):
-            return bool(running)
-        upcoming = [share.waiting[0] for share in rivals if share.waiting]
-        return any(map(self.needs_new_worker, running + upcoming))
+        is_next_traced = bool(share.waiting) and self.needs_new_worker(share.waiting[0])
+        if is_next_traced and pressure.awaits_rivals(now_s):
+            return 0
+        has_traced = is_next_traced or any(map(self.needs_new_worker, share.running))
+        return 1 if has_traced and pressure.is_held(now_s) else pressure.get_limit(now_s)
 
     def has_capacity(self, job: JobKey) -> bool:
         """Return whether the job's limits and other jobs' shares let it run another task."""
@@ -300,6 +327,8 @@ class FairQueue:
     def end_job(self, job_id: str) -> None:
         """Stop reserving slots for a finished job's expected tasks."""
         self._pressures.pop(job_id, None)
+        for pressure in self._pressures.values():
+            pressure.rivals.discard(job_id)
         for job, share in self._shares.items():
             if job.job_id == job_id:
                 share.unreplaced.clear()

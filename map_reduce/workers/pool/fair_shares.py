@@ -55,6 +55,7 @@ class JobShare(msgspec.Struct, eq=False):
         ahead: the tasks that were sent ahead to a worker, and are neither queued nor running.
         unreplaced: the finish times of tasks that the master has not yet replaced with new ones.
         slots: the number of slots to which the job is entitled.
+        usable_slots: the number of slots that the job can use while it is short of memory.
         keeps_gpus: whether the job has no slot, but no other job has had GPUs since it last had
             one.
     """
@@ -69,6 +70,7 @@ class JobShare(msgspec.Struct, eq=False):
     ahead: set[Assignment] = msgspec.field(default_factory=set)
     unreplaced: deque[float] = msgspec.field(default_factory=deque)
     slots: int = 0
+    usable_slots: float = math.inf
     keeps_gpus: bool = False
     first_turn_s: float = 0.0
     was_preempted: bool = False
@@ -201,7 +203,7 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
         _, index = heapq.heappop(claims)
         share = shares[index]
         wanted = min(share.count_tasks(now_s), share.job.workers_max or math.inf)
-        if given[index] < wanted and share.job.gpus <= gpus:
+        if given[index] < min(wanted, share.usable_slots) and share.job.gpus <= gpus:
             given[index] += 1
             slots -= 1
             gpus -= share.job.gpus

@@ -247,15 +247,20 @@ class IdleWorkers:
         self._retiring.append(worker)
         self._changed.notify()
 
-    def retire_assigned(self, job_id: str | None) -> None:
-        """Retire a job's idle workers to free their memory. None means the workers of all jobs."""
+    def retire_assigned(self, job_id: str, idle_s_min: float = 0.0) -> None:
+        """Retire a job's workers that have been idle for ``idle_s_min``, to free their memory."""
+        latest_s = time.monotonic() - idle_s_min
         for worker in [*self._assigned]:
-            if job_id is None or worker.belongs_to(job_id):
+            if worker.belongs_to(job_id) and worker.idle_since_s <= latest_s:
                 self._retire(worker)
 
-    def list_pids(self) -> list[int]:
-        """Return the pids of the busy and idle workers that have loaded a job."""
-        return [worker.pid for worker in (*self._in_use, *self._assigned, *self._cleaning)]
+    def list_other_pids(self, excluded: WorkerHandle) -> dict[str, list[int]]:
+        """Return the pids of the other busy and idle workers that have loaded a job, by job id."""
+        pids: dict[str, list[int]] = {}
+        for worker in (*self._in_use, *self._assigned, *self._cleaning):
+            if worker is not excluded and worker.pid and worker.job is not None:
+                pids.setdefault(worker.job.job_id, []).append(worker.pid)
+        return pids
 
     def release_reservation(self, worker: WorkerHandle) -> None:
         """Release a reaped worker's number, its GPUs, and its part of the job's worker limit."""

@@ -31,9 +31,9 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
-from map_reduce.messages.work import Cause, Failed, Outcome, Rest, WorkerChoice, WrittenLine
+from map_reduce.messages.work import Failed, Outcome, Rest, WorkerChoice, WrittenLine
 from map_reduce.system.files import discard_file, replace_file
-from map_reduce.system.machine import memory_bytes, read_process_tree_memory
+from map_reduce.system.machine import read_process_tree_memory
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
 from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.capture import EVERYTHING
@@ -72,6 +72,7 @@ from map_reduce.workers.pool.idle import IdleWorkers
 
 if TYPE_CHECKING:
     from map_reduce.workers import crashes
+    from map_reduce.workers.pool.memory_pressure import Kill
 
 log = logging.getLogger(__name__)
 
@@ -90,6 +91,9 @@ threads.
 
 SLOW_ATTEMPT_S = 0.05
 """If an attempt runs longer than this, the attempt that was sent ahead is recalled."""
+
+UNUSED_S = 10.0
+"""Idle time after which a worker of a job without tasks yields its memory to a competing job."""
 
 LAST_CHARACTERS_MAX = 2000
 """Maximum number of output characters to include in a failed attempt's error message."""
@@ -441,11 +445,10 @@ class Slot:
     def _handle_crash(self, task: Assignment, worker: WorkerHandle, folder: Path) -> Failed:
         """Clean up after a worker that died during an attempt, and return the attempt's outcome."""
         from map_reduce.workers import crashes
+        from map_reduce.workers.pool.memory_pressure import blame_leak
 
         # Measure first, because the other workers can soon free their memory or be killed too.
-        with self._lock:
-            pids = set(self._idle.list_pids()) - {0, worker.pid}
-        other_sizes = [*map(read_process_tree_memory, pids)]
+        kill = self._measure_other_workers(task, worker)
         position = _last_position(task, folder)
         self._read_output(task, EVERYTHING, last=True)
         self._rescue_journals(task)
@@ -454,44 +457,33 @@ class Slot:
             task.order, self._launch.node, cause_of_exit, worker.killed, position
         )
         if worker.killed and not (task.is_check or task.stopped):
-            failed = self._handle_kill(task, failed, worker.killed_bytes, other_sizes)
+            kill = kill._replace(
+                killed_bytes=worker.killed_bytes, is_certain=worker.killed_bytes > 0
+            )
+            failed = self._handle_kill(task, failed, kill)
             if entry := position.trace_entry:
-                from map_reduce.workers.pool.memory_pressure import blame_leak
-
-                failed = blame_leak(failed, entry.leaked_bytes, entry.used_bytes, memory_bytes())
+                failed = blame_leak(failed, entry.leaked_bytes, entry.used_bytes, kill.limit_bytes)
         if not failed.cause.is_crowding:
             task.next_order = crashes.plan_bad_record_search(task.order, position, task.rest)
         return failed
 
-    def _handle_kill(
-        self, task: Assignment, failed: Failed, killed_bytes: int, other_sizes: Sequence[int]
-    ) -> Failed:
-        """Make room for a killed attempt's retry, and add the circumstances to its outcome."""
-        from map_reduce.workers.pool.memory_pressure import (
-            NEGLIGIBLE_FRACTION,
-            count_records_that_fit,
-            is_crowded,
-        )
+    def _measure_other_workers(self, task: Assignment, worker: WorkerHandle) -> Kill:
+        from map_reduce.workers.pool.kills import measure_workers
 
-        was_crowded = is_crowded(killed_bytes, other_sizes)
-        is_severe = sum(other_sizes) > NEGLIGIBLE_FRACTION * memory_bytes()
         with self._lock:
-            was_given_room = self._queue.needs_new_worker(task)
-            self._queue.record_kill(
-                task, by_guard=killed_bytes > 0, was_crowded=was_crowded, is_severe=is_severe
-            )
-            lacked_memory = self._queue.is_short_of_memory(task.job)
-            if lacked_memory and was_crowded:
-                self._idle.retire_assigned(None if is_severe else task.job.job_id)
+            pids = self._idle.list_other_pids(worker)
+        return measure_workers(task.job.job_id, pids)
+
+    def _handle_kill(self, task: Assignment, failed: Failed, kill: Kill) -> Failed:
+        """Make room for a killed attempt's retry, and add the circumstances to its outcome."""
+        from map_reduce.workers.pool.kills import charge_kill
+
+        with self._lock:
+            failed = charge_kill(self._queue, task, failed, kill)
+            if failed.cause.is_crowding and self._queue.is_short_of_memory(task.job):
+                self._idle.retire_assigned(task.job.job_id)
                 self._requeue_ahead()
-        # Otherwise, a long task that holds little memory would delay the error by minutes.
-        if was_given_room and not (killed_bytes or is_severe):
-            was_crowded = False
-        records_max = count_records_that_fit(task) if lacked_memory and task.is_divisible else 0
-        cause = Cause.TASK
-        if was_crowded:
-            cause = Cause.MEMORY_PRESSURE if lacked_memory else Cause.CROWDED
-        return msgspec.structs.replace(failed, cause=cause, records_max=records_max)
+        return failed
 
     def _requeue_ahead(self) -> None:
         """Requeue the attempt that was sent ahead to a dead worker. Call with the lock held."""
@@ -625,6 +617,8 @@ class Slot:
             if self._queue.needs_new_worker(task):
                 self._release_worker()
                 self._idle.retire_assigned(task.job.job_id)
+                for rival in self._queue.list_idle_rivals(task.job):
+                    self._idle.retire_assigned(rival, UNUSED_S)
             elif task.order.worker is WorkerChoice.NEW and self._worker is not None:
                 self._idle.discard(self._worker)
                 self._worker = None

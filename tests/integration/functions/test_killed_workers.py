@@ -8,7 +8,7 @@ import pytest
 from waiting import eventually, hang
 
 from map_reduce import Options, ServerInterface
-from map_reduce.workers.pool import memory_pressure
+from map_reduce.workers.pool import kills, memory_pressure
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
@@ -25,7 +25,7 @@ def block_or_die(folder, number):
 
 def test_loop_warns_and_skips_killed_call_before_long_call_ends(tmp_path, monkeypatch):
     monkeypatch.setattr(memory_pressure, "HOLD_S_MIN", 0.01)
-    monkeypatch.setattr(memory_pressure, "is_crowded", lambda *_: True)
+    monkeypatch.setattr(kills, "is_crowded", lambda *_: True)
     function = partial(block_or_die, tmp_path)
     options = Options(on_bad_record="skip:1")
     with ServerInterface("embedded", slots=2, quiet=True) as server:
