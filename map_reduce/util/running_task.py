@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
@@ -36,6 +36,9 @@ class RunningTask:
         Return whether it has ended. The record must not have produced any output.
         """
         return False
+
+    def trace_reading(self, describe: Callable[[], str]) -> None:
+        """Name the record that is being read in the crash trace, if the task has one."""
 
     def byte_range(self, path: str, line: int) -> tuple[int, int]:
         """Return a line's byte offset in an input file, and the task's byte count from there."""

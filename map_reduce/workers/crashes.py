@@ -23,7 +23,7 @@ from map_reduce.execution.diagnostics.error_text import (
     sanitize_text,
 )
 from map_reduce.execution.failures import release_frames, to_failed_outcome
-from map_reduce.execution.tracking.progress import BATCH_PHASE
+from map_reduce.execution.tracking.progress import BATCH_PHASE, READ_PHASE
 from map_reduce.messages.splits import BlockItems, InlineItems, PartItems, is_keyed
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import (
@@ -47,7 +47,8 @@ class AttemptPosition(NamedTuple):
 
     def describe(self) -> str:
         if self.trace_entry is not None:
-            return f"at {self.trace_entry.where}"
+            is_reading = self.trace_entry.phase == READ_PHASE
+            return f"{'while reading' if is_reading else 'at'} {self.trace_entry.where}"
         if self.current:
             return f"near {self.current}"
         return f"after about {self.records} records" if self.records else ""
@@ -55,7 +56,8 @@ class AttemptPosition(NamedTuple):
     def suspect(self, error: str, cause: str, sure: bool) -> Suspect | None:
         """Return the current record as the suspected cause, or None if the record is unknown."""
         trace_entry = self.trace_entry
-        if trace_entry is None:
+        # A record that cannot be read cannot be skipped either.
+        if trace_entry is None or trace_entry.phase == READ_PHASE:
             return None
         bad = BadRecord(sanitize_text(trace_entry.where), sanitize_text(trace_entry.record), error)
         return Suspect(trace_entry.phase, trace_entry.position, bad, cause, sure)

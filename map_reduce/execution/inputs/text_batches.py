@@ -16,6 +16,7 @@ from map_reduce.execution.batches import (
     Batch,
     UnreadableInput,
     describe_line_reference,
+    describe_record,
     require_block,
 )
 from map_reduce.messages.splits import (
@@ -34,10 +35,14 @@ from map_reduce.readers.split_reader import files_in_split, read_text_streams
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled, count_line_ends, lines_of
+from map_reduce.util.running_task import running_task
 from map_reduce.util.user_warnings import warn
 
 SCAN_FACTOR = 4
 """Multiplier for the chunk size when text is scanned for cells, which creates no Python objects."""
+
+LONG_RECORD_BYTES = 8 << 20
+"""Size from which a record is named in the crash trace while it is being read."""
 
 
 def read_text_batches(
@@ -141,6 +146,38 @@ def _try_lazy_lines(data: bytes) -> LazyLines | None:
         return None
 
 
+class _LongRecordTracer:
+    """Names a very long record in the crash trace, because reading it can exhaust the memory."""
+
+    def __init__(self, split: FileText | BlockText, path: str, number: int) -> None:
+        self._split = split
+        self._path = path
+        self._format = split.format
+        self._number = number
+        self._pending_bytes = 0
+
+    def watch(self, pieces: Iterable[ChunkWithProgress]) -> Iterable[ChunkWithProgress]:
+        """Return the same chunks, and count those that complete no record."""
+        return pieces if get_record_kind(self._format).is_table else map(self._count, pieces)
+
+    def advance(self, numbers: Sequence[int]) -> None:
+        """Record that the records with these numbers are complete."""
+        self._number = numbers[-1] + 1 if numbers else self._number
+        self._pending_bytes = 0
+
+    def _count(self, piece: ChunkWithProgress) -> ChunkWithProgress:
+        if self._pending_bytes >= LONG_RECORD_BYTES:
+            running_task().trace_reading(self._describe)
+        self._pending_bytes += len(piece[0])
+        return piece
+
+    def _describe(self) -> str:
+        numbers = range(self._number, self._number + 1)
+        batch = _new_batch(numbers, numbers, [""], 0, self._path, self._format)
+        where = describe_record(self._split, batch, 0)
+        return f"{where}, which is at least {self._pending_bytes >> 20} MiB long"
+
+
 def _read_records(
     lines: Lines,
     pieces: Iterable[ChunkWithProgress],
@@ -205,9 +242,12 @@ def _read_files(
                 next_line = text.first_line
                 has_started = True
                 lines = text.lines(keep_bad=keep_bad)
+                tracer = _LongRecordTracer(split, path, next_line)
+                pieces = tracer.watch(text.pieces)
                 for numbers, records, bytes_in in _read_records(
-                    lines, text.pieces, text.first_line, wanted, needed, position - first_position
+                    lines, pieces, text.first_line, wanted, needed, position - first_position
                 ):
+                    tracer.advance(numbers)
                     positions = range(position, position + len(records))
                     read = bytes_before + bytes_in
                     yield _new_batch(positions, numbers, records, read, path, split.format)
@@ -278,8 +318,10 @@ def _read_block(
     position = split.first_line
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
     with open(block, "rb", buffering=0, opener=DELETABLE) as file:
-        pieces = _read_chunks(file)
+        tracer = _LongRecordTracer(split, split.path, position)
+        pieces = tracer.watch(_read_chunks(file))
         for numbers, records, bytes_in in _read_records(lines, pieces, position, wanted, needed, 0):
+            tracer.advance(numbers)
             positions = range(position, position + len(records))
             yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)
             position = positions.stop

@@ -80,6 +80,9 @@ The position is then the number, within the split, of the first record that can 
 items to the batch.
 """
 
+READ_PHASE = "read"
+"""The phase that :data:`TraceRecord` receives while a very long record is being read."""
+
 
 def return_none() -> None:
     """Return None. Used as a no-op callback, and as the origin while no record is mapped."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property
 
 from msgspec.structs import replace
 
 from map_reduce.counters import has_counts
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.progress import READ_PHASE, ProgressTracker
 from map_reduce.messages import names
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split, SplitGroup
@@ -50,6 +50,10 @@ class TaskView(RunningTask):
             return False
         HEALTH.retire()
         return True
+
+    def trace_reading(self, describe: Callable[[], str]) -> None:
+        if self._tracker.note is not None:
+            self._tracker.note(READ_PHASE, -1, describe(), "")
 
     def byte_range(self, path: str, line: int) -> tuple[int, int]:
         part = self._parts.get(path)
