@@ -668,6 +668,31 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     handovers: tuple[Handover, ...] = ()
 
 
+class ChildKilled(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """From a worker to its node: a call has failed because its child process was killed.
+
+    Attributes:
+        was_large: whether a child process of this worker has needed more memory than the worker.
+        request: identifies the request for a second try, or 0 if the attempt fails instead.
+    """
+
+    was_large: bool
+    request: int = 0
+
+
+class SecondTryReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """From a node to its worker: the call can be repeated now, or must not be repeated."""
+
+    request: int
+    is_granted: bool
+
+
+class SecondTryEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """From a worker to its node: the repeated call has finished."""
+
+    was_killed: bool
+
+
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):
     """Marks an output that has skipped records whose failures are not confirmed yet.
 

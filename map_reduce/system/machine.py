@@ -182,7 +182,12 @@ def read_process_memory(pid: int) -> int:
 
 def read_process_tree_memory(pid: int) -> int:
     """Return the memory usage of a process in bytes. On Linux, it includes all descendants."""
-    return read_process_memory(pid) + sum(map(read_process_tree_memory, _list_children(pid)))
+    return read_process_memory(pid) + read_descendants_memory(pid)
+
+
+def read_descendants_memory(pid: int) -> int:
+    """Return the memory usage of a process's descendants in bytes. Always 0 except on Linux."""
+    return sum(map(read_process_tree_memory, _list_children(pid)))
 
 
 def _read_memory_with_psutil(pid: int) -> int:
@@ -258,6 +263,26 @@ def raise_oom_score() -> None:
             os.write(file, score)
         finally:
             os.close(file)
+
+
+def count_oom_kills() -> int:
+    """Return the number of processes that the kernel's OOM killer has killed, or 0 if unknown.
+
+    The number covers the whole machine, including kills at the limit of any cgroup.
+    """
+    _, _, rest = _read_system_file(f"{PROC}/vmstat").partition("\noom_kill ")
+    return int(rest.partition("\n")[0] or 0)
+
+
+def has_had_large_child() -> bool:
+    """Return whether a finished descendant's peak memory usage has exceeded this process's."""
+    if sys.platform == "win32":
+        return False
+    import resource
+
+    # Linux starts a child's peak at its parent's usage, so a small excess means nothing.
+    own = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss > 1.1 * own
 
 
 def count_children_cached() -> int:

@@ -27,7 +27,15 @@ from map_reduce.messages.call_streams import CallStreamResults, FeedCallStream
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
 from map_reduce.messages.tally import Failures
-from map_reduce.messages.work import BatchProgressed, Outcome, Rest, StartAttempt
+from map_reduce.messages.work import (
+    BatchProgressed,
+    ChildKilled,
+    Outcome,
+    Rest,
+    SecondTryEnded,
+    SecondTryReply,
+    StartAttempt,
+)
 
 T = TypeVar("T")
 
@@ -251,7 +259,17 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Preempt | SlotsIdle | SetQuota | FeedItems | LookupReply | CleanUp
+ToWorker = (
+    Run
+    | Recall
+    | Preempt
+    | SlotsIdle
+    | SetQuota
+    | FeedItems
+    | LookupReply
+    | SecondTryReply
+    | CleanUp
+)
 _AboutValues = SetUpStarted | SetUpEnded | SetUpFailed | CleanUpFailed
 _AboutAttempt = (
     Report
@@ -260,6 +278,8 @@ _AboutAttempt = (
     | CacheEntryWritten
     | CallResultsReady
     | LookUp
+    | ChildKilled
+    | SecondTryEnded
     | Recalled
     | Ended
 )
@@ -267,7 +287,7 @@ FromWorker = _AboutValues | _AboutAttempt | Ready | Imported | RestartTimeout
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 
-def encode_frame(message: _Frame) -> bytes:
+def encode_frame(message: ToWorker | FromWorker) -> bytes:
     """Encode a message as a length-prefixed frame.
 
     Raises:

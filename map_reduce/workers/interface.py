@@ -133,6 +133,7 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
         has_idle_slots: returns whether the master has reported idle slots since it sent ``order``.
         number: a unique number, which the pool assigns.
         is_preempted: whether another job needs the attempt's slot.
+        makes_room: whether a second try of the same job is waiting for the attempt to finish.
         rest: the records that the attempt has returned to its master.
         entries: the names of the cache entries produced so far. Only tracked for traced attempts.
         next_order: set if a new process has to search one of the attempt's batches for a bad
@@ -156,6 +157,7 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
     number: int = -1
     stopped: bool = False
     is_preempted: bool = False
+    makes_room: bool = False
     records: int = 0
     bytes_in: int = 0
     failures: Failures = Failures()

@@ -56,6 +56,12 @@ _DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
 
 _ACCESS_DENIED = (401, 403, 407)
 
+_KILLED_STATUSES = (-9, 137)
+"""The exit status after SIGKILL, as Python and as a shell report it."""
+
+_STATUS_ATTRIBUTES = ("returncode", "exit_code", "retcode")
+"""The attributes in which subprocess, sh and plumbum report an exit status."""
+
 
 class Fault(IntEnum):
     """The possible cause of an error. A chain of exceptions is classified by its highest value."""
@@ -135,6 +141,15 @@ def is_connection_error(error: BaseException | None) -> bool:
         for cause, is_cause in _related_errors(error)
         if is_cause
     )
+
+
+def is_killed_child(error: BaseException | None) -> bool:
+    """Return whether an error reports a child process's SIGKILL, and no timeout explains it."""
+    related = [one for one, _ in _related_errors(error)]
+    statuses = (vars(one).get(name) for one in related for name in _STATUS_ATTRIBUTES)
+    if not any(type(status) is int and status in _KILLED_STATUSES for status in statuses):
+        return False
+    return not any("Timeout" in type(one).__name__ for one in related)
 
 
 def _classify_one(error: BaseException) -> Fault:

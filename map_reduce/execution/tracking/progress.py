@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import Origin, OriginSource
+from map_reduce.execution.tracking.killed_children import KilledChildren
 from map_reduce.execution.tracking.partition_window import SPLIT_REDUCE_S_MIN, PartitionWindow
 from map_reduce.execution.tracking.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.calls import Allowance, CallStatus
@@ -108,6 +109,7 @@ class ProgressTracker:
         request_cached_results: sends the node a request for cached call results.
         inbox: receives a call stream's items with their files, and in inline mode also its calls.
         reply_parts: receives the chunks of the node's reply to a request for cached call results.
+        killed_children: requests second tries for calls whose child processes were killed.
         is_stopped: whether the process is cleaning up before it exits, so that no call may start.
         has_idle_slots: whether other slots could take over part of the attempt's work.
         is_preempted: whether another job needs the slot, so that records should be released.
@@ -136,6 +138,7 @@ class ProgressTracker:
         self.request_cached_results: Callable[[bytes], None] = lambda request: None
         self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.reply_parts: SimpleQueue[bytes] = SimpleQueue()
+        self.killed_children = KilledChildren()
         self.is_stopped = False
         self.has_idle_slots = False
         self.is_preempted = False

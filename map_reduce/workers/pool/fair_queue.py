@@ -37,6 +37,7 @@ from map_reduce.workers.pool.share_history import ShareHistory
 
 if TYPE_CHECKING:
     from map_reduce.workers.pool.memory_pressure import MemoryPressure
+    from map_reduce.workers.pool.second_tries import SecondTries
 
 TIME_SLICE_S = 0.05
 """Maximum lead in weighted run time that a job can have before its slot switches to another job.
@@ -82,6 +83,7 @@ class FairQueue:
         self._shares: dict[JobKey, JobShare] = {}  # keyed by JobKey.whole
         self._history = ShareHistory()
         self._pressures: dict[str, MemoryPressure] = {}  # keyed by job id
+        self._second_tries: dict[str, SecondTries] = {}  # keyed by job id
         self._enforces_shares = False
         # The time since which some job has been above its share, or infinity if none is.
         self._unfair_since_s = math.inf
@@ -102,7 +104,7 @@ class FairQueue:
         is being preempted or may be waiting for memory. While it is true, call :meth:`rebalance`
         and :meth:`take` several times per second.
         """
-        if self._pressures and len(self) > 0:
+        if (self._pressures or self._second_tries) and len(self) > 0:
             return True
         if len(self._shares) > 1 and (len(self) > 0 or self.running > self._slots):
             return True
@@ -157,11 +159,8 @@ class FairQueue:
             is_severe: whether the other workers hold a large part of the node's memory, so that it
                 is worth waiting for long tasks.
         """
-        # Imported lazily, because few workers are killed.
-        from map_reduce.workers.pool.memory_pressure import MemoryPressure
-
         is_confirmed = by_guard or task.job.job_id in self._pressures
-        pressure = self._pressures.setdefault(task.job.job_id, MemoryPressure())
+        pressure = self._get_pressure(task.job)
         pressure.is_confirmed = is_confirmed
         if is_confirmed and was_crowded:
             now_s = self._now_s()
@@ -171,9 +170,38 @@ class FairQueue:
             run_s = now_s - min(starts_s, default=now_s) if is_severe else 0.0
             pressure.lower(len(running) - 1, now_s, run_s)
 
+    def _get_pressure(self, job: JobKey) -> MemoryPressure:
+        # Imported lazily, because few workers are killed.
+        from map_reduce.workers.pool.memory_pressure import MemoryPressure
+
+        return self._pressures.setdefault(job.job_id, MemoryPressure())
+
+    def lower_limit(self, job: JobKey, tasks_max: int) -> None:
+        """Limit a job to the number of its tasks that have proved to fit in memory."""
+        now_s = self._now_s()
+        starts_s = self._shares[job.whole].running
+        run_s = max((now_s - starts_s[task] for task in starts_s if task.calls is None), default=0)
+        self._get_pressure(job).lower(tasks_max, now_s, run_s)
+
+    def get_second_tries(self, job: JobKey) -> SecondTries:
+        """Return a job's second tries. The job starts no task while there are any."""
+        # Imported lazily, because few child processes are killed.
+        from map_reduce.workers.pool.second_tries import SecondTries
+
+        return self._second_tries.setdefault(job.job_id, SecondTries())
+
+    def forget_second_tries(self, task: Assignment) -> None:
+        """Discard a task's requests, because its worker no longer runs it."""
+        if task.job.job_id in self._second_tries:
+            self._second_tries[task.job.job_id].forget(task)
+
+    def list_running(self, job: JobKey) -> list[Assignment]:
+        """Return the running tasks of a job that has at least one."""
+        return [*self._shares[job.whole].running]
+
     def await_rivals(self, job: JobKey, rivals: Collection[str], *, compete: bool) -> None:
-        """Make a job's traced attempts wait for other jobs. Call after :meth:`record_kill`."""
-        self._pressures[job.job_id].await_rivals(rivals, self._now_s(), compete=compete)
+        """Make a job's traced attempts wait for other jobs."""
+        self._get_pressure(job).await_rivals(rivals, self._now_s(), compete=compete)
         # Two jobs must not wait for each other.
         for rival in self._pressures.keys() & rivals:
             self._pressures[rival].rivals.discard(job.job_id)
@@ -185,8 +213,12 @@ class FairQueue:
             return set()
         return pressure.rivals - {other.job_id for other in self._shares}
 
+    def has_had_kill(self, job_id: str) -> bool:
+        """Return whether any of the job's processes was killed."""
+        return job_id in self._pressures or job_id in self._second_tries
+
     def has_lost_worker(self, job_id: str) -> bool:
-        """Return whether any of the job's workers was killed."""
+        """Return whether a job has had a worker killed, or its limit lowered."""
         return job_id in self._pressures
 
     def is_short_of_memory(self, job: JobKey) -> bool:
@@ -203,11 +235,14 @@ class FairQueue:
 
     def _awaits_memory(self, job: JobKey) -> bool:
         """Return whether a lack of memory keeps the job from starting another task."""
-        share = self._shares.get(job.whole) if self._pressures else None
+        share = self._shares.get(job.whole) if self.has_had_kill(job.job_id) else None
         return share is not None and len(share.running) >= self._get_memory_limit(share)
 
     def _get_memory_limit(self, share: JobShare) -> float:
         """Return the number of tasks up to which a job can start further ones."""
+        second_tries = self._second_tries.get(share.job.job_id)
+        if second_tries is not None and second_tries.is_busy:
+            return 0
         pressure = self._pressures.get(share.job.job_id)
         if pressure is None:
             return math.inf
@@ -309,6 +344,7 @@ class FairQueue:
         """Record that a task has left its slot, and charge its run time to its job."""
         share = self._shares[task.job.whole]
         now_s = self._now_s()
+        self.forget_second_tries(task)
         share.ended_s += now_s - share.running.pop(task)
         is_tiny = share.ended_s < NEXT_TASK_S
         if self._enforces_shares and not (is_tiny or task.stopped):
@@ -327,6 +363,7 @@ class FairQueue:
     def end_job(self, job_id: str) -> None:
         """Stop reserving slots for a finished job's expected tasks."""
         self._pressures.pop(job_id, None)
+        self._second_tries.pop(job_id, None)
         for pressure in self._pressures.values():
             pressure.rivals.discard(job_id)
         for job, share in self._shares.items():

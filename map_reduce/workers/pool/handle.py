@@ -12,6 +12,7 @@ from pathlib import Path
 from map_reduce.errors import ProtocolError
 from map_reduce.system import processes
 from map_reduce.system.files import remove_tree
+from map_reduce.system.machine import count_oom_kills
 from map_reduce.workers.capture import stdout_path
 from map_reduce.workers.exit_status import describe_exit, describe_oom_kill
 from map_reduce.workers.frames import (
@@ -89,6 +90,8 @@ class WorkerHandle:
         """Whether the worker was killed externally, by the OOM killer or by a user."""
         self.killed_bytes = 0
         """The worker's memory usage if the OOM guard killed it."""
+        # The kernel's OOM kills before the first attempt, plus those that have been claimed.
+        self._known_oom_kills = 0
         self._spawner = spawner
         self._folder: Path | None = None
         self._disconnect_reason = ""
@@ -137,6 +140,12 @@ class WorkerHandle:
         """Return whether a new worker for the job would inherit the same state as this one did."""
         return self._spawner.is_fresh(self._process, job)
 
+    def claim_oom_kill(self) -> bool:
+        """Return whether an OOM kill can explain a child's death. Each kill explains only one."""
+        is_explained = count_oom_kills() > self._known_oom_kills
+        self._known_oom_kills += is_explained
+        return is_explained
+
     def belongs_to(self, job_id: str) -> bool:
         return self.job is not None and self.job.job_id == job_id
 
@@ -151,6 +160,7 @@ class WorkerHandle:
             folder = task.folder(launch.scratch)
             folder.mkdir()
             self._folder = folder
+            self._known_oom_kills = count_oom_kills()
             self.output.create_stdout(folder)
             if launch.user is not None:
                 launch.user.chown_to_user(stdout_path(folder))

@@ -326,8 +326,10 @@ class ProcessWorkerPool:
 
         Runs in a slot's thread, without the lock.
         """
-        if task.job.is_limited or isinstance(outcome, Failed):
-            self._fill_slots(self._group_for(task))
+        group = self._group_for(task)
+        is_limited = task.job.is_limited or group.queue.has_had_kill(task.job.job_id)
+        if is_limited or isinstance(outcome, Failed):
+            self._fill_slots(group)
         if outcome is None:
             return
         with self._lock:

@@ -31,7 +31,15 @@ import msgspec
 
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
-from map_reduce.messages.work import Failed, Outcome, Rest, WorkerChoice, WrittenLine
+from map_reduce.messages.work import (
+    ChildKilled,
+    Failed,
+    Outcome,
+    Rest,
+    SecondTryEnded,
+    WorkerChoice,
+    WrittenLine,
+)
 from map_reduce.system.files import discard_file, replace_file
 from map_reduce.system.machine import read_process_tree_memory
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
@@ -72,6 +80,7 @@ from map_reduce.workers.pool.idle import IdleWorkers
 
 if TYPE_CHECKING:
     from map_reduce.workers import crashes
+    from map_reduce.workers.pool.child_kills import ChildKillHandler
     from map_reduce.workers.pool.memory_pressure import Kill
 
 log = logging.getLogger(__name__)
@@ -198,6 +207,7 @@ class Slot:
                 with self._lock:
                     task.order = task.next_order
                     task.next_order = None
+                    self._queue.forget_second_tries(task)
                     self._requeue_ahead()
                 outcome, output = self._attempt(task)
         if isinstance(outcome, Failed) and task.last_lines:
@@ -358,13 +368,14 @@ class Slot:
         # These two flags track what the worker has been told so far.
         is_preempted = False
         has_idle_slots = False
+        child_kills: ChildKillHandler | None = None
         while True:
             self._send_quota(task)
             if isinstance(task.calls, CallStreamLink):
                 self._send_pending_items(task, task.calls)
             while task.calls is not None and task.calls.reply_parts:
                 worker.send(LookupReply(task.number, task.calls.reply_parts.popleft()))
-            if task.is_preempted != is_preempted:
+            if (task.is_preempted or task.makes_room) != is_preempted:
                 is_preempted = not is_preempted
                 worker.send(Preempt(task.number, is_preempted))
             if not has_idle_slots and (has_idle_slots := task.has_idle_slots()):
@@ -385,13 +396,16 @@ class Slot:
                 if task.order.careful:
                     discard_file(trace_file_path(folder, task.number))
                 self._recycle_worker_if_needed(task, message)
+                if child_kills is not None and isinstance(message.outcome, Failed):
+                    return child_kills.explain(message.outcome), output
                 return message.outcome, output
             if isinstance(message, Report):
                 if message.number == task.number:
                     self._read_output(task, message.written)
                 # The timeout applies per record, so progress resets it. One report interval is
                 # added, because the next progress report can be delayed by that much.
-                if self._record_progress(task, message):
+                has_waited = child_kills is not None and child_kills.poll(message)
+                if self._record_progress(task, message) or has_waited:
                     deadline_s = awake_s() + task.order.rules.timeout_s + REPORT_INTERVAL_S
             elif isinstance(message, ReturnRecords):
                 if message.number == task.number:
@@ -407,6 +421,9 @@ class Slot:
                 task.calls.on_results(message.results)
             elif isinstance(message, LookUp):
                 task.look_up(message.request)
+            elif isinstance(message, ChildKilled | SecondTryEnded):
+                child_kills = child_kills or self._create_child_kill_handler(task, worker)
+                child_kills.handle(message)
             elif isinstance(message, SetUpFailed):
                 return self._fail_set_up(task, message), None
             elif isinstance(message, Recalled):
@@ -441,6 +458,13 @@ class Slot:
                 return crashes.describe_timeout(
                     task.order, self._launch.node, position, now_s
                 ), None
+
+    def _create_child_kill_handler(
+        self, task: Assignment, worker: WorkerHandle
+    ) -> ChildKillHandler:
+        from map_reduce.workers.pool.child_kills import ChildKillHandler
+
+        return ChildKillHandler(task, worker, self._queue, self._idle, self._lock)
 
     def _handle_crash(self, task: Assignment, worker: WorkerHandle, folder: Path) -> Failed:
         """Clean up after a worker that died during an attempt, and return the attempt's outcome."""
