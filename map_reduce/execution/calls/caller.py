@@ -142,6 +142,8 @@ class CallRunner:
 
     @property
     def _has_quota(self) -> bool:
+        if self._tracker.killed_children.is_busy:
+            return False
         # If the service is down, a held record is about to fail the job.
         if not (self._skips or self._held.last_success) and self._held.describe(0):
             return False
@@ -216,12 +218,19 @@ class CallRunner:
         calls_max = 1 if managed.retry is None else managed.retry.attempts
         if can_hold and await self._held.hold_before_first_call(call):
             return True
+        children = self._tracker.killed_children
+        # The number of the call that is a second try after a killed child, or 0.
+        second_try = 0
         # A moved record has used its other calls on the previous node.
         for number in itertools.count(calls_max if call.is_moved else call.calls_made + 1):
             await self._await_rate_limit(call, number - 1)
-            if self._is_ending or self._tracker.is_stopped:
+            is_ending = self._is_ending or self._tracker.is_stopped
+            hands_over = can_hold and HEALTH.is_retired
+            if number == second_try and (is_ending or hands_over):
+                children.end_second_try(call.error)
+            if is_ending:
                 return False
-            if can_hold and HEALTH.is_retired:
+            if hands_over:
                 call.conclude(None, CallsHandedOverError())
                 break
             call.calls_made = number
@@ -239,6 +248,11 @@ class CallRunner:
                 self._in_flight -= 1
             call.conclude(*returned)
             self._held.record_call(stamp, call.error)
+            if number == second_try:
+                children.end_second_try(call.error)
+            elif call.error is not None and not second_try and await self._await_second_try(call):
+                second_try = number + 1
+                continue
             if call.error is None or needs_no_retry(call.error):
                 break
             if is_throttled(call.error):
@@ -254,6 +268,13 @@ class CallRunner:
             if can_hold and await self._held.hold_before_retry(call, number, started):
                 break
         return True
+
+    async def _await_second_try(self, call: RecordCall) -> bool:
+        """Return whether to repeat a call because its child process had too little memory."""
+        # With ``calls_max``, a second try could use up the calls that later records need.
+        if self._allowance[0].total is not None:
+            return False
+        return await self._tracker.killed_children.await_second_try(call.error)
 
     async def _await_rate_limit(self, call: RecordCall, failures: int) -> None:
         self._waiting += 1

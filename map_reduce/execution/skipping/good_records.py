@@ -318,6 +318,9 @@ class GoodRecords:
         if not (run.is_repeat or run.needs_repeat):
             record = "map", identify_record(cursor)
             needs_confirmation = self._bad_records.needs_second_try(record, failure)
+            children = self._context.tracker.killed_children
+            if self._bad_records.can_repeat and children.wait_for_second_try(failure.original):
+                needs_confirmation = True
             run.needs_repeat = needs_confirmation or self._context.is_narrow
         return run.needs_repeat
 
@@ -333,6 +336,8 @@ class GoodRecords:
         self._context.tracker.is_alive = True
         counted = [(count, count.items_out) for count in self._steps.counts]
         failure = yield from self._map(cursor, inputs, run, rehearses)
+        first = failure or next(iter(run.bad_items), None)
+        self._context.tracker.killed_children.end_second_try(first.original if first else None)
         if failure is None:
             self._bad_records.doubts.record_success("map")
             yield run.items

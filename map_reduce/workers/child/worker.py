@@ -62,6 +62,7 @@ from map_reduce.messages.work import (
     ReduceOutput,
     Rest,
     Sampled,
+    SecondTryReply,
 )
 from map_reduce.pickling import PROCESS, arrival
 from map_reduce.pickling.import_hooks import when_imported
@@ -270,6 +271,7 @@ class WorkerProcess:
         tracker.request_cached_results = lambda request: self._connection.send(
             LookUp(run.number, request)
         )
+        tracker.killed_children.send = self._connection.send
         tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None
         outcome: Outcome
@@ -490,6 +492,8 @@ class WorkerProcess:
         elif isinstance(message, LookupReply):
             if (requester := self._trackers.get(message.number)) is not None:
                 requester.reply_parts.put(message.data)
+        elif isinstance(message, SecondTryReply):
+            self._tracker.killed_children.receive(message)
         elif isinstance(message, CleanUp):
             self._start_clean_up()
         elif isinstance(message, Preempt):
