@@ -13,7 +13,8 @@ from map_reduce.messages.loops import GetLoopEvents
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.work import (
     AttemptId,
-    Cause,
+    Failed,
+    Failure,
     Functions,
     LaneWork,
     MapWork,
@@ -27,6 +28,8 @@ from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S
 from map_reduce.testing.virtual_cluster.world import VirtualTime
 from map_reduce.workers.interface import Assignment, WorkerPool, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
+from map_reduce.workers.pool.kills import charge_kill
+from map_reduce.workers.pool.memory_pressure import Kill
 from map_reduce.workers.pool.pool import SHARES_CHECK_S
 from simulation.loops.workers import (
     LoopWorker,
@@ -37,6 +40,9 @@ from simulation.loops.workers import (
 )
 
 HOLD_S = 10.0
+
+WORKER_BYTES = 1 << 30
+"""The size of each worker while a node has memory for only one."""
 
 
 class LendingPool:
@@ -115,9 +121,14 @@ class LendingPool:
         """Kill a loop's worker, as the OOM guard does, if several are running."""
         workers = [worker for worker in self.workers if isinstance(worker, LoopWorker)]
         if len(workers) > 1:
-            victim = workers[-1]
-            self.queue.record_kill(victim.task, by_guard=True, was_crowded=True, is_severe=True)
-            victim.crash(is_killed=True, cause=Cause.CROWDED)
+            victim = workers.pop()
+            sizes: dict[str, list[int]] = {}
+            for worker in workers:
+                sizes.setdefault(worker.task.job.job_id, []).append(WORKER_BYTES)
+            siblings = sizes.pop(victim.task.job.job_id, [])
+            kill = Kill(WORKER_BYTES, siblings, sizes, 2 * WORKER_BYTES, is_certain=True)
+            failed = charge_kill(self.queue, victim.task, Failed(Failure("", ""), retry=True), kill)
+            victim.crash(is_killed=True, cause=failed.cause)
             if not self._is_watched:
                 self._enforce_shares()
 
