@@ -16,7 +16,8 @@ warns as soon as that affects a function.
 which would break all later calls in that worker. So a worker wraps ``os.chdir``, which attaches the
 previous folder to its caller's frame. If that frame appears in an error's traceback, the change is
 undone. The frame of a function that has returned is in no traceback, so the changes of successful
-calls, set-ups and initializers stay. Calls that do not use ``os.chdir`` cost nothing.
+calls, set-ups and initializers stay. So do those of a function that has no code to change back.
+Calls that do not use ``os.chdir`` cost nothing.
 """
 
 from __future__ import annotations
@@ -203,6 +204,12 @@ def _find_responsible_frame(caller: FrameType) -> FrameType | None:
     is_library = str(caller.f_globals.get("__name__")).startswith("map_reduce.")
     asyncio = sys.modules.get("asyncio.events")
     if is_library or (asyncio is not None and asyncio._get_running_loop() is not None):
+        return None
+    # Imported lazily, because few functions change the folder.
+    from map_reduce.util.bytecode import uses_name_after
+
+    # A function without code to change back means its change to stay.
+    if not uses_name_after(caller.f_code, "chdir", caller.f_lasti):
         return None
     # The generator of a ``contextmanager`` changes the folder on behalf of a ``with`` statement.
     outer = caller.f_back

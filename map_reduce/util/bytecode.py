@@ -276,6 +276,12 @@ def is_raise(code: types.CodeType, offset: int) -> bool:
 
 
 @functools.lru_cache(maxsize=256)
+def uses_name_after(code: types.CodeType, name: str, offset: int) -> bool:
+    """Return whether an instruction after ``offset`` uses a variable or attribute of this name."""
+    return any(step.offset > offset and step.argval == name for step in _decode(code))
+
+
+@functools.lru_cache(maxsize=256)
 def is_in_place_addition(code: types.CodeType, offset: int) -> bool:
     """Return whether the instruction at ``offset`` is a ``+=`` operation."""
     return any(

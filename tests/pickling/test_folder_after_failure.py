@@ -105,10 +105,20 @@ def test_change_by_earlier_call_of_the_same_function_is_kept(tracked):
     def set_up_once(is_first):
         if is_first:
             return os.chdir("sub")
+        if is_first is None:
+            return os.chdir("..")
         raise ValueError
 
     set_up_once(True)
     assert folder_after(lambda: set_up_once(False)) == "sub"
+
+
+def test_change_by_function_that_never_changes_back_is_kept(tracked):
+    def set_up_and_fail():
+        os.chdir("sub")
+        raise ValueError
+
+    assert folder_after(set_up_and_fail) == "sub"
 
 
 def test_change_by_another_thread_is_kept(tracked):
