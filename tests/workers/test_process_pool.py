@@ -408,9 +408,9 @@ def test_slot_starts_new_worker_only_if_pending_worker_fails_to_start(
             raise OSError("too many open files")
         begin(child, *given, **named)
 
-    def recording_start(*given: Any) -> handle.WorkerHandle:
+    def recording_start(*given: Any, **options: Any) -> handle.WorkerHandle:
         is_wanted.set()
-        return for_a_slot(*given)
+        return for_a_slot(*given, **options)
 
     monkeypatch.setattr(handle.WorkerHandle, "__init__", slowly)
     monkeypatch.setattr(idle.IdleWorkers, "start", recording_start)
