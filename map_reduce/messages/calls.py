@@ -63,6 +63,7 @@ class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
         probes: whether only the first of them continues.
         round: the scheduler's current round.
         is_distrusted: whether every record must be held before its last call.
+        has_dead_addresses: whether the records that left the node have mostly failed elsewhere too.
     """
 
     numbers: tuple[int, ...] = ()
@@ -70,6 +71,7 @@ class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
     probes: bool = False
     round: Count = 0
     is_distrusted: bool = False
+    has_dead_addresses: bool = False
 
 
 NO_VERDICT = HoldVerdict()

@@ -720,6 +720,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
         stored_sizes: if the output is compressed, the sizes of the partitions in its block.
         has_succeeded: whether any call of an attempt with call limits has succeeded.
         has_reconnected: whether a call has succeeded for a record that moved from another node.
+        error_round: as in ``CallStatus``.
     """
 
     name: str
@@ -733,6 +734,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     stored_sizes: tuple[Count, ...] = ()
     has_succeeded: bool = False
     has_reconnected: bool = False
+    error_round: Count = 0
 
 
 def get_partial_output_span(output: MapOutput) -> PartSpan:

@@ -10,7 +10,7 @@ from typing import Protocol
 from map_reduce.errors import BadPairError, MapError, WorkerDiedError
 from map_reduce.execution.loops.call_stream import IDLE_S_MAX
 from map_reduce.messages.call_streams import CallStreamResults, ItemOutcome, ItemResult
-from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.calls import NO_VERDICT, CallStatus
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect, Tally
 from map_reduce.messages.work import (
@@ -239,7 +239,8 @@ class SimulatedCallStream(LoopWorker):
         self._link = task.calls
         # The items that could not connect, and have one retry left.
         self._held: tuple[int, ...] = ()
-        self._started = 0
+        self._started = self._successes = 0
+        self._success_round = self._error_round = 0
         self._queue: deque[int] = deque()
         # Admitted items are within the concurrency quota, and wait only for the rate limit.
         self._admitted: deque[int] = deque()
@@ -275,7 +276,15 @@ class SimulatedCallStream(LoopWorker):
             admitted = len(self.in_flight) + waiting
             numbers = admitted, in_flight, waiting, admitted + len(self._queue), self._started
             held = () if in_flight or waiting else self._held
-            self._link.record_status(CallStatus(self.allowance, *numbers, held=held))
+            status = CallStatus(
+                self.allowance,
+                *numbers,
+                last_success=self._successes,
+                held=held,
+                success_round=self._success_round,
+                error_round=self._error_round,
+            )
+            self._link.record_status(status)
             self.later(REPORT_INTERVAL_S, self._report)
 
     def _work(self) -> None:
@@ -299,7 +308,7 @@ class SimulatedCallStream(LoopWorker):
     def _apply_verdict(self) -> None:
         """Fail the held items, either for good or so that they move to another node."""
         verdict = self.allowance.verdict
-        if verdict is None or verdict.numbers != self._held:
+        if verdict is None or not self._held or verdict.numbers != self._held:
             return
         self._held = ()
         self._is_closing = True
@@ -341,15 +350,17 @@ class SimulatedCallStream(LoopWorker):
             self._started = self._started + 1
             self._called_s = now_s
             self.judge.check_call()
-            self.later(self.plan.item_s(number), self._finish_call, number)
+            round_ = (quota.verdict or NO_VERDICT).round
+            self.later(self.plan.item_s(number), self._finish_call, number, round_)
 
     def _resume(self) -> None:
         self._awaits_rate = False
         self._work()
 
-    def _finish_call(self, number: int) -> None:
+    def _finish_call(self, number: int, round_: int) -> None:
         if self.pool.is_disconnected:
             self._held += (number,)
+            self._error_round = max(self._error_round, round_)
             return
         flaw = self.plan.bad.get(number)
         if flaw is not None:
@@ -370,6 +381,9 @@ class SimulatedCallStream(LoopWorker):
             self._is_closing = True
         else:
             self.judge.record_ready(number)
+        if flaw is None:
+            self._successes += 1
+            self._success_round = max(self._success_round, round_)
         self.in_flight.remove(number)
         self.current = None
         self._worked_s = self.pool.time.now_s()

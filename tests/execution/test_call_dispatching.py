@@ -368,9 +368,9 @@ def test_fatal_error_is_not_held_if_record_has_no_calls_left(service, retry):
 def test_dead_address_makes_worker_tolerate_longer_series(service):
     service.managed.retry = RETRY
     service.errors = {"x": [ConnectionRefusedError()] * 99}
-    script = [2, service.grant(verdict=HoldVerdict((0,))), 9]
-    _, status = service.run("x" * 9, script=script, can_move=True)
-    assert status.held == (TOLERANCE_FACTOR,)
+    script = [2, service.grant(verdict=HoldVerdict((1,))), 9]
+    _, status = service.run("a" + "x" * 9, script=script, can_move=True)
+    assert status.held == (1 + TOLERANCE_FACTOR,)
 
 
 def test_hold_that_a_later_success_ends_is_a_false_alarm(service):
@@ -390,7 +390,7 @@ def test_move_is_not_a_false_alarm(service):
 
 def test_last_call_that_could_fail_the_job_is_held_despite_false_alarms(service):
     service.managed.retry = RETRY
-    service.pacer.errors.tolerated = 99
+    service.pacer.errors.longest = 99
     service.errors = {"x": [ConnectionRefusedError()] * 3}
     [status] = service.run("x", can_move=True, stops_at_error=True)
     assert status.held == (0,)
@@ -398,9 +398,38 @@ def test_last_call_that_could_fail_the_job_is_held_despite_false_alarms(service)
 
 def test_concurrent_holds_count_as_one_false_alarm():
     series = ErrorSeries()
-    series.length = 32
-    series.tolerate(0)
-    assert series.tolerated == TOLERANCE_FACTOR
+    series.tolerate(32, limit=0)
+    assert series.longest == 1
+
+
+@pytest.mark.parametrize(
+    ("successes", "has_paused", "tolerated"), [(3, False, 4), (30, False, 0), (30, True, 1)]
+)
+def test_rare_dead_addresses_put_few_records_at_risk(successes, has_paused, tolerated):
+    series = ErrorSeries()
+    series.extend(0)
+    series.shorten(total=1, round_=0, limit=0)
+    series.successes = successes
+    series.has_paused = has_paused
+    assert series.tolerated == tolerated
+
+
+def test_success_that_started_before_the_errors_is_not_a_false_alarm():
+    series = ErrorSeries()
+    series.extend(0)
+    series.shorten(total=0, round_=0, limit=0)
+    assert_fields(series, length=1, tolerated=0)
+
+
+@pytest.mark.parametrize(("stops_at_error", "finished"), [(False, 3), (True, 1)])
+def test_known_dead_addresses_release_records_that_can_be_skipped(
+    service, stops_at_error, finished
+):
+    service.managed.retry = RETRY
+    service.errors = {"x": [ConnectionRefusedError()] * 9}
+    script = [2, service.grant(verdict=HoldVerdict(has_dead_addresses=True)), 2]
+    _, status = service.run("axx", script=script, can_move=True, stops_at_error=stops_at_error)
+    assert status.finished == finished
 
 
 def test_worker_risks_no_call_after_a_move(service):
@@ -424,7 +453,7 @@ def test_probe_is_a_single_call_whose_success_releases_the_others(service, items
 def test_worker_of_distrusted_node_risks_no_last_call(service, retry, started):
     service.managed.retry = retry
     service.errors = {"x": [ConnectionRefusedError()] * 9}
-    service.pacer.errors.tolerated = 99
+    service.pacer.errors.longest = 99
     quota = Allowance(verdict=HoldVerdict(is_distrusted=True))
     [status] = service.run("x", quota, can_move=True)
     assert_fields(status, started=started, held=(0,))

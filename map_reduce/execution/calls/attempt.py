@@ -496,4 +496,5 @@ class AttemptCalls:
             streak=self._streak,
             has_succeeded=status.last_success > 0,
             has_reconnected=self._has_reconnected,
+            error_round=status.error_round,
         )

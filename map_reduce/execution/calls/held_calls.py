@@ -8,7 +8,8 @@ Without retries, records are held before their only call, after a series of conn
 record never gets an additional call, because its function might have paid for something else.
 
 Holding is slow, and useless if an address is dead. So a worker learns from each series of errors
-that turns out to be a false alarm, and from then on holds records only in a much longer series.
+that turns out to be harmless, and from then on holds records only in a longer series. The price is
+that it loses that many records if its node is disconnected later.
 """
 
 from __future__ import annotations
@@ -31,41 +32,77 @@ from map_reduce.messages.calls import (
 )
 
 TOLERANCE_FACTOR = 4
-"""After a false alarm, a worker tolerates a series of errors that is this many times as long."""
+"""Maximum ratio of the series of errors that a worker tolerates to its longest harmless one."""
+
+RARE_FRACTION = 0.1
+"""Dead addresses are rare if a worker has had at most this many per successful call."""
 
 
 class ErrorSeries:
-    """A worker's records that could not connect since its last success. It outlives an attempt.
+    """A worker's records that could not connect, and after which no successful call has started.
+
+    It outlives an attempt.
 
     Attributes:
         length: the number of these records.
-        first_round: the scheduler's round in which the first of them failed.
-        tolerated: the length up to which no record is held, as learned from false alarms.
+        total: the number of records in all of the worker's series.
+        first_round: the scheduler's round in which the first of them failed, or a later one.
+        longest: the length of the longest series that has turned out to be harmless.
+        successes: the number of the worker's successful calls.
+        has_paused: whether the worker has waited for a decision of the scheduler.
     """
 
     def __init__(self) -> None:
         self.length = 0
+        self.total = 0
         self.first_round = 0
-        self.tolerated = 0
+        self.longest = 0
+        self.successes = 0
+        self.has_paused = False
+
+    @property
+    def tolerated(self) -> int:
+        """The length up to which no record is held."""
+        harmless = max(1, self.total - self.length)
+        if 0 < RARE_FRACTION * self.successes < harmless:
+            return TOLERANCE_FACTOR * self.longest
+        # Rare holds cost little, unless each of them waits for the scheduler.
+        least = min(self.longest, 1) if self.has_paused else 0
+        return max(least, TOLERANCE_FACTOR * (self.longest - 1))
 
     def extend(self, round_: int) -> None:
         """Count a record that could not connect."""
         if not self.length:
             self.first_round = round_
         self.length += 1
+        self.total += 1
 
-    def tolerate(self, limit: int) -> None:
-        """Record that the node did not cause this series. Records were held beyond ``limit``."""
+    def shorten(self, total: int, round_: int, limit: int) -> None:
+        """Remove the records that failed before a successful call, which started at ``total``."""
+        harmless = self.length - (self.total - total)
+        if harmless > 0:
+            self.tolerate(harmless, limit)
+            self.length -= harmless
+            self.first_round = round_
+
+    def tolerate(self, length: int, limit: int) -> None:
+        """Learn from a harmless series. ``limit`` is the length after which records were held."""
         # An outage fails all concurrent calls, which says nothing about dead addresses.
-        length = min(self.length, limit + 1)
-        self.tolerated = max(self.tolerated, TOLERANCE_FACTOR * length)
+        self.longest = max(self.longest, min(length, limit + 1))
 
 
 class CallStamp(NamedTuple):
-    """When a call started: its sequence number in the attempt, and the scheduler's round."""
+    """When a call started.
+
+    Attributes:
+        number: the call's sequence number in its attempt.
+        round: the scheduler's round.
+        errors: the value of ``ErrorSeries.total``.
+    """
 
     number: int
     round: int
+    errors: int
 
 
 class _Hold(NamedTuple):
@@ -131,7 +168,7 @@ class HeldCalls:
 
     def stamp(self, number: int) -> CallStamp:
         """Return the stamp of a call that is starting now."""
-        return CallStamp(number, self._verdict.round)
+        return CallStamp(number, self._verdict.round, self._series.total)
 
     def record_call(self, stamp: CallStamp, error: BaseException | None) -> None:
         """Record the outcome of a call."""
@@ -139,9 +176,9 @@ class HeldCalls:
         if error is None:
             self._success_round = max(self._success_round, stamp.round)
             self.last_success = max(self.last_success, stamp.number)
+            series.successes += 1
             if series.length:
-                series.tolerate(self._series_max)
-                series.length = 0
+                series.shorten(stamp.errors, self._verdict.round, self._series_max)
         elif _is_disconnected(error):
             self._error_round = max(self._error_round, stamp.round)
             if not self._has_retry:
@@ -171,12 +208,18 @@ class HeldCalls:
     def release(self, verdict: HoldVerdict | None, admitted: int) -> None:
         """Release the records that a later success or the scheduler's verdict has settled."""
         self._verdict = verdict = verdict or NO_VERDICT
+        is_news = verdict.has_dead_addresses and not self._series.longest
+        if is_news:
+            self._series.tolerate(1, 0)
         if not self._holds:
             return
         waiting = [hold for hold in self._holds.values() if not hold.released.done()]
         error = None
-        if not verdict.numbers or verdict.numbers != self.describe(admitted):
-            settled = [*filter(self._is_cleared, waiting)]
+        is_decided = bool(verdict.numbers) and verdict.numbers == self.describe(admitted)
+        self._series.has_paused |= is_decided
+        if not is_decided:
+            is_tolerated = is_news and self._skips and not self._is_in_doubt
+            settled = waiting if is_tolerated else [*filter(self._is_cleared, waiting)]
         elif verdict.probes:
             settled = waiting[:1]
         elif verdict.moves:
@@ -184,7 +227,7 @@ class HeldCalls:
             error = CallsMovedError(verdict.numbers)
         else:
             settled = waiting
-            self._series.tolerate(self._series_max)
+            self._series.tolerate(self._series.length, self._series_max)
         for hold in settled:
             hold.released.set_result(error)
 

@@ -144,7 +144,12 @@ class CallQuotas:
         return int(possible)
 
     def start_attempt(
-        self, attempt: AttemptId, openings: int, now_s: float, total: int | None = None
+        self,
+        attempt: AttemptId,
+        openings: int,
+        now_s: float,
+        total: int | None = None,
+        verdict: HoldVerdict | None = None,
     ) -> Allowance:
         """Grant a new attempt its first quota: the free capacity divided by ``openings``."""
         calls = 1
@@ -160,10 +165,17 @@ class CallQuotas:
             lane = next(lane for lane in count() if lane not in lanes)
             delay_s = (lane + self._has_history) / self._limits.rate_per_s
         allowance = Allowance(
-            next(self._versions), calls, rate, self._lease_s, delay_s, total, self._rate_per_record
+            next(self._versions),
+            calls,
+            rate,
+            self._lease_s,
+            delay_s,
+            total,
+            self._rate_per_record,
+            verdict,
         )
         self._quotas[attempt] = _AttemptQuota(
-            allowance, calls, rate, lane, now_s, now_s, now_s, total=total
+            allowance, calls, rate, lane, now_s, now_s, now_s, total=total, verdict=verdict
         )
         return allowance
 

@@ -159,6 +159,7 @@ class CallStage:
         work: Work,
         openings: int,
         now_s: float,
+        verdict: HoldVerdict | None,
         *,
         retries_set_up: bool = False,
     ) -> Work:
@@ -169,7 +170,7 @@ class CallStage:
         """
         assert isinstance(work, MapWork)
         total = None if self.budget is None else self.budget.start_attempt(id_, openings)
-        allowance = self.shares.start_attempt(id_, openings, now_s, total)
+        allowance = self.shares.start_attempt(id_, openings, now_s, total, verdict)
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
         calls = CallWork(

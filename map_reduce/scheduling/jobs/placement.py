@@ -15,7 +15,7 @@ until it reports a missing input file.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from map_reduce.dht.ring.placement import target_copy_count
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
@@ -50,6 +50,9 @@ class NodeTable:
         replicas: the size of a block's replica group.
         first: an arbitrary offset into the node list, so that jobs start on different nodes.
         near: the node to start on, which overrides ``first``.
+
+    Attributes:
+        is_excluded: returns whether a node cannot reach a service (``connectivity.py``).
     """
 
     def __init__(self, replicas: int, first: int = 0, near: Member | None = None) -> None:
@@ -63,6 +66,7 @@ class NodeTable:
         self._average_task_s: float | None = None  # moving average of task durations
         self.has_short_tasks = False
         self.slots_total = 0
+        self.is_excluded: Callable[[NodeState], bool] = lambda _: False
 
     def __iter__(self) -> Iterator[NodeState]:
         return iter(self._members.values())
@@ -177,8 +181,8 @@ class NodeTable:
 
     def is_replaced(self, node: NodeState) -> bool:
         """Return whether a node is excluded, and another node can run its tasks."""
-        return node.is_excluded and not all(
-            other.is_excluded for other in self.list_eligible_nodes(node.reader)
+        return self.is_excluded(node) and not all(
+            map(self.is_excluded, self.list_eligible_nodes(node.reader))
         )
 
     def _move(self, node: NodeState, group: int) -> None:

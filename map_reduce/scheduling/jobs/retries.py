@@ -124,7 +124,6 @@ class RetryPolicy:
     def verdict(self, attempt: Attempt, failed: Failed) -> Failure | None:
         """Record a failed attempt. Return the job's failure, or None to retry the task."""
         task = attempt.task
-        self.connectivity.record_failure(attempt, failed)
         self.warn_if_crowded(attempt.node, failed)
         if failed.cause is Cause.DISCONNECTED:
             return None
@@ -214,6 +213,15 @@ class RetryPolicy:
         # A batch hides its bad record, so the next attempt maps the records one by one.
         task.broken_workers += 1
         return None
+
+    def record_connection_errors(self, attempt: Attempt, failed: Failed, now_s: float) -> None:
+        """Record an attempt's connection errors, and direct moved records to the best nodes."""
+        if not failed.disconnected:
+            return
+        task = attempt.task
+        task.disconnects += (self.connectivity.record_failure(attempt, failed, now_s),)
+        if failed.cause is Cause.DISCONNECTED:
+            task.move_records(failed.disconnected, self.connectivity.list_nodes_to_avoid(attempt))
 
     def warn_if_crowded(self, node: NodeState, failed: Failed) -> None:
         """Warn, once per run, if a failure has made a node lower the run's concurrency."""

@@ -270,6 +270,8 @@ class JobScheduler:
         self.nodes = NodeTable(limits.replicas, zlib.crc32(spec.job_id.encode()), near)
         self._known_readers = frozenset(spec.readers)
         self.retry_policy = RetryPolicy(spec.rules, limits.attempts_max, self.ledger, self.nodes)
+        self.connectivity = self.retry_policy.connectivity
+        self.nodes.is_excluded = self.connectivity.is_excluded
         self.map_queue = TaskQueue()
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
@@ -628,7 +630,7 @@ class JobScheduler:
         """Use idle slots: move queued attempts to them, and start backups for stragglers."""
         if self._queue is NO_TASKS:
             return  # reduce tasks cannot start yet
-        free = self.nodes.with_capacity(readers_only=False, queueing=False)
+        free = self._list_free_nodes()
         if not (free := [n for n in free if not self._queue.has_task_for_node(n, self.nodes)]):
             return
         idle = IdleNodes(free, self.nodes.slots_total)
@@ -645,13 +647,18 @@ class JobScheduler:
         for task, node in self.backups.wanted(self.attempts, kind, idle, self._now_s):
             self._start(task, node)
 
+    def _list_free_nodes(self) -> list[NodeState]:
+        """Return the nodes that can take over a queued attempt, or run a backup."""
+        free = self.nodes.with_capacity(readers_only=False, queueing=False)
+        return [node for node in free if not self.connectivity.is_excluded(node)]
+
     def _on_withdrawn(self, event: AttemptWithdrawn) -> None:
         attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             return
         # A reduce task has to wait if a map output was lost since the withdrawal was sent.
         can_start = isinstance(attempt.task, MapTask) or self._queue is self.final_queue
-        free = self.nodes.with_capacity(readers_only=False, queueing=False) if can_start else []
+        free = self._list_free_nodes() if can_start else []
         self._move(attempt, choose_new_node(attempt, free, self._now_s), stop=False)
 
     def _move(self, attempt: Attempt, node: NodeState | None, stop: bool) -> None:
@@ -685,21 +692,24 @@ class JobScheduler:
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first, stage)
         work = self.ledger.work(task, self.divider.patience_s(task))
         if self.calls is not None:
+            verdict = self.connectivity.make_verdict(node, task)
             retries_set_up = self.retry_policy.retries_set_up
             work = self.calls.start_attempt(
-                id_, task, work, openings, self._now_s, retries_set_up=retries_set_up
+                id_, task, work, openings, self._now_s, verdict, retries_set_up=retries_set_up
             )
         is_slow = self.calls is not None or self.divider.sizer.has_slow_records
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
-        self._running.start_attempt(id_, task, node, self.ledger.size_bytes(task), self._now_s)
+        size_bytes = self.ledger.size_bytes(task)
+        attempt = self._running.start_attempt(id_, task, node, size_bytes, self._now_s)
+        attempt.round = self.connectivity.round
         # A task that was split off as a long part already has the right size for one slot. Any
         # slots that are still idle will get parts of other tasks.
         is_long_part = isinstance(task, MapTask) and task.patience_s is not None
         if (
             isinstance(work, MapWork | WholeWork)
             and not is_long_part
-            and self._offer_slots(self.attempts[id_])
+            and self._offer_slots(attempt)
         ):
             work = replace(work, has_idle_slots=True)
         known = self._known_readers
@@ -828,8 +838,7 @@ class JobScheduler:
                 continue
             self._running.record_status(attempt, status, self._now_s)
             if self.calls is not None and status.calls is not None:
-                connectivity = self.retry_policy.connectivity
-                verdict = connectivity.record_status(attempt, status.calls, self._now_s)
+                verdict = self.connectivity.record_status(attempt, status.calls, self._now_s)
                 self._effects += self.calls.record_status(
                     attempt, status.calls, self._now_s, verdict
                 )
@@ -924,7 +933,7 @@ class JobScheduler:
             self._on_attempt_failed(held.attempt, failed)
             return
         task.held = held
-        self.retry_policy.connectivity.record_failure(held.attempt, failed)
+        self.retry_policy.record_connection_errors(held.attempt, failed, self._now_s)
         self.retry_policy.record_unconfirmed_failures(held.attempt, failed)
         self._commit_or_probe(task, held)
 
@@ -989,7 +998,7 @@ class JobScheduler:
 
     def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
         """Commit an attempt's output as the result of a task (rule 4)."""
-        self.retry_policy.connectivity.record_output(attempt.node, task, output, self._now_s)
+        self.connectivity.record_output(attempt, task, output, self._now_s)
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):
@@ -1011,7 +1020,10 @@ class JobScheduler:
     def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
         task = attempt.task
         self._progress.attempts_failed += 1
-        if outcome.lost_sources and isinstance(task, ReduceTask):
+        self.retry_policy.record_connection_errors(attempt, outcome, self._now_s)
+        if outcome.cause is Cause.DISCONNECTED:
+            self._requeue_moved_records(attempt)
+        elif outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
         elif outcome.leaked_bytes and self._divide_after_leak(task):
             self.retry_policy.warn_if_crowded(attempt.node, outcome)
@@ -1027,6 +1039,28 @@ class JobScheduler:
                 self._requeue(task)
         else:
             self._fail(failure)
+
+    def _requeue_moved_records(self, attempt: Attempt) -> None:
+        """Requeue a task whose held records move. The records after them usually stay."""
+        task = attempt.task
+        self.commits.failed(task, self._now_s)
+        # Serial calls must stay in order.
+        is_serial = self.calls is None or self.calls.limits.concurrency == 1
+        stays = not is_serial and self.connectivity.keeps_remaining_records(
+            attempt, skips=self.spec.rules.skips
+        )
+        rest = self.divider.cut_off_after_moved_records(task) if stays else None
+        if rest is None:
+            self._requeue(task)
+            return
+        # The attempt's journal can have outcomes of later records.
+        rest.is_repeat = True
+        rest.avoid = frozenset(node.member for node in self.nodes if node is not attempt.node)
+        rest.avoid |= rest.unfit
+        self._requeue(task)
+        # The earlier records get the freed quota first.
+        self._assign()
+        self.map_queue.add(rest)
 
     def _divide_after_leak(self, task: Task) -> bool:
         """Spread a task's keys over several reduce tasks. Return False if that is impossible."""

@@ -221,7 +221,6 @@ def choose_backup_node(attempt: Attempt, free: Iterable[NodeState]) -> NodeState
         if node.queued < 0
         and node.member != attempt.node.member
         and node.member not in task.avoid
-        and not node.is_excluded
         and (node.reader or not task.readers_only)
         and not node.is_slow
     )

@@ -116,6 +116,14 @@ class TaskDivider:
             assert task.following is not None
             self._requeue(task.following, queue)
 
+    def cut_off_after_moved_records(self, task: Task) -> MapTask | None:
+        """Truncate a task after its moved records. Return the remainder's task, if there is one."""
+        batch_size = self._ledger.stage.records_at_a_time
+        # cut_off() rounds down to a whole number of batches.
+        if isinstance(task, MapTask) and self.cut_off(task, max(task.moved) + batch_size):
+            return task.following
+        return None
+
     def _requeue(self, rest: MapTask, queue: TaskQueue) -> None:
         """Queue the remainder of a divided task, in input order if the results are streamed."""
         if self._ledger.stage.streams:

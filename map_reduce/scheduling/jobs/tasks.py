@@ -27,7 +27,6 @@ from map_reduce.messages import (
     Suspect,
     Tally,
 )
-from map_reduce.messages.calls import HoldVerdict
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import Failed, Unconfirmed
@@ -128,12 +127,8 @@ class Attempt(msgspec.Struct, eq=False):
     report: Running | None = None  # latest heartbeat status
     # Number of slots that can share the attempt's records. 0 until it is notified of idle slots.
     slots_offered: int = 0
-    # The latest successful call and held records that the attempt has reported (connectivity.py).
-    last_success: int = 0
-    held: tuple[int, ...] = ()
-    held_since_s: float = 0.0
-    verdict: HoldVerdict | None = None
-    awaits_first_results: bool = False
+    # The round in which the attempt was sent (connectivity.py).
+    round: int = 0
 
     @property
     def is_queued(self) -> bool:
@@ -155,6 +150,14 @@ class HeldOutput(NamedTuple):
     def doubtful(self) -> tuple[int, ...]:
         """The identifiers of the records whose failures are unconfirmed."""
         return self.unconfirmed.failed.doubtful
+
+
+class Disconnect(NamedTuple):
+    """A record that could not connect from a node, with the round in which its call started."""
+
+    node: NodeState
+    number: int
+    round: int
 
 
 class Task(msgspec.Struct, eq=False):
@@ -207,13 +210,20 @@ class Task(msgspec.Struct, eq=False):
     block: str = ""  # name of the task's largest input block
     # Whether an earlier attempt at the same input finished without being committed.
     is_repeat: bool = False
-    # The nodes on which the task had connection errors, each with the number of a failed record.
-    disconnects: tuple[tuple[NodeState, int], ...] = ()
+    # One record for each attempt that had connection errors.
+    disconnects: tuple[Disconnect, ...] = ()
     # The numbers of the records that have moved to another node for their last call.
     moved: frozenset[int] = frozenset()
 
     def step(self, step: TaskStep) -> None:
         self.state = next_state(self.transitions, self.state, step)
+
+    def move_records(self, numbers: Collection[int], avoid: frozenset[Member]) -> None:
+        """Record that these records make their last call on a node that is not in ``avoid``."""
+        # Earlier records that were not held again have their final outcomes.
+        last = max(numbers)
+        self.moved = frozenset(number for number in self.moved if number > last).union(numbers)
+        self.avoid = self.unfit | avoid
 
     @property
     def needs_tracing(self) -> bool:
@@ -456,11 +466,6 @@ class NodeState(msgspec.Struct, eq=False):
     # Moving average of the ratio of actual to expected task duration.
     lag: float = 1.0
     group: int = -1  # the node's current group in NodeTable
-    # Whether a call has succeeded, and the number of connection errors since the last success.
-    has_succeeded: bool = False
-    connection_errors: int = 0
-    # Whether the node cannot reach a service that other nodes can reach (connectivity.py).
-    is_excluded: bool = False
 
     @property
     def is_slow(self) -> bool:

@@ -212,7 +212,8 @@ class BatchScheduler(LoopScheduler):
 
     def _fill_free_slots(self) -> None:
         """Withdraw a queued attempt for each free slot, so that its task can move there."""
-        free = [node for node in self.nodes.values() if node.queued < 0 and not node.is_excluded]
+        is_excluded = self._connectivity.is_excluded
+        free = [node for node in self.nodes.values() if node.queued < 0 and not is_excluded(node)]
         free_slots = -sum(node.queued for node in free if node.rest_until_s <= self._now_s())
         if not free_slots:
             return
@@ -301,7 +302,7 @@ class BatchScheduler(LoopScheduler):
 
     def _on_output(self, attempt: Attempt, task: MapTask, output: MapOutput) -> None:
         attempt.node.refusals = 0
-        self._retries.connectivity.record_output(attempt.node, task, output, self._now_s())
+        self._connectivity.record_output(attempt, task, output, self._now_s())
         self._task_s = output.counts.wall_s
         self._end(attempt, "map")
         self._stop_all([*task.attempts])

@@ -61,7 +61,7 @@ from map_reduce.messages.tally import Failures, Suspect, Tally
 from map_reduce.messages.work import AttemptId, Cause, Counts, Failed, LaneWork, MapOutput
 from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
-from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask
 from map_reduce.scheduling.loops.ledger import LoopBatch
 from map_reduce.scheduling.loops.outages import OutageDetector
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
@@ -338,7 +338,7 @@ class CallStreamScheduler(LoopScheduler):
         capacities = {
             lane: self._count_capacity(lane) for lane in self._streams.values() if lane.takes_items
         }
-        has_exclusions = any(node.is_excluded for node in self.nodes.values())
+        has_exclusions = any(map(self._connectivity.is_excluded, self.nodes.values()))
         while not self._is_ending and (task := self.ledger.peek()) is not None:
             if task.known_bad:
                 self._skip(task, task.known_bad[0])
@@ -430,7 +430,9 @@ class CallStreamScheduler(LoopScheduler):
         """Return an item that would start sooner with an additional call stream, or None."""
         if (task := self.ledger.peek()) is not None:
             return task
-        if self._limits.concurrency and not self._deferred_streams:
+        # A stream ends when its items move, and its node needs a new one to get items again.
+        lacks_streams = self._deferred_streams or self._connectivity.has_seen_errors
+        if self._limits.concurrency and not lacks_streams:
             return None
         queues = (islice(lane.items.values(), 1, None) for lane in self._streams.values())
         return next(filter(self.ledger.is_open, chain.from_iterable(queues)), None)
@@ -469,7 +471,8 @@ class CallStreamScheduler(LoopScheduler):
             self._streams_opened += 1
             self._reserve()
             total = None if budget is None else budget.start_attempt(id_, openings)
-            allowance = self._quotas.start_attempt(id_, openings, now_s, total)
+            verdict = self._connectivity.make_verdict(node, task)
+            allowance = self._quotas.start_attempt(id_, openings, now_s, total, verdict)
             has_other_node = len(self.nodes) + len(self.pending_nodes) > 1
             can_move = has_other_node and self._limits.concurrency != 1
             work = LaneWork(
@@ -507,9 +510,11 @@ class CallStreamScheduler(LoopScheduler):
             total = self._budget.record_status(
                 id_, status, is_current=self._quotas.is_current(id_, status)
             )
-        verdict = None
-        if not self.pending_nodes:
-            verdict = self._retries.connectivity.record_status(lane.attempt, status, self._now_s())
+        if self.pending_nodes:
+            # Held records wait, because a node that can take them may be about to respond.
+            verdict = self._connectivity.make_verdict(lane.attempt.node, lane.attempt.task)
+        else:
+            verdict = self._connectivity.record_status(lane.attempt, status, self._now_s())
         allowance = self._quotas.record_status(id_, status, self._now_s(), total, verdict)
         if allowance is not None:
             self._send_quota(lane, allowance)
@@ -573,16 +578,18 @@ class CallStreamScheduler(LoopScheduler):
                 if outcome.cause is Cause.HANDOVER:
                     lane.retired_at = lane.retired_at or self._streams_opened
                     self._retired_at[task.index] = lane.retired_at
-                self._on_failure(lane.attempt.node, task, outcome)
+                self._on_failure(lane, task, outcome)
             else:
                 self._complete(task, outcome)
                 if answer.stored_id is not None:
                     self.ledger.mark_reused(answer.stored_id)
                 else:
-                    connectivity = self._retries.connectivity
-                    connectivity.record_output(lane.attempt.node, task, outcome, self._heard_s)
+                    self._connectivity.record_output(lane.attempt, task, outcome, self._heard_s)
         ahead = len(lane.items) - self._count_capacity(lane)
-        if event.results and ahead * self._result_bytes > RECALL_BYTES:
+        is_too_large = ahead * self._result_bytes > RECALL_BYTES
+        # An excluded node would hold and move its remaining items one after another.
+        is_stuck = bool(lane.items) and self._connectivity.is_excluded(lane.attempt.node)
+        if event.results and (is_too_large or is_stuck):
             self._order(lane.attempt.node, FeedCallStream(lane.attempt.id, (), recalls=True))
 
     def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
@@ -610,7 +617,7 @@ class CallStreamScheduler(LoopScheduler):
         tally = Tally(records_skipped=1, skipped=(bad,), errors=((kind, 1),), left_out=(number,))
         self._complete(task, MapOutput(name="", sizes=(), counts=Counts(records_in=1), tally=tally))
 
-    def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
+    def _on_failure(self, lane: _OpenCallStream, task: MapTask, failed: Failed) -> None:
         id_ = AttemptId(self._settings.job_id, "map", task.index, len(task.endings))
         if failed.cause is Cause.DISCONNECTED:
             # A stream numbers items within the loop, but each task has a split with one item.
@@ -618,9 +625,9 @@ class CallStreamScheduler(LoopScheduler):
         if failed.cause is Cause.BROKEN_WORKER:
             self._crashes[task.index] += 1
         self.metrics.count_attempt(has_failed=True)
-        if (
-            failure := self._apply_retry_policy(Attempt(id_, task, node, self._now_s()), failed)
-        ) is None:
+        error_round = self._connectivity.get_error_round(lane.attempt)
+        attempt = Attempt(id_, task, lane.attempt.node, self._now_s(), round=error_round)
+        if (failure := self._apply_retry_policy(attempt, failed)) is None:
             if failed.cause not in (Cause.DISCONNECTED, Cause.HANDOVER):
                 self._errors.add(task)
             self.ledger.put_back(task)
@@ -663,11 +670,11 @@ class CallStreamScheduler(LoopScheduler):
             if self._errors:
                 self._recall()
         elif tasks:
-            self._on_failure(lane.attempt.node, tasks.pop(0), outcome)
+            self._on_failure(lane, tasks.pop(0), outcome)
         elif (first := self.ledger.peek()) is not None:
             # The stream failed without any items, for example while loading the functions.
             self.ledger.pop()
-            self._on_failure(lane.attempt.node, first, replace(outcome, suspect=None))
+            self._on_failure(lane, first, replace(outcome, suspect=None))
 
     def _abandon(self, attempt: Attempt) -> list[MapTask]:
         tasks = self._close(self._streams[attempt.id], "stopped", may_run=True)

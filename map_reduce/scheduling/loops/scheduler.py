@@ -98,6 +98,7 @@ class LoopScheduler:
         self._listed_s = math.inf
         unlimited = replace(settings.rules, skips_max=-1)
         self._retries = RetryPolicy(unlimited, settings.attempts_max, self.ledger, self)
+        self._connectivity = self._retries.connectivity
 
     @property
     def slots(self) -> int:
@@ -257,7 +258,7 @@ class LoopScheduler:
         if task.avoid:
             nodes = [node for node in nodes if node.member not in task.unfit] or nodes
             nodes = [node for node in nodes if node.member not in task.avoid] or nodes
-        nodes = [node for node in nodes if not node.is_excluded] or nodes
+        nodes = [node for node in nodes if not self._connectivity.is_excluded(node)] or nodes
         return [node for node in nodes if node.rest_until_s <= now_s] or nodes
 
     def _begin(
@@ -268,6 +269,7 @@ class LoopScheduler:
         waits = node.queued >= 0
         slot = 0 if waits else node.free_slot()
         attempt = Attempt(id_, task, node, now_s, since_s=now_s, waits=waits, slot=slot)
+        attempt.round = self._connectivity.round
         node.attempts[id_] = self.attempts[id_] = attempt
         batch = self.ledger.batches[task.index]
         skipping = self._get_skip_rules(task, node)
@@ -314,4 +316,5 @@ class LoopScheduler:
         if failed.is_local and (failed.suspect is None or failed.suspect.position < 0):
             # Back off from the node, since other tasks would fail there too.
             node.rest_until_s = self._now_s() + node.record_rejection()
+        self._retries.record_connection_errors(attempt, failed, self._now_s())
         return self._retries.verdict(attempt, failed)

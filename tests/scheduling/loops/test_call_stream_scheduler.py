@@ -397,3 +397,18 @@ def test_new_items_wait_for_last_call_of_moved_item_until_first_result():
     assert other.fed == [0]
     other.answer(0)
     assert other.fed == [0, 1]
+
+
+def test_node_gets_new_stream_after_its_items_have_moved():
+    story, broken, other = begin({A: 1, B: 1}, 8, 4)
+    other.answer(other.fed[0])
+    other.report(wanted=2, started=3)
+    number = broken.fed[0]
+    broken.report(admitted=1, held=(number,))
+    assert broken.allowance.verdict.moves
+    moved = Failed(Failure("", ""), True, disconnected=(0,), cause=Cause.DISCONNECTED)
+    broken.answer(number, moved)
+    other.report(wanted=9, started=3)
+    broken.end()
+    story.tick(0.1)
+    assert [lane.node for lane in lanes_of(story)] == [broken.node, other.node, broken.node]
