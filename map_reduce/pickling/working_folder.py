@@ -32,6 +32,7 @@ from types import FrameType
 from typing import Any
 
 from map_reduce.system import machine
+from map_reduce.util.job_local import is_in_script
 
 FolderStamp = tuple[str, int, str, str]
 """A folder's path ("" if it was deleted), inode, device name, and file server ("" if none)."""
@@ -200,6 +201,9 @@ class _TrackedChdir:
 
 def _find_responsible_frame(caller: FrameType) -> FrameType | None:
     """Return the frame whose failure undoes an ``os.chdir`` in ``caller``, or None to keep it."""
+    # An inline run behaves like a plain loop, even if this process has also loaded a job.
+    if is_in_script():
+        return None
     # The library's frames outlive a single call, and an event loop interleaves its calls.
     is_library = str(caller.f_globals.get("__name__")).startswith("map_reduce.")
     asyncio = sys.modules.get("asyncio.events")

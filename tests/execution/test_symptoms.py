@@ -33,7 +33,8 @@ def chain(*errors, attribute="__cause__"):
 
 
 @pytest.fixture(autouse=True)
-def _without_gpu_libraries(monkeypatch):
+def _without_evidence(monkeypatch):
+    monkeypatch.setattr(PROCESS, "holds_values", False)
     monkeypatch.setattr(symptoms, "_GPU_LIBRARIES", ["pycuda"])
 
 

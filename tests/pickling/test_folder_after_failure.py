@@ -143,7 +143,7 @@ def test_wrapper_can_be_pickled(tracked):
     assert pickle.loads(pickle.dumps(os.chdir)) is os.chdir
 
 
-def test_inline_server_does_not_restore_the_folder():
+def test_inline_server_does_not_restore_the_folder(tracked):
     with ServerInterface("inline", quiet=True) as inline, pytest.raises(MapError):
         list(inline.map(work_in_subfolder, [3]))
     assert Path.cwd().name == "sub"
