@@ -258,7 +258,7 @@ class UserCodeFailure(Exception):
         if suspect is not None:
             number = suspect.position if suspect.phase == "reduce" else number
             suspect = replace(suspect, cause=type(self.original).__name__)
-        handovers = (Handover(number, is_declared=True),)
+        handovers = (HEALTH.describe_handover(number),)
         return Failed(
             failure, retry=True, suspect=suspect, cause=Cause.DECLARED_BROKEN, handovers=handovers
         )

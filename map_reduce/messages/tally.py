@@ -125,14 +125,17 @@ class Handover(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         number: the record's number in its split, a key's hash, or -1 if there is no such record.
-        calls: the number of calls that the record has had, in a step with call limits.
+        calls: the number of calls that the record has had, in a step with call limits. For a
+            ``Pool`` chunk, it is the number of items that have succeeded.
         is_declared: whether it has raised ``WorkerBrokenError``. Its next call then runs alone, so
             that no other record can break the new worker first.
+        results: the pickled results of those items of a chunk, unless they are too large.
     """
 
     number: int
     calls: int = 0
     is_declared: bool = False
+    results: bytes = b""
 
 
 def find_furthest_record(*suspects: Suspect) -> Suspect:

@@ -469,7 +469,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
             to spend again.
         expected: the estimated exclusive end of the attempt's records.
         is_for_idle_slots: whether the records are returned only because slots are idle.
-        is_handover: whether the first record has raised ``WorkerBrokenError``.
+        handover: set if the first record has raised ``WorkerBrokenError``.
     """
 
     first: Count
@@ -479,7 +479,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
     read_s: Seconds
     expected: Count = 0
     is_for_idle_slots: bool = False
-    is_handover: bool = False
+    handover: Handover | None = None
 
 
 class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -531,6 +531,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
         stage_label: the stage number that users see, or 0 if there is none.
         is_intermediate: whether only later stages read the output of this stage.
         search: set by the node that runs the attempt, never by a master.
+        handover: in a loop's batch, the handover of its first item, if there is one.
     """
 
     attempt: AttemptId
@@ -546,6 +547,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     is_intermediate: bool = False
     search: BatchSearch | None = None
     worker: WorkerChoice = WorkerChoice.ANY
+    handover: Handover | None = None
 
     @property
     def display_attempt_id(self) -> AttemptId:

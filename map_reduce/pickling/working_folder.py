@@ -161,12 +161,12 @@ class _PreviousFolder:
     def __init__(self, path: str, trace: Callable[..., Any] | None) -> None:
         self.thread_id = threading.get_ident()
         self._path = path
-        self._trace = trace
+        self.trace = trace
 
     def __call__(self, frame: FrameType, event: str, argument: object) -> None:
         """Forward an event to the original trace function, such as a debugger's."""
-        if self._trace is not None:
-            self._trace(frame, event, argument)
+        if self.trace is not None:
+            self.trace(frame, event, argument)
 
     def restore(self) -> None:
         """Change back to the folder. An error can be reported twice, so this works only once."""
@@ -191,9 +191,19 @@ class _TrackedChdir:
     def __call__(self, path: Any) -> None:
         previous = current_folder()
         self.__wrapped__(path)
-        frame = _find_responsible_frame(sys._getframe(1))
-        if frame is not None and not isinstance(frame.f_trace, _PreviousFolder):
-            frame.f_trace = _PreviousFolder(previous, frame.f_trace)
+        caller = sys._getframe(1)
+        if (frame := _find_responsible_frame(caller)) is None:
+            return
+        # Imported lazily, because few functions change the folder.
+        from map_reduce.util.bytecode import uses_name_after
+
+        mark = frame.f_trace
+        if not uses_name_after(caller.f_code, "chdir", caller.f_lasti):
+            # The function has no further code to change back, so it means this change to stay.
+            if isinstance(mark, _PreviousFolder):
+                frame.f_trace = mark.trace
+        elif not isinstance(mark, _PreviousFolder):
+            frame.f_trace = _PreviousFolder(previous, mark)
 
     def __reduce__(self) -> str:
         return "chdir"
@@ -208,12 +218,6 @@ def _find_responsible_frame(caller: FrameType) -> FrameType | None:
     is_library = str(caller.f_globals.get("__name__")).startswith("map_reduce.")
     asyncio = sys.modules.get("asyncio.events")
     if is_library or (asyncio is not None and asyncio._get_running_loop() is not None):
-        return None
-    # Imported lazily, because few functions change the folder.
-    from map_reduce.util.bytecode import uses_name_after
-
-    # A function without code to change back means its change to stay.
-    if not uses_name_after(caller.f_code, "chdir", caller.f_lasti):
         return None
     # The generator of a ``contextmanager`` changes the folder on behalf of a ``with`` statement.
     outer = caller.f_back

@@ -127,6 +127,10 @@ class CodeFacts(NamedTuple):
     """The module names that the code passes to ``import_module``, with None for a computed name."""
 
 
+_PATH_ENDS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "RETURN_", "RAISE_", "RERAISE")
+"""Prefixes of the instructions that never continue with the next one."""
+
+
 # Decoding is slow, and the same code object is often analysed several times in a row.
 @functools.lru_cache(maxsize=32)
 def _decode(code: types.CodeType) -> Sequence[dis.Instruction]:
@@ -277,8 +281,20 @@ def is_raise(code: types.CodeType, offset: int) -> bool:
 
 @functools.lru_cache(maxsize=256)
 def uses_name_after(code: types.CodeType, name: str, offset: int) -> bool:
-    """Return whether an instruction after ``offset`` uses a variable or attribute of this name."""
-    return any(step.offset > offset and step.argval == name for step in _decode(code))
+    """Return whether the code can go on from ``offset`` to use this name, without an exception."""
+    targets = {offset}
+    is_reached = False
+    for step in _decode(code):
+        is_reached |= any(target <= step.offset for target in targets)
+        targets = {target for target in targets if target > step.offset}
+        if not is_reached:
+            continue
+        if step.argval == name:
+            return True
+        if step.opcode in _JUMPS and step.argval > step.offset and "SETUP" not in step.opname:
+            targets.add(step.argval)
+        is_reached = not step.opname.startswith(_PATH_ENDS)
+    return False
 
 
 @functools.lru_cache(maxsize=256)

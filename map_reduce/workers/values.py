@@ -116,7 +116,8 @@ class _Value:
                 raise
             self._cause = error
             text = _describe(f"{self.name} failed", error)
-            self.failure = SetUpFailed(text, classify(error).is_local)
+            can_retry = classify(error).is_local or HEALTH.is_declared(error)
+            self.failure = SetUpFailed(text, can_retry)
         finally:
             timer.cancel()
             _active_set_ups.reset(token)

@@ -117,25 +117,20 @@ def test_attempt_decides_which_guesses_count(rules, error, expected):
 
 
 @pytest.mark.parametrize(
-    ("error", "before_last_try", "before_other_tries"),
+    ("error", "with_retry_left", "after_last_try"),
     [
         (sqlite3.OperationalError(TERMINATED), True, True),
         (sqlite3.OperationalError(AMBIGUOUS), True, True),
-        (RuntimeError(CUDA), True, True),
-        (RuntimeError(AMBIGUOUS), True, False),
-        (sqlite3.OperationalError("deadlock detected"), True, False),
+        (RuntimeError(CLOSED), False, True),
+        (RuntimeError(AMBIGUOUS), False, True),
+        (sqlite3.OperationalError("database is locked"), False, False),
         (RuntimeError("try again"), False, False),
     ],
 )
-def test_retry_needs_new_worker_after_lost_connection(error, before_last_try, before_other_tries):
+def test_retry_needs_new_worker_after_lost_connection(error, with_retry_left, after_last_try):
     needs_new_worker = begin_attempt(skips=False).needs_new_worker
-    assert needs_new_worker(error, is_last_try=True, skips=False) is before_last_try
-    assert needs_new_worker(error, is_last_try=False, skips=False) is before_other_tries
-
-
-def test_failed_query_keeps_worker_if_its_record_can_be_skipped():
-    error = sqlite3.IntegrityError("duplicate key")
-    assert not begin_attempt().needs_new_worker(error, is_last_try=True, skips=True)
+    assert needs_new_worker(error, has_retry_left=True) is with_retry_left
+    assert needs_new_worker(error, has_retry_left=False) is after_last_try
 
 
 def test_wrapped_declaration_counts_until_it_is_accepted():
@@ -151,4 +146,4 @@ def test_wrapped_declaration_counts_until_it_is_accepted():
 @pytest.mark.parametrize("health", [WorkerHealth(), begin_attempt(WorkerChoice.FINAL)], ids="ab")
 def test_process_that_is_not_replaced_hands_nothing_over(health):
     assert not health.is_declared(WorkerBrokenError())
-    assert not health.needs_new_worker(RuntimeError(CLOSED), is_last_try=True, skips=False)
+    assert not health.needs_new_worker(RuntimeError(CLOSED), has_retry_left=False)

@@ -92,7 +92,16 @@ def folder_after(call) -> str:
     return Path.cwd().name
 
 
-@pytest.mark.parametrize("call", [lambda: work_in_subfolder(3), fail_in_with_block, wrap_error])
+def fail_in_loop():
+    os.chdir("sub")
+    for text in "1x":
+        int(text)
+    os.chdir("..")
+
+
+@pytest.mark.parametrize(
+    "call", [lambda: work_in_subfolder(3), fail_in_with_block, wrap_error, fail_in_loop]
+)
 def test_change_by_failed_function_is_undone(tracked, home, call):
     assert folder_after(call) == home.name
 
@@ -113,12 +122,36 @@ def test_change_by_earlier_call_of_the_same_function_is_kept(tracked):
     assert folder_after(lambda: set_up_once(False)) == "sub"
 
 
-def test_change_by_function_that_never_changes_back_is_kept(tracked):
-    def set_up_and_fail():
-        os.chdir("sub")
-        raise ValueError
+def enter_and_fail():
+    os.chdir("sub")
+    raise ValueError
 
-    assert folder_after(set_up_and_fail) == "sub"
+
+def choose_and_fail():
+    if Path("sub").exists():
+        os.chdir("sub")
+    else:
+        os.chdir("other")
+    raise ValueError
+
+
+def try_and_fail():
+    try:
+        os.chdir("sub")
+    except OSError:
+        os.chdir("other")
+    raise ValueError
+
+
+def descend_and_fail():
+    os.chdir(".")
+    os.chdir("sub")
+    raise ValueError
+
+
+@pytest.mark.parametrize("call", [enter_and_fail, choose_and_fail, try_and_fail, descend_and_fail])
+def test_change_by_function_that_never_changes_back_is_kept(tracked, call):
+    assert folder_after(call) == "sub"
 
 
 def test_change_by_another_thread_is_kept(tracked):

@@ -27,7 +27,7 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
-from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
+from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.diagnostics.error_text import format_error
@@ -318,12 +318,26 @@ class CallRunner:
             call.has_declared = True
             HEALTH.retire()
             return wait_s or 0.0
-        if wait_s is not None and can_hand_over:
-            assert self._managed.retry is not None
-            is_last_try = call.calls_made + 1 == self._managed.retry.attempts
-            if HEALTH.needs_new_worker(error, is_last_try=is_last_try, skips=self._skips):
-                HEALTH.retire()
-        return wait_s
+        if not can_hand_over:
+            return wait_s
+        has_retry_left = wait_s is not None
+        if not (has_retry_left or self._is_owed_new_worker(call)):
+            return None
+        if not HEALTH.needs_new_worker(error, has_retry_left=has_retry_left):
+            return wait_s
+        HEALTH.retire()
+        return wait_s or 0.0
+
+    def _is_owed_new_worker(self, call: RecordCall) -> bool:
+        """Return whether a record's retries have all failed in one worker, and would stop the run.
+
+        Without ``retry``, the record would have had a call in a new worker.
+        """
+        retry = self._managed.retry
+        if self._skips or retry is None or call.is_moved or call.is_handed_over:
+            return False
+        assert call.error is not None
+        return 1 < retry.attempts == call.calls_made and is_final(call.error)
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

@@ -93,6 +93,8 @@ class Dispatcher(CallRunner):
             skips=not rules.stops_at_error,
         )
         self.handovers: list[Handover] = []
+        # The records whose calls have started, and that have no outcome yet.
+        self._unfinished: set[RecordCall] = set()
         self._rules = rules
         self._journal = journal
         self._buffer = buffer
@@ -150,8 +152,11 @@ class Dispatcher(CallRunner):
             await self._settle()
         finally:
             records.close()
-            for call in self._admitted:
-                self._record_handover(call)
+            self.handovers += (
+                Handover(call.number, call.calls_made, call.has_declared)
+                for call in self._unfinished
+                if call.calls_made
+            )
             self._cancel_calls()
             self._journal.flush()
 
@@ -164,10 +169,6 @@ class Dispatcher(CallRunner):
         while HEALTH.needs_replacement and (self._in_flight or self._backing_off):
             self.beats += 1
             await self._await_change()
-
-    def _record_handover(self, call: RecordCall) -> None:
-        if call.calls_made:
-            self.handovers.append(Handover(call.number, call.calls_made, call.has_declared))
 
     def _apply_preemption(self, upcoming: RecordCall | None) -> None:
         """Stop calls from running ahead of the map loop while the attempt is preempted.
@@ -195,6 +196,7 @@ class Dispatcher(CallRunner):
     def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
         if needs_call(call):
+            self._unfinished.add(call)
             self._begin(call)
         else:
             self._deliver(call)
@@ -261,9 +263,8 @@ class Dispatcher(CallRunner):
             self._journal.add(row)
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._is_admitting = False
-        if isinstance(call.error, CallsHandedOverError):
-            self._record_handover(call)
-        elif not isinstance(call.error, CallsMovedError):
+        if not isinstance(call.error, CallsMovedError | CallsHandedOverError):
+            self._unfinished.discard(call)
             self._count_outcome(call)
             # Another node would repeat the calls of a record whose outcome is not journaled.
             self._held.can_move &= bool(rows) or call.is_restored

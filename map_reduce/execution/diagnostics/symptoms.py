@@ -27,9 +27,6 @@ class Symptom(Enum):
 
     NONE = auto()
 
-    FAILED_QUERY = auto()
-    """Any other error of a database driver. It can have aborted a transaction."""
-
     JUST_LOST = auto()
     """The connection was lost during this call, so the call started with a usable one."""
 
@@ -123,7 +120,7 @@ def diagnose(error: BaseException | None) -> Diagnosis:
             is_plausible = True
         if is_strong or (is_plausible and PROCESS.holds_values):
             return Diagnosis(symptom, is_weak=not is_strong)
-    return Diagnosis(Symptom.FAILED_QUERY if has_driver else Symptom.NONE)
+    return Diagnosis(Symptom.NONE)
 
 
 def _iter_related_errors(error: BaseException | None) -> Iterator[BaseException]:

@@ -23,9 +23,11 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from msgspec.structs import replace
+
 from map_reduce.execution.diagnostics.symptoms import Diagnosis, Symptom, diagnose, find_declaration
+from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
-from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
 
 
@@ -73,7 +75,6 @@ _HEALTHY, _TAINTED, _SUSPECT, _BROKEN, _RETIRED = WorkerState
 _TRANSITIONS: dict[WorkerState, dict[Symptom | _Event, tuple[WorkerState, _Blame]]] = {
     _HEALTHY: {
         Symptom.NONE: (_TAINTED, _Blame.RECORD),
-        Symptom.FAILED_QUERY: (_TAINTED, _Blame.RECORD),
         Symptom.JUST_LOST: (_TAINTED, _Blame.RECORD),
         Symptom.AMBIGUOUS: (_SUSPECT, _Blame.RECORD),
         Symptom.UNUSABLE: (_BROKEN, _Blame.RECORD_IF_ALONE),
@@ -116,14 +117,16 @@ class WorkerHealth:
 
     Attributes:
         is_tracked: whether the attempt skips bad records, in a process that can be replaced.
-        is_replacement: whether this process was started for an attempt's handed-over records.
+        handover: as in ``StartAttempt``.
+        outgoing: the handover of a record that declares this worker broken, without its number.
         retries_set_up: as in ``CallWork``.
         failures: the number of recorded failures.
     """
 
     def __init__(self) -> None:
         self.is_tracked = False
-        self.is_replacement = False
+        self.handover: Handover | None = None
+        self.outgoing = Handover(-1, is_declared=True)
         self.retries_set_up = False
         self.failures = 0
         self._state = WorkerState.HEALTHY
@@ -137,7 +140,7 @@ class WorkerHealth:
         self._is_replaceable = order.worker is not WorkerChoice.FINAL
         self._has_call_budget = calls is not None and calls.limits.calls_max is not None
         self.is_tracked = self._is_replaceable and order.skipping is not None
-        self.is_replacement = order.worker is WorkerChoice.NEW
+        self.handover = order.handover
         self.retries_set_up = calls is not None and calls.retries_set_up
 
     @property
@@ -214,6 +217,10 @@ class WorkerHealth:
         declaration = find_declaration(error)
         return declaration is not None and not declaration._is_final
 
+    def describe_handover(self, number: int) -> Handover:
+        """Return the handover of the record that has declared this worker broken."""
+        return replace(self.outgoing, number=number)
+
     def accept_declaration(self, error: BaseException | None) -> None:
         """Let a ``WorkerBrokenError`` count against its record, and retire the worker."""
         declaration = find_declaration(error)
@@ -226,22 +233,16 @@ class WorkerHealth:
         """Record that a record is handed over to a new worker."""
         self._advance(_Event.HANDOVER)
 
-    def needs_new_worker(self, error: BaseException, *, is_last_try: bool, skips: bool) -> bool:
-        """Return whether the retry of a failed call should run in a new worker.
+    def needs_new_worker(self, error: BaseException, *, has_retry_left: bool) -> bool:
+        """Return whether a failed call should be repeated in a new worker.
 
-        Args:
-            skips: whether the run continues if the retry fails too.
+        Weak evidence counts only once the retries are used up. Until then, the function can repair
+        its ``per_worker`` values, which a new worker would discard.
         """
         if not self._is_replaceable or is_in_script():
             return False
         symptom, is_weak = diagnose(error)
-        # Without retries, such a run would repeat the call in a new worker after any error.
-        if symptom is Symptom.FAILED_QUERY:
-            return is_last_try and PROCESS.holds_values and not skips
-        # The function might reconnect, so its per_worker values are kept as long as possible.
-        if is_weak and symptom in (Symptom.JUST_LOST, Symptom.AMBIGUOUS):
-            return is_last_try
-        return symptom is not Symptom.NONE
+        return symptom is not Symptom.NONE and not (is_weak and has_retry_left)
 
 
 HEALTH = WorkerHealth()

@@ -18,6 +18,8 @@ from itertools import starmap
 from operator import length_hint
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError, shown
 from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
@@ -36,9 +38,13 @@ from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.pickler import dump_bytes
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
 from map_reduce.util.hints import current_cluster_origin
+from map_reduce.util.job_local import is_in_script
 from map_reduce.util.running_task import running_task
 
 PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))
+
+HANDOVER_BYTES_MAX = 1 << 20
+"""Maximum size of the results that a chunk takes along to a new worker, inside a message."""
 
 UNPICKLABLE_RESULT = "the result of the call cannot be pickled"
 
@@ -108,12 +114,28 @@ def run_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> CallO
 
 def run_chunk(function: Callable[..., Any], items: list[Any], spreads: bool) -> list[Any]:
     """Run a ``Pool.map`` chunk. After an error, ``items`` contains only the failed item."""
-    rest = iter(items)
+    results: list[Any] = []
+    if HEALTH.handover is not None and HEALTH.handover.results and not is_in_script():
+        results = pickle.loads(HEALTH.handover.results)
+    rest = iter(items[len(results) :])
     try:
-        return list(starmap(function, rest) if spreads else map(function, rest))
-    except BaseException:
+        results += starmap(function, rest) if spreads else map(function, rest)
+    except BaseException as error:
         items[:] = [items[-1 - length_hint(rest)]]
+        if HEALTH.is_declared(error):
+            pickled = _pickle_for_handover(results)
+            HEALTH.outgoing = replace(HEALTH.outgoing, calls=len(results), results=pickled)
         raise
+    return results
+
+
+def _pickle_for_handover(results: list[Any]) -> bytes:
+    """Pickle a chunk's results so far. Return b"" if the new worker has to repeat their calls."""
+    try:
+        pickled = pickling.dumps(results)
+    except Exception:  # noqa: BLE001  the error recurs, and is reported, when the chunk finishes
+        return b""
+    return pickled if len(pickled) <= HANDOVER_BYTES_MAX else b""
 
 
 def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> CallOutcome:
@@ -133,8 +155,9 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
         if is_inline_interruption(error):
             raise
         if HEALTH.is_declared(error):
-            # A replacement worker gets an attempt with only the call that was handed over.
-            if not HEALTH.is_replacement:
+            # A call that was handed over has an attempt to itself. In a chunk, each item has its
+            # own second chance.
+            if HEALTH.handover is None or HEALTH.handover.calls != HEALTH.outgoing.calls:
                 raise
             HEALTH.accept_declaration(error)
         # The standard classes keep their workers and never repeat a call. Programs can rely on

@@ -249,7 +249,8 @@ class BadRecordFilter:
 
     def release_from(self, window: RecordWindow, number: int, *, is_handover: bool = False) -> bool:
         """Leave the records from ``number`` on to another worker. Return False if impossible."""
-        if not window.release_from(number, is_handover=is_handover):
+        handover = HEALTH.describe_handover(number) if is_handover else None
+        if not window.release_from(number, handover):
             return False
         if is_handover:
             HEALTH.retire()

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.shuffle.memory import BatchSizer
+from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import SHARED_S_MIN, Rest
 
 FIRST_CHECK_S = 0.02
@@ -548,10 +549,10 @@ class RecordWindow:
         keeps_records = number > self._first or self._bytes_before > 0
         return keeps_records and math.isfinite(self._slow_record_s) and number >= self._kept_before
 
-    def release_from(self, number: int, *, is_handover: bool = False) -> bool:
+    def release_from(self, number: int, handover: Handover | None = None) -> bool:
         """Release the records from ``number`` on, although some have started and failed.
 
-        Return False if the task cannot be divided there. ``is_handover`` is as in :class:`Rest`.
+        Return False if the task cannot be divided there. ``handover`` is as in :class:`Rest`.
         """
         with self._lock:
             part = self._range
@@ -563,7 +564,7 @@ class RecordWindow:
             self._last = number
             kept_bytes = self._bytes_before + max(0, part.read.bytes_at(index) - self._first_bytes)
             self.rest = Rest(
-                number, number, kept_bytes, record_s=0.0, read_s=0.0, is_handover=is_handover
+                number, number, kept_bytes, record_s=0.0, read_s=0.0, handover=handover
             )
             return True
 

@@ -46,7 +46,8 @@ class TaskView(RunningTask):
         # Only the wrappers that skip records can roll back a record's counts.
         if self._skips or has_counts() or not (window.is_mapping and HEALTH.is_declared(error)):
             return False
-        if not window.release_from(window.record_number(), is_handover=True):
+        number = window.record_number()
+        if not window.release_from(number, HEALTH.describe_handover(number)):
             return False
         HEALTH.retire()
         return True

@@ -8,8 +8,7 @@ None of this state is stored. After a takeover, a record can therefore get more 
 
 from __future__ import annotations
 
-from map_reduce.messages.tally import Handover
-from map_reduce.messages.work import Rest, WorkerChoice
+from map_reduce.messages.work import Failed, Rest, WorkerChoice
 from map_reduce.scheduling.jobs.tasks import Task
 
 REPLACED_WORKERS_MAX = 1000
@@ -17,6 +16,12 @@ REPLACED_WORKERS_MAX = 1000
 
 Beyond it, each error counts against its record. The limit is high, because an outage of a database
 can break all workers of a cluster at the same time.
+"""
+
+WORN_OUT_WORKERS_MAX = 5
+"""Number of consecutive records that can break new workers after the same number of calls.
+
+Up to this number, they are taken for adjacent bad records.
 """
 
 
@@ -27,7 +32,18 @@ def choose_worker(task: Task) -> WorkerChoice:
     return WorkerChoice.NEW if task.list_handovers() else WorkerChoice.ANY
 
 
+def is_wearing_out_workers(task: Task, failed: Failed) -> bool:
+    """Record a second declaration, and return whether the task's earlier records are the cause.
+
+    A task that cannot be divided repeats them in each new worker. If they use that worker up, every
+    later record would be skipped, one after the other.
+    """
+    calls_before = failed.record - task.place[1] - len(task.known_bad)
+    task.worker_lifetimes = (*task.worker_lifetimes, calls_before)[-WORN_OUT_WORKERS_MAX:]
+    return calls_before > 0 and task.worker_lifetimes.count(calls_before) == WORN_OUT_WORKERS_MAX
+
+
 def record_release(task: Task, rest: Rest) -> None:
     """Record why an attempt has released records. Call this before the task is divided."""
-    if rest.is_handover:
-        task.hand_over(Handover(rest.first, is_declared=True))
+    if rest.handover is not None:
+        task.hand_over(rest.handover)

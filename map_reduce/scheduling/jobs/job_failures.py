@@ -54,10 +54,15 @@ def repeated(task: Task, last: Failure) -> Failure:
     )
 
 
-def declared_twice(last: Failure) -> Failure:
+def declared_twice(task: Task, failed: Failed) -> Failure:
     """Return the failure for a record that has raised ``WorkerBrokenError`` in two workers."""
     note = "The worker was replaced, and the new worker raised this error too."
-    return replace(last, message=f"{last.message}\n{note}")
+    if failed.record > task.place[1]:
+        note += (
+            " That worker first had to repeat the task's earlier calls. If these can break it, "
+            "make them in a map step with retry=1, which repeats no successful call."
+        )
+    return replace(failed.failure, message=f"{failed.failure.message}\n{note}")
 
 
 def explain_first_failure(first: Failed, last: Failed, verdict: Failure) -> Failure:
@@ -96,15 +101,18 @@ def _is_root_cause(first: Failed, last: Failed) -> bool:
     if first.is_local or not earlier.cause:
         return False
     # Only records have an order. The position of a key is its hash.
-    has_passed = earlier.phase == "map" and (
-        later.phase != "map" or later.position > earlier.position >= 0
-    )
-    return not has_passed
+    if earlier.phase == "map" and (later.phase != "map" or later.position != earlier.position):
+        # A position of -1 stands for the task's last batch.
+        is_before = earlier.position < 0 or 0 <= later.position < earlier.position
+        return later.phase == "map" and is_before
+    # Nothing shows which error is the cause, so programs must still be able to catch the last one.
+    return earlier.cause == later.cause
 
 
 def _summarize(failed: Failed) -> str:
     if failed.suspect is not None:
-        return failed.suspect.bad.line
+        bad = failed.suspect.bad
+        return f"{' '.join(bad.error.split())} ({bad.where})"
     headline = failed.failure.message.partition("\n")[0]
     return f"{failed.failure.kind} ({headline})"
 

@@ -47,6 +47,7 @@ from map_reduce.messages.tally import (
     find_furthest_record,
 )
 from map_reduce.messages.work import Cause, Probed
+from map_reduce.scheduling.jobs.broken_workers import is_wearing_out_workers
 from map_reduce.scheduling.jobs.connectivity import Connectivity
 from map_reduce.scheduling.jobs.job_failures import (
     append_earlier_skips,
@@ -207,12 +208,14 @@ class RetryPolicy:
         """Return the verdict on a record that has also declared a new worker broken."""
         suspect = failed.suspect
         if not self._rules.skips or suspect is None:
-            return declared_twice(failed.failure)
-        if suspect.position >= 0:
-            return self._skip_record(task, suspect)
-        # A batch hides its bad record, so the next attempt maps the records one by one.
-        task.broken_workers += 1
-        return None
+            return declared_twice(task, failed)
+        if suspect.position < 0:
+            # A batch hides its bad record, so the next attempt maps the records one by one.
+            task.broken_workers += 1
+            return None
+        if is_wearing_out_workers(task, failed):
+            return declared_twice(task, failed)
+        return self._skip_record(task, suspect)
 
     def record_connection_errors(self, attempt: Attempt, failed: Failed, now_s: float) -> None:
         """Record an attempt's connection errors, and direct moved records to the best nodes."""

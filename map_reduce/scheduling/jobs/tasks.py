@@ -198,6 +198,8 @@ class Task(msgspec.Struct, eq=False):
     replaced_workers: int = 0
     # The records whose next calls need a new worker.
     handovers: tuple[Handover, ...] = ()
+    # For each record that has declared two workers broken, the number of calls that preceded it.
+    worker_lifetimes: tuple[int, ...] = ()
     # The records that may have broken a worker once. A second time confirms it.
     culprits: tuple[Suspect, ...] = ()
     # The first failure that counted against the task.

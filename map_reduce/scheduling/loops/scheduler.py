@@ -284,6 +284,7 @@ class LoopScheduler:
             skipping=skipping,
             side_inputs=batch.side_inputs,
             worker=choose_worker(task),
+            handover=next((one for one in task.handovers if one.number == task.first), None),
         )
         self._order(node, order)
         return attempt

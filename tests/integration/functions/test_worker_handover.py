@@ -211,6 +211,42 @@ def test_pool_replaces_worker_and_runs_its_initializer(tmp_path):
     assert count_calls(tmp_path / "set-ups") == {0: 2}
 
 
+def test_pool_resumes_chunk_at_item_that_broke_its_worker(tmp_path):
+    log = tmp_path / "log"
+    once = (0, 37, 38, 59)
+    with Pool(2) as pool:
+        assert pool.map(make_function(log, once=once), NUMBERS, chunksize=30) == [*NUMBERS]
+        assert count_calls(log) == Counter([*NUMBERS, *once])
+        log.unlink()
+        with pytest.raises(WorkerBrokenError):
+            pool.map(make_function(log, always=[37]), NUMBERS, chunksize=60)
+    assert count_calls(log) == Counter([*range(38), 37])
+
+
+def test_set_up_that_declares_its_worker_broken_is_repeated(server, tmp_path):
+    log = tmp_path / "log"
+
+    @per_worker
+    def connection():
+        log_call(log, 0)
+        if count_calls(log)[0] == 1:
+            raise WorkerBrokenError("the device is lost")
+
+    assert run_loop(server, lambda number: connection() or number) == [*NUMBERS]
+
+
+def test_reducer_that_wears_workers_out_fails_instead_of_skipping_good_keys():
+    def function(number):
+        state = device()
+        state["calls"] = state.get("calls", 0) + 1
+        if state["calls"] > 12:
+            raise WorkerBrokenError("the session has expired")
+
+    server = ServerInterface("embedded", slots=1, quiet=True)
+    with server, pytest.raises(WorkerBrokenError, match="earlier calls"):
+        run_reduce(server, function, Options(on_bad_record="skip:50"))
+
+
 def test_inline_run_treats_error_like_any_other(tmp_path):
     log = tmp_path / "log"
     with ServerInterface("inline") as server, pytest.raises(WorkerBrokenError) as raised:
@@ -284,6 +320,51 @@ def test_new_workers_add_no_calls_to_those_of_retry(server, run, options, tmp_pa
         run(server, query, OPTIONS[options], retry=Retry(attempts=3, backoff_s=0.001))
     processes = [pid for number, pid in read_calls(log) if number == 37]
     assert len(processes) == len(set(processes)) == 3
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_retry_keeps_per_worker_value_that_function_has_repaired(server, run):
+    def call(number):
+        client = device()
+        if not client:
+            client["host"] = "replica"
+            raise RuntimeError("the connection is closed")
+        return number
+
+    assert run(server, call, retry=RETRY) == [*NUMBERS]
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_record_whose_retries_would_stop_run_gets_one_call_in_new_worker(server, run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        if device() or (number == 37 and count_calls(log)[37] == 1):
+            device()["is_lost"] = True
+            raise RuntimeError("the connection is closed")
+        return number
+
+    assert run(server, call, retry=RETRY) == [*NUMBERS]
+    assert count_calls(log) == Counter([*NUMBERS, 37, 37])
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_records_that_back_off_during_handover_keep_their_call_counts(server, run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        if number % 10 == 3 and count_calls(log)[number] == 1:
+            raise WorkerBrokenError("the device is lost")
+        if number % 10 in (4, 5):
+            raise ValueError(number)
+        return number
+
+    retry = Retry(attempts=3, backoff_s=0.05)
+    with pytest.warns(UserWarning, match=r"\b12 "):
+        run(server, call, Options(on_bad_record="skip:12"), retry=retry, concurrency=16)
+    assert max(count_calls(log).values()) == 3
 
 
 @pytest.mark.parametrize("run", [run_loop, run_step])

@@ -90,10 +90,19 @@ def test_key_that_declares_worker_broken_does_not_shorten_task():
 @pytest.mark.parametrize("is_handover", [False, True])
 def test_released_record_has_used_its_first_call_only_after_handover(is_handover):
     run = Run(SKIPS)
-    record_release(run.task, Rest(30, 30, 0, 0.0, 0.0, is_handover=is_handover))
+    handover = Handover(30, is_declared=True) if is_handover else None
+    record_release(run.task, Rest(30, 30, 0, 0.0, 0.0, handover=handover))
     run.task = run.task.divide(30, 0)
     assert run.fail(declared(30)) is None
     assert run.skipped == ([30] if is_handover else [])
+
+
+@pytest.mark.parametrize(("positions", "fails"), [(range(50, 55), True), (range(50, 70, 2), False)])
+def test_undivided_task_fails_if_its_earlier_records_wear_workers_out(positions, fails):
+    run = Run(SKIPS)
+    verdicts = [run.fail(declared(position)) for position in positions for _ in range(2)]
+    assert not any(verdicts[:-1])
+    assert ("retry=1" in verdicts[-1].message) if fails else verdicts[-1] is None
 
 
 def test_batch_that_declares_two_workers_broken_is_searched():
@@ -134,6 +143,8 @@ DUPLICATE = "IntegrityError: duplicate key"
         (raised(40, NOT_NULL), raised(0, DUPLICATE), NOT_NULL),
         (raised(40, NOT_NULL), raised(40, DUPLICATE), NOT_NULL),
         (raised(3, NOT_NULL, phase="reduce"), raised(9, DUPLICATE, phase="reduce"), NOT_NULL),
+        (raised(-1, NOT_NULL), raised(0, DUPLICATE), NOT_NULL),
+        (raised(40, NOT_NULL), raised(40, f"KeyError: {DUPLICATE}"), f"KeyError: {DUPLICATE}"),
         (raised(40, NOT_NULL), raised(50, DUPLICATE), DUPLICATE),
         (raised(40, NOT_NULL), raised(3, DUPLICATE, phase="reduce"), DUPLICATE),
         (raised(40, NOT_NULL, is_temporary=True), raised(0, DUPLICATE), DUPLICATE),
