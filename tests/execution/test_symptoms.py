@@ -83,6 +83,17 @@ def test_text_without_evidence_is_no_symptom(text):
     assert diagnose(RuntimeError(text)) == Diagnosis(Symptom.NONE)
 
 
+def test_users_internal_error_is_not_from_driver():
+    assert diagnose(type("InternalError", (Exception,), {})(ABORTED)) == Diagnosis(Symptom.NONE)
+    assert diagnose(sqlite3.InternalError(ABORTED)) == Diagnosis(Symptom.UNUSABLE)
+
+
+def test_drivers_broken_pipe_needs_no_per_worker_value():
+    error = chain(sqlite3.InterfaceError("network error"), BrokenPipeError(32, "Broken pipe"))
+    assert diagnose(error) == Diagnosis(Symptom.AMBIGUOUS)
+    assert diagnose(error.__cause__) == Diagnosis(Symptom.NONE)
+
+
 def test_driver_is_strong_evidence_even_if_hidden():
     error = chain(ServiceError(CLOSED), sqlite3.ProgrammingError(CLOSED), attribute="__context__")
     error.__suppress_context__ = True

@@ -78,10 +78,13 @@ _REMOTE_CLIENTS = (
 """Packages whose errors concern another process, or that replace their lost connections."""
 
 _DRIVER_ERRORS = {
-    *("DatabaseError", "InterfaceError", "InternalError", "OperationalError", "ProgrammingError"),
+    *("DatabaseError", "InterfaceError", "OperationalError", "ProgrammingError"),
     *("PostgresError", "SQLAlchemyError"),
 }
-"""The exception classes of the DB-API, and the base classes of asyncpg and SQLAlchemy."""
+"""The exception classes of the DB-API, and the base classes of asyncpg and SQLAlchemy.
+
+Many programs have their own ``InternalError``, and a driver's is also a ``DatabaseError``.
+"""
 
 _DATA_ERRORS = {"AssertionError", "DataError", "IntegrityError", "LookupError", "ValueError"}
 """Base classes of errors that often quote the record, which can contain any text."""
@@ -116,6 +119,8 @@ def diagnose(error: BaseException | None) -> Diagnosis:
         else:
             # Without a per_worker value, a connection rarely outlives its call.
             needs_value = symptom is Symptom.AMBIGUOUS or isinstance(link, OSError)
+            # A broken pipe shows that the connection was already closed when the query was sent.
+            needs_value &= not isinstance(link, BrokenPipeError)
             is_strong = has_driver and (PROCESS.holds_values or not needs_value)
             is_plausible = True
         if is_strong or (is_plausible and PROCESS.holds_values):
