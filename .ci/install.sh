@@ -68,6 +68,7 @@ prefer_system_python() {
 install_programs() (
     set +e
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
+    if is_chosen postgres; then install_postgres; fi
     if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
     if is_chosen arm64; then install_arm64_tools; fi
     if is_chosen hadoop || is_chosen spark; then install_java; fi
@@ -90,6 +91,17 @@ install_arm64_tools() {
     command -v qemu-aarch64 >/dev/null && command -v aarch64-linux-gnu-gcc >/dev/null &&
         [ -e /usr/aarch64-linux-gnu/include/stdio.h ] ||
         apt_install qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+}
+
+# The tests start their own servers. The setting keeps the package from creating one for the system.
+install_postgres() {
+    local sudo= settings=/etc/postgresql-common/createcluster.d
+    [ -z "$(find_postgres)" ] || return 0
+    command -v apt-get >/dev/null || return 1
+    [ "$(id -u)" = 0 ] || sudo=sudo
+    $sudo mkdir -p $settings &&
+        echo 'create_main_cluster = false' | $sudo tee $settings/no-main-cluster.conf >/dev/null &&
+        apt_install postgresql
 }
 
 install_java() {

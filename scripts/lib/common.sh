@@ -122,6 +122,17 @@ find_python() {
     fail "no Python found; this needs 3.10 or later. $install, $others"
 }
 
+# Print the folder of PostgreSQL's server programs, or nothing. Debian does not put them on PATH.
+find_postgres() {
+    local program
+    for program in "$(command -v initdb)" /usr/lib/postgresql/*/bin/initdb; do
+        if [ -x "$program" ]; then
+            dirname -- "$program"
+            return
+        fi
+    done
+}
+
 environment_version() {
     "$VENV_PYTHON" -c 'import sys; sys.stdout.write("%d.%d.%d" % sys.version_info[:3])' 2>/dev/null
 }
@@ -266,8 +277,8 @@ install_package() {
     logged "Installing map-reduce $what" "${pip[@]}" "$compile" --constraint "$wanted" "$@"
 }
 
-# prepare core|certs|test|browser|dev|docs|dask: ensure that VENV contains the package and the extra
-# or dependency group of that name. "prepare ci" installs all of them.
+# prepare core|certs|test|browser|postgres|dev|docs|dask: ensure that VENV contains the package and
+# the extra or dependency group of that name. "prepare ci" installs all of them.
 prepare() {
     local extra=$1 has all='core certs test dev'
     case $OSTYPE in
@@ -297,6 +308,11 @@ prepare() {
                 install_package requirements-dev.txt "and what drives a browser" \
                     --editable . --group={test,browser}
                 ;;
+            postgres)
+                all='core certs test postgres'
+                install_package requirements-dev.txt "and the drivers for PostgreSQL" \
+                    --editable . --group={test,postgres-test}
+                ;;
             dev) install_package requirements-dev.txt "and all its tools" --editable . --group={test,dev,audit} ;;
             dask)
                 all='core certs test dask'
@@ -317,9 +333,10 @@ prepare() {
                 install_package requirements-dev.txt "and what makes the site" --editable . --group docs
                 ;;
             ci)
-                all='core certs test dev browser docs dask ci'
+                all='core certs test dev browser postgres docs dask ci'
                 install_package requirements-dev.txt "and what checks it" \
-                    --editable '.[dask]' --group={test,dev,audit,browser,docs,joblib-test,pool-test,clients-test}
+                    --editable '.[dask]' --group={test,dev,audit,browser,docs} \
+                    --group={joblib,pool,clients,postgres}-test
                 ;;
         esac
         for has in $all; do
