@@ -64,6 +64,7 @@ class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
         round: the scheduler's current round.
         is_distrusted: whether every record must be held before its last call.
         has_dead_addresses: whether the records that left the node have mostly failed elsewhere too.
+        delays_calls: whether new records should wait, because their errors would prove nothing yet.
     """
 
     numbers: tuple[int, ...] = ()
@@ -72,6 +73,7 @@ class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
     round: Count = 0
     is_distrusted: bool = False
     has_dead_addresses: bool = False
+    delays_calls: bool = False
 
 
 NO_VERDICT = HoldVerdict()

@@ -459,6 +459,13 @@ def test_worker_of_distrusted_node_risks_no_last_call(service, retry, started):
     assert_fields(status, started=started, held=(0,))
 
 
+def test_probe_starts_only_after_scheduler_ends_its_delay(service):
+    service.managed.retry = RETRY
+    quota = Allowance(verdict=HoldVerdict(delays_calls=True))
+    statuses = service.run("a", quota, [1, service.grant(verdict=HoldVerdict()), 1], can_move=True)
+    assert [status.started for status in statuses] == [0, 1]
+
+
 def test_calls_are_reported_with_the_round_in_which_they_started(service):
     service.errors = {"x": [ConnectionRefusedError()]}
     script = [CALL_S / 4, service.grant(verdict=HoldVerdict(round=2)), 1]

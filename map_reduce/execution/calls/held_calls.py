@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -36,6 +37,9 @@ TOLERANCE_FACTOR = 4
 
 RARE_FRACTION = 0.1
 """Dead addresses are rare if a worker has had at most this many per successful call."""
+
+PROBE_DELAY_S_MAX = 5.0
+"""Maximum time that a probe waits for a success on another node."""
 
 
 class ErrorSeries:
@@ -147,6 +151,7 @@ class HeldCalls:
         self._success_round = 0
         self._error_round = 0
         self._holds: dict[int, _Hold] = {}  # by record number
+        self._delay_has_ended = asyncio.Event()
 
     def describe(self, admitted: int) -> tuple[int, ...]:
         """Return the held records' numbers if the attempt has no other admitted records."""
@@ -186,6 +191,9 @@ class HeldCalls:
 
     async def hold_before_first_call(self, call: RecordCall) -> bool:
         """Hold a record without retries if its node is in doubt. Return whether it moves."""
+        # The delay of another node's probe can depend on a moved record.
+        if self._verdict.delays_calls and not call.is_moved:
+            await self._delay_probe()
         if self._has_retry or not self._is_in_doubt:
             return False
         return await self._hold(call, 0)
@@ -208,6 +216,8 @@ class HeldCalls:
     def release(self, verdict: HoldVerdict | None, admitted: int) -> None:
         """Release the records that a later success or the scheduler's verdict has settled."""
         self._verdict = verdict = verdict or NO_VERDICT
+        if not verdict.delays_calls:
+            self._delay_has_ended.set()
         is_news = verdict.has_dead_addresses and not self._series.longest
         if is_news:
             self._series.tolerate(1, 0)
@@ -245,6 +255,13 @@ class HeldCalls:
     def _is_cleared(self, hold: _Hold) -> bool:
         """Return whether a success has shown that a held record can continue."""
         return self.last_success > hold.started if self._has_retry else not self._is_in_doubt
+
+    async def _delay_probe(self) -> None:
+        """Wait until an error would be evidence against the node."""
+        self._delay_has_ended.clear()
+        # An early probe only wastes its failed calls.
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._delay_has_ended.wait(), PROBE_DELAY_S_MAX)
 
     async def _hold(self, call: RecordCall, started: int) -> bool:
         """Wait until a record can continue or must move, and return whether it moves."""

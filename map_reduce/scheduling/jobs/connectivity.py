@@ -35,6 +35,12 @@ A suspect node is excluded only if that call succeeds, which also rules out a de
 retries, a failed probe loses its record. So workers pause ``RESERVED_PROBES`` calls early, a node
 probes with one call at a time, and once it has used these calls, it waits ``EXCLUSION_S_MAX``.
 
+**A probe must cost few calls.** With retries, each record that moves has wasted calls. So a node is
+*in doubt* once several of its records have moved, or one if it has never had a success. Such a node
+gets a single record as its probe, and is then *paused*, which blames nobody. Its worker delays the
+probe until the node is suspect. With ``calls_max``, a probe could use up a call that another record
+needs. So a moved record's success is enough for an exclusion, which then lasts ``EXCLUSION_S_MAX``.
+
 :class:`Connectivity` owns all of this state, and only reads nodes, tasks and attempts. None of it
 is stored: a new master collects it again.
 """
@@ -127,10 +133,12 @@ class _NodeCalls(msgspec.Struct):
         state_round: the round that began when the node entered its state.
         success_round: the latest round in which a successful call started, or -1.
         error_round: the latest round in which a call started that could not connect.
-        errors, moves, exclusions: how many there have been since the last success.
+        errors, moves, pauses, exclusions: how many there have been since the last success.
         dead_addresses: the moves whose records could not connect elsewhere either, minus those
             whose records succeeded.
         exclusions_max: without retries, the number of failed probes that the workers have reserved.
+        is_in_doubt: whether the node gets only single records, as probes.
+        paused_until_s: the time until which the node waits for a record's outcome, or None.
     """
 
     state: Reach = Reach.UNTESTED
@@ -139,10 +147,13 @@ class _NodeCalls(msgspec.Struct):
     error_round: int = 0
     errors: int = 0
     moves: int = 0
+    pauses: int = 0
     exclusions: int = 0
     dead_addresses: int = 0
     exclusions_max: int = 0
     excluded_until_s: float = 0.0
+    is_in_doubt: bool = False
+    paused_until_s: float | None = None
     attempts: dict[Attempt, _AttemptCalls] = msgspec.field(default_factory=dict)
 
     @property
@@ -150,8 +161,18 @@ class _NodeCalls(msgspec.Struct):
         return self.success_round >= 0
 
     @property
+    def has_enough_errors(self) -> bool:
+        """Whether the errors are too many to assume a dead address."""
+        return self.errors >= SUSPECT_ERRORS or not self.has_succeeded
+
+    @property
     def is_blamed(self) -> bool:
         return self.state in (Reach.EXCLUDED, Reach.PROBING)
+
+
+def _compute_backoff_s(earlier: int) -> float:
+    """Return the duration of a pause or an exclusion that follows ``earlier`` ones."""
+    return min(EXCLUSION_S_MAX, EXCLUSION_S_MIN * 2.0 ** min(earlier, 16))
 
 
 class Connectivity:
@@ -171,6 +192,7 @@ class Connectivity:
         # Ordered set of the nodes with errors, so that a success does not scan all nodes.
         self._troubled: dict[NodeState, None] = {}
         self._has_retry = True
+        self._has_calls_max = False
 
     @property
     def has_seen_errors(self) -> bool:
@@ -181,7 +203,26 @@ class Connectivity:
         return self._nodes[node].state
 
     def is_excluded(self, node: NodeState) -> bool:
-        return node in self._troubled and self.get_state(node) is Reach.EXCLUDED
+        """Return whether a node should get no new records, because it is excluded or paused."""
+        if node not in self._troubled:
+            return False
+        known = self._nodes[node]
+        is_paused = known.paused_until_s is not None and self.is_in_doubt(node)
+        return known.state is Reach.EXCLUDED or is_paused
+
+    def is_in_doubt(self, node: NodeState) -> bool:
+        """Return whether a node is likely to waste calls, while another one has no errors."""
+        if node not in self._troubled or not self._nodes[node].is_in_doubt:
+            return False
+        return any(other not in self._troubled for other in self._list_nodes(node.reader))
+
+    def start_probe(self, node: NodeState, now_s: float) -> None:
+        """Pause a node in doubt, which has just been given a record."""
+        known = self._nodes[node]
+        # The pause has a limit, because a moved probe can wait long for a free slot.
+        until_s = now_s + _compute_backoff_s(known.pauses)
+        known.paused_until_s = max(until_s, known.paused_until_s or until_s)
+        known.pauses += 1
 
     def get_error_round(self, attempt: Attempt) -> int:
         """Return the round in which an attempt's latest call that could not connect started."""
@@ -205,6 +246,7 @@ class Connectivity:
             round=self.round,
             is_distrusted=is_distrusted,
             has_dead_addresses=known.has_succeeded and known.dead_addresses > 0,
+            delays_calls=known.state is Reach.FAILING and self.is_in_doubt(node),
         )
 
     def list_nodes_to_avoid(self, attempt: Attempt) -> frozenset[Member]:
@@ -214,7 +256,7 @@ class Connectivity:
         return frozenset(node.member for node in eligible if node not in best)
 
     def keeps_remaining_records(self, attempt: Attempt, *, skips: bool) -> bool:
-        """Return whether the records after an attempt's moved ones should stay on its node.
+        """Return whether the records after an attempt's moved ones can stay on its node.
 
         A working node then has no idle slot, and a disconnected node has records for a probe.
         """
@@ -263,6 +305,10 @@ class Connectivity:
             self._step(node, ReachEvent.ERROR, now_s)
             if known.state is Reach.PROBING and error_round >= known.state_round:
                 self._step(node, ReachEvent.FAILED_PROBE, now_s)
+        elif self._has_retry and known.has_enough_errors:
+            known.is_in_doubt = True
+            if self._has_calls_max:
+                known.paused_until_s = now_s + EXCLUSION_S_MAX
         return Disconnect(node, failed.disconnected[0], error_round)
 
     def record_output(
@@ -284,6 +330,10 @@ class Connectivity:
         if task.moved and task.has(max(task.moved), max(task.moved) + 1):
             origin = self._nodes[task.disconnects[-1].node]
             origin.dead_addresses += -1 if is_complete else ends_in_outage
+            # A record that fails elsewhere too says nothing against its first node.
+            if not (is_complete or origin.is_blamed):
+                origin.is_in_doubt = False
+                origin.paused_until_s = None
         if is_complete:
             self._confirm_probes(task, now_s)
 
@@ -291,8 +341,14 @@ class Connectivity:
         """Blame the suspect nodes whose probes have succeeded in this task."""
         for node, number, error_round in task.disconnects:
             known = self._nodes[node]
-            was_probe = error_round >= known.state_round and task.has(number, number + 1)
-            if was_probe and (known.errors >= SUSPECT_ERRORS or not known.has_succeeded):
+            if not task.has(number, number + 1):
+                continue
+            # The record's last call started after its errors, whichever round its worker knew.
+            if known.is_in_doubt and error_round >= known.success_round:
+                self._step(node, ReachEvent.SUCCESS_ELSEWHERE, now_s)
+            replaces_probe = self._has_calls_max and known.is_in_doubt
+            was_probe = error_round >= known.state_round or replaces_probe
+            if was_probe and known.has_enough_errors:
                 self._step(node, ReachEvent.FAILED_PROBE, now_s)
 
     def _track(self, attempt: Attempt, status: CallStatus) -> _AttemptCalls:
@@ -312,6 +368,7 @@ class Connectivity:
         known = self._nodes[attempt.node]
         status = calls.status
         self._has_retry = status.has_retry
+        self._has_calls_max = status.allowance.total is not None
         # A record is usually held after at least two errors.
         known.errors += 2 * len({*status.held} - {*calls.held})
         calls.held = status.held
@@ -340,10 +397,13 @@ class Connectivity:
         if known.state is not Reach.WORKING:
             self._step(node, ReachEvent.SUCCESS, now_s)
         for other in [*self._troubled]:
-            if started_round >= self._nodes[other].state_round:
+            troubled = self._nodes[other]
+            if started_round >= troubled.state_round:
                 self._step(other, ReachEvent.SUCCESS_ELSEWHERE, now_s)
-            if now_s >= self._nodes[other].excluded_until_s:
+            if now_s >= troubled.excluded_until_s:
                 self._step(other, ReachEvent.TIME_IS_UP, now_s)
+            if troubled.paused_until_s is not None and now_s >= troubled.paused_until_s:
+                troubled.paused_until_s = None
 
     def _step(self, node: NodeState, event: ReachEvent, now_s: float) -> None:
         """Apply an event to a node. This is the only method that changes a node's state."""
@@ -352,7 +412,9 @@ class Connectivity:
             return
         known.state = state
         if state is Reach.WORKING:
-            known.errors = known.moves = known.exclusions = 0
+            known.errors = known.moves = known.pauses = known.exclusions = 0
+            known.is_in_doubt = False
+            known.paused_until_s = None
             self._troubled.pop(node, None)
             return
         self._troubled[node] = None
@@ -372,11 +434,14 @@ class Connectivity:
                 "retry=3"
             )
             self._warn(subject, text)
-        duration_s = min(EXCLUSION_S_MAX, EXCLUSION_S_MIN * 2.0 ** min(known.exclusions, 16))
+        duration_s = _compute_backoff_s(known.exclusions)
         known.exclusions += 1
-        if not self._has_retry and known.exclusions >= known.exclusions_max:
+        has_reserved_calls = known.exclusions < known.exclusions_max
+        can_afford_probe = not self._has_calls_max if self._has_retry else has_reserved_calls
+        if not can_afford_probe:
             duration_s = EXCLUSION_S_MAX
         known.excluded_until_s = now_s + duration_s
+        known.paused_until_s = None
 
     def _decide(self, attempt: Attempt, calls: _AttemptCalls, now_s: float) -> HoldVerdict | None:
         """Return the decision on an attempt's held records, or None if they should wait."""

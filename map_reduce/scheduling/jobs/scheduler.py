@@ -685,6 +685,9 @@ class JobScheduler:
 
         ``openings`` is the number of new attempts that share the free quota (rule 11).
         """
+        if self.connectivity.is_in_doubt(node):
+            self.connectivity.start_probe(node, self._now_s)
+            self.divider.shorten_to_probe(task, self.map_queue)
         number = task.attempts_begun
         task.attempts_begun += 1
         index, first = task.place
@@ -1055,12 +1058,14 @@ class JobScheduler:
             return
         # The attempt's journal can have outcomes of later records.
         rest.is_repeat = True
-        rest.avoid = frozenset(node.member for node in self.nodes if node is not attempt.node)
-        rest.avoid |= rest.unfit
+        # A paused node needs no records for a probe.
+        if not self.connectivity.is_excluded(attempt.node):
+            rest.avoid = frozenset(node.member for node in self.nodes if node is not attempt.node)
+            rest.avoid |= rest.unfit
         self._requeue(task)
         # The earlier records get the freed quota first.
         self._assign()
-        self.map_queue.add(rest)
+        self.map_queue.put_back(rest, in_order=self.stream is not None)
 
     def _divide_after_leak(self, task: Task) -> bool:
         """Spread a task's keys over several reduce tasks. Return False if that is impossible."""

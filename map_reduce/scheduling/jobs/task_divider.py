@@ -116,6 +116,13 @@ class TaskDivider:
             assert task.following is not None
             self._requeue(task.following, queue)
 
+    def shorten_to_probe(self, task: Task, queue: TaskQueue) -> None:
+        """Shorten a task to its first call if possible. It keeps any records that have moved."""
+        if isinstance(task, MapTask):
+            last = max((task.first, *task.moved))
+            records = last - task.first + self._ledger.stage.records_at_a_time
+            self.shorten_retry(task, records, queue)
+
     def cut_off_after_moved_records(self, task: Task) -> MapTask | None:
         """Truncate a task after its moved records. Return the remainder's task, if there is one."""
         batch_size = self._ledger.stage.records_at_a_time

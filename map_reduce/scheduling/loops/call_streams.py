@@ -349,6 +349,9 @@ class CallStreamScheduler(LoopScheduler):
             if lane is None:
                 self._open_streams(task)
                 break
+            if self._connectivity.is_in_doubt(lane.attempt.node):
+                self._connectivity.start_probe(lane.attempt.node, self._now_s())
+                has_exclusions = True
             self.ledger.pop()
             batch = self.ledger.batches[task.index]
             recovered = self._recovered.get(task.index, b"")
@@ -395,6 +398,10 @@ class CallStreamScheduler(LoopScheduler):
         if task.avoid or has_exclusions:
             nodes = self._choose_nodes(task)
             lanes = [lane for lane in lanes if lane.attempt.node in nodes]
+        if self._connectivity.has_seen_errors:
+            # A probe would not start behind items that are about to move.
+            is_in_doubt = self._connectivity.is_in_doubt
+            lanes = [lane for lane in lanes if not (lane.items and is_in_doubt(lane.attempt.node))]
         if task.handovers:
             lanes = [lane for lane in lanes if self._is_replacement(lane, task)]
         if self._errors.is_urgent(task):

@@ -5,7 +5,13 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from map_reduce.messages.calls import INITIAL_ERRORS_MAX, RESERVED_PROBES, CallStatus, FailureStreak
+from map_reduce.messages.calls import (
+    INITIAL_ERRORS_MAX,
+    RESERVED_PROBES,
+    Allowance,
+    CallStatus,
+    FailureStreak,
+)
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import AttemptId, Cause, Counts, Failed, Failure, MapOutput
@@ -38,6 +44,7 @@ class TwoNodes:
         self.policy = Connectivity(self.nodes.list_eligible_nodes, self.warnings.setdefault)
         self.nodes.is_excluded = self.policy.is_excluded
         self.has_retry = True
+        self.quota = Allowance()
         self._numbers = count(1)
         self._ids = (replace(ID, number=number) for number in count())
         self.own, self.other = map(self.start, self.nodes)
@@ -57,7 +64,7 @@ class TwoNodes:
         return attempt
 
     def report(self, attempt, now_s=0, **fields):
-        status = CallStatus(None, has_retry=self.has_retry, **fields)
+        status = CallStatus(self.quota, has_retry=self.has_retry, **fields)
         return self.policy.record_status(attempt, status, now_s)
 
     def hold(self, attempt, now_s=0, *, is_new=True, **fields):
@@ -241,6 +248,45 @@ def test_probe_moves_even_if_other_node_has_dead_addresses(ring):
     ring.succeed(ring.other, EXCLUSION_S_MIN)
     ring.hold(ring.other, EXCLUSION_S_MIN)
     assert ring.hold(ring.own, EXCLUSION_S_MIN) == "move"
+
+
+def test_probe_is_delayed_until_moved_record_succeeds(ring):
+    ring.hold(ring.own)
+    task = ring.fail(ring.own)
+    assert ring.report(ring.own).delays_calls
+    # The other node's stream started before the errors.
+    ring.policy.record_output(ring.other, task, b"", 0)
+    assert not ring.report(ring.own).delays_calls
+    assert not ring.warnings
+
+
+@pytest.mark.parametrize("event", ["time is up", "address is dead", "other node fails"])
+def test_pause_after_probe_ends_without_warning(ring, event):
+    ring.suspect()
+    task = ring.fail(ring.own)
+    ring.policy.start_probe(ring.own.node, 0)
+    assert not ring.gets_task()
+    if event == "time is up":
+        ring.succeed(ring.other, EXCLUSION_S_MIN)
+    elif event == "address is dead":
+        ring.finish(task, SKIPPED)
+    else:
+        ring.hold(ring.other)
+    assert ring.gets_task()
+    assert not ring.warnings
+
+
+def test_step_with_calls_max_excludes_node_without_probe(ring):
+    ring.quota = Allowance(total=9)
+    ring.hold(ring.own)
+    task = ring.fail(ring.own)
+    assert not ring.gets_task()
+    ring.finish(task)
+    assert ring.warnings
+    ring.succeed(ring.other, EXCLUSION_S_MAX - 1)
+    assert not ring.gets_task()
+    ring.succeed(ring.other, EXCLUSION_S_MAX)
+    assert ring.gets_task()
 
 
 def test_probes_without_retry_use_only_the_reserved_calls(ring):

@@ -412,3 +412,20 @@ def test_node_gets_new_stream_after_its_items_have_moved():
     broken.end()
     story.tick(0.1)
     assert [lane.node for lane in lanes_of(story)] == [broken.node, other.node, broken.node]
+
+
+def test_node_without_success_gets_one_item_as_its_probe():
+    story, broken, other = begin({A: 1, B: 1}, 99, 4)
+    other.answer(other.fed[0])
+    number = broken.fed[0]
+    broken.report(admitted=1, held=(number,), has_retry=True)
+    moved = Failed(Failure("", ""), True, disconnected=(0,), cause=Cause.DISCONNECTED)
+    broken.answer(number, moved)
+    broken.end()
+    other.answer(other.fed[1])
+    story.tick(0.1)
+    probe = lanes_of(story)[-1]
+    probe.begin()
+    other.answer(other.fed[2])
+    assert probe.node == broken.node
+    assert len(probe.fed) == 1
