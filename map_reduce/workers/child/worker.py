@@ -372,8 +372,9 @@ class WorkerProcess:
     def _start_clean_up(self) -> None:
         self._must_clean_up = self._tracker.is_stopped = True
         signals.interrupt_main(self._main)
+        # A signal does not interrupt a wait that the main thread is only about to enter.
+        self._inbox.put([])
         if not signals.INTERRUPTS_WAITS:
-            self._inbox.put([])
             time.sleep(INTERRUPT_WAIT_S)
             with self._cleaning:
                 self._clean_up()
