@@ -38,8 +38,8 @@ probes with one call at a time, and once it has used these calls, it waits ``EXC
 **A probe must cost few calls.** With retries, each record that moves has wasted calls. So a node is
 *in doubt* once several of its records have moved, or one if it has never had a success. Such a node
 gets a single record as its probe, and is then *paused*, which blames nobody. Its worker delays the
-probe until the node is suspect. With ``calls_max``, a probe could use up a call that another record
-needs. So a moved record's success is enough for an exclusion, which then lasts ``EXCLUSION_S_MAX``.
+probe until the node is suspect. With ``calls_max``, further probes could use up calls that other
+records need, so the first exclusion already lasts ``EXCLUSION_S_MAX``.
 
 :class:`Connectivity` owns all of this state, and only reads nodes, tasks and attempts. None of it
 is stored: a new master collects it again.
@@ -307,8 +307,6 @@ class Connectivity:
                 self._step(node, ReachEvent.FAILED_PROBE, now_s)
         elif self._has_retry and known.has_enough_errors:
             known.is_in_doubt = True
-            if self._has_calls_max:
-                known.paused_until_s = now_s + EXCLUSION_S_MAX
         return Disconnect(node, failed.disconnected[0], error_round)
 
     def record_output(
@@ -346,8 +344,7 @@ class Connectivity:
             # The record's last call started after its errors, whichever round its worker knew.
             if known.is_in_doubt and error_round >= known.success_round:
                 self._step(node, ReachEvent.SUCCESS_ELSEWHERE, now_s)
-            replaces_probe = self._has_calls_max and known.is_in_doubt
-            was_probe = error_round >= known.state_round or replaces_probe
+            was_probe = error_round >= known.state_round
             if was_probe and known.has_enough_errors:
                 self._step(node, ReachEvent.FAILED_PROBE, now_s)
 

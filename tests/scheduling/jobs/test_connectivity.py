@@ -276,12 +276,17 @@ def test_pause_after_probe_ends_without_warning(ring, event):
     assert not ring.warnings
 
 
-def test_step_with_calls_max_excludes_node_without_probe(ring):
+def test_step_with_calls_max_does_not_blame_node_for_outage(ring):
     ring.quota = Allowance(total=9)
     ring.hold(ring.own)
-    task = ring.fail(ring.own)
-    assert not ring.gets_task()
-    ring.finish(task)
+    ring.finish(ring.fail(ring.own))
+    assert ring.gets_task()
+    assert not ring.warnings
+
+
+def test_step_with_calls_max_does_not_repeat_failed_probe_soon(ring):
+    ring.quota = Allowance(total=9)
+    ring.exclude()
     assert ring.warnings
     ring.succeed(ring.other, EXCLUSION_S_MAX - 1)
     assert not ring.gets_task()
