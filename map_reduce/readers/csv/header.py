@@ -20,6 +20,7 @@ from map_reduce.readers.csv.dialect import (
     csv_reader,
     unlimited_field_size,
 )
+from map_reduce.readers.csv.long_comments import check_no_long_comments
 from map_reduce.readers.csv.quotes import contains_embedded_rows, normalize_escaped_quotes
 from map_reduce.readers.csv.separator import (
     QUOTED_TO_END,
@@ -113,12 +114,13 @@ def detect_header(
             line_sizes.append(size_bytes)
             yield from (f"{text}\n" for text in lines.decoded(line))
 
+    def lines_ahead() -> Iterator[str]:
+        """Yield the lines from the most recently read line onward, without consuming them."""
+        for data, _ in chunks_from(start + sum(line_sizes[:-1])):
+            yield decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
+
     def sample_lines() -> list[str]:
-        """Return a sample of lines, starting with the most recently read line."""
-        return [
-            decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
-            for data, _ in islice(chunks_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
-        ]
+        return [*islice(lines_ahead(), SAMPLE_LINES)]
 
     remaining = texts()
     line = next(islice(remaining, rows.skip, None), "")
@@ -145,6 +147,15 @@ def detect_header(
     if rows.guesses_title:
         with unlimited_field_size():
             title = find_title(sample, separator, rows.quoted)
+            if rows.named and not rows.columns:
+                check_no_long_comments(
+                    lines_ahead(),
+                    sample[title.lines],
+                    msgspec.structs.replace(rows, separator=separator),
+                    path,
+                    len(line_sizes) - 1,
+                    is_truncated=len(first) >= DETECTION_BYTES,
+                )
         _warn_if_ambiguous(title, sample, path, len(line_sizes) - 1)
         if title.lines:
             line = next(islice(remaining, title.lines - 1, None))

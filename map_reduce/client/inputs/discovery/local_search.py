@@ -100,8 +100,6 @@ class LocalSearch(FileSearch[str]):
         start = join_path(folder, "")
         for name, is_folder in self._scan(start, [*parts, MANIFEST]).items():
             below = (*path, name)
-            if is_folder and self._pattern.matches(below):
-                self._no_match = f"only directories{_describe_working_directory(self._given)}"
             if is_folder and "**" in parts and (name == os.curdir or os.path.islink(start + name)):
                 self._pattern.links.add(below)
                 if not (is_hidden_name(name) or self._has_warned_of_link):

@@ -77,6 +77,7 @@ class FileSearch(ABC, Generic[File]):
         self._root = root
         self._top = top
         self._pattern = pattern
+        self._seen_folders: set[Names] = set()
         # Folders in which the walk has found a manifest.
         self._saving: set[str] = set()
         # Folders in which the walk would miss a manifest, because it does not list them.
@@ -95,9 +96,31 @@ class FileSearch(ABC, Generic[File]):
         if not paths:
             pattern = shortened(redact_argument(self._given), 300)
             outcome = "no file with data" if files else self._no_match
+            if not files and self._find_matching_folders():
+                outcome = f"only directories; for the files in them, pass {self._deepen()!r}"
             reasons = "; ".join([outcome, *self.warnings])
             raise InputMissingError(f"the pattern {pattern!r} matches {reasons}")
+        if table:
+            self._warn_of_skipped_tables()
         return [files[path] for path in paths]
+
+    def _deepen(self) -> str:
+        """Return a pattern for the files in the folders that this search's pattern matches."""
+        return f"{redact_argument(self._given).rstrip('/')}/**/*"
+
+    def _warn_of_skipped_tables(self) -> None:
+        """Warn if the pattern matches Parquet folders as well as files, and omits their files."""
+        tables = [
+            path
+            for path in self._find_matching_folders()
+            if path[-1].endswith(".parquet") and not self._pattern.next_parts(path)
+        ]
+        if tables:
+            folder = redact_argument(self._root + "/".join(min(tables)))
+            self.warnings.append(
+                f"a pattern matches only files, so the folder {folder!r} is skipped; to read such "
+                f"folders too, pass {self._deepen()!r} as a further path"
+            )
 
     def table(self, table: Rows) -> list[File]:
         """Return the Parquet and Arrow files that make up the table in the folder."""
@@ -168,6 +191,7 @@ class FileSearch(ABC, Generic[File]):
             listings = self._map(lambda folder: self._list(*folder), waiting)
             waiting = []
             for path, file, is_folder in chain.from_iterable(listings):
+                self._seen_folders.add(path if is_folder else path[:-1])
                 if not is_folder:
                     whole = self._root + "/".join(path)
                     if path[-1] == MANIFEST:
@@ -178,6 +202,12 @@ class FileSearch(ABC, Generic[File]):
                     entered.add(path)
                     waiting.append((path, file))
         return files
+
+    def _find_matching_folders(self) -> set[Names]:
+        """Return the folders of the last walk that match the whole pattern."""
+        # An object store lists files at any depth, and has no entries for their parent folders.
+        folders = {path[: end + 1] for path in self._seen_folders for end in range(len(path))}
+        return set(filter(self._pattern.matches, folders))
 
     def warn_of_delta_logs(self, paths: Collection[str], table: Rows) -> None:
         """Warn immediately if a Delta log changes the rows of explicitly named files.
