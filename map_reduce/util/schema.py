@@ -85,4 +85,15 @@ class Schema(msgspec.Struct, frozen=True):
         return {column.name: column for column in self.columns}
 
 
+class SchemaWithMetadata(Schema, frozen=True):
+    """The schema for Parquet files that keep metadata of the input.
+
+    Attributes:
+        metadata: a serialized Arrow schema with the file metadata, and the fields that have
+            metadata (``client/pipeline/source_metadata.py``).
+    """
+
+    metadata: bytes = b""
+
+
 UNKNOWN = Schema()

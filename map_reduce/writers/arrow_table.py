@@ -13,6 +13,7 @@ from map_reduce.util.native import compiled
 from map_reduce.util.plurals import format_count
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB_TABLE, TableUse, name_columns, split_all
+from map_reduce.writers.key_growth import check_key_growth
 from map_reduce.writers.nested_arrays import convert_nested_arrays
 from map_reduce.writers.text import replace_invalid_unicode
 from map_reduce.writers.unwritable import unwritable_error
@@ -74,6 +75,7 @@ def build_table(
         ConfigError: the number of names is wrong, or pyarrow is not installed.
         OutputError: a column's values have no common type. The message shows the offending result.
     """
+    check_key_growth(values)
     cells = split_all(keys, "key") | split_all(values, "value", JOB_TABLE.divided_values)
     columns = {name: cells[column] for column, name in name_columns(cells, JOB_TABLE).items()}
     if names and not keys:
@@ -116,6 +118,8 @@ def build_table_from_columns(
     fields = []
     arrays = []
     for (name, cells), column in zip(columns.items(), known, strict=True):
+        if not is_converted(cells):
+            check_key_growth(cells)
         # A table for user code keeps pyarrow's own buffers, which are mutable and padded.
         array: Any = build_plain_array(cells) if types.use == "file" else None
         try:

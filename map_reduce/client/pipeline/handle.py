@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain, islice, takewhile
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.jobs.job_control import JobControl
@@ -23,6 +23,9 @@ from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
 from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
+
+if TYPE_CHECKING:
+    from map_reduce.client.pipeline.source_metadata import SourceMetadata
 
 T = TypeVar("T")
 
@@ -52,6 +55,9 @@ class PipelineHandle(JobControl, Generic[T]):
 
     _find_schema: Callable[[], Schema] = Schema
     """A function that returns the known columns. It may read headers and samples of the input."""
+
+    _find_metadata: Callable[[], SourceMetadata | None] = staticmethod(lambda: None)
+    """A function that returns the input's metadata for Parquet files. It may read file footers."""
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         from map_reduce.client.jobs import async_wait
@@ -196,6 +202,7 @@ class PipelineHandle(JobControl, Generic[T]):
         check_format(format, TASK_FORMATS)
         check_header(header, format)
         destination = destinations.open_destination(folder, storage_options, options, format)
+        metadata = self._find_metadata() if format == "parquet" else None
         if status is None:
             return saving.save_items(
                 self._results,
@@ -205,6 +212,7 @@ class PipelineHandle(JobControl, Generic[T]):
                 options.partition_by,
                 self._find_schema,
                 options.limits,
+                metadata,
             )
         if saved_as:
             parts = self._reader.parts(status)
@@ -216,6 +224,7 @@ class PipelineHandle(JobControl, Generic[T]):
                 header,
                 storage_options,
                 self._find_schema,
+                metadata,
             )
         elif self._is_as_job:
             files = save.save((), destination, format, header=header)
@@ -229,6 +238,7 @@ class PipelineHandle(JobControl, Generic[T]):
                 options.partition_by,
                 self._find_schema,
                 options.limits,
+                metadata,
             )
         self._finish_saving(status)
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):

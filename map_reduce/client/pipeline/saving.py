@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from msgspec.structs import replace
 
@@ -44,6 +44,9 @@ from map_reduce.writers.formats import (
     item_encoder,
     look_up_format,
 )
+
+if TYPE_CHECKING:
+    from map_reduce.client.pipeline.source_metadata import SourceMetadata
 
 FIRST_BATCH_ITEMS = 1 << 6
 BATCH_ITEMS_MAX = 1 << 12
@@ -103,6 +106,7 @@ def save_parts(
     header: Header = None,
     storage_options: Mapping[str, Any] | None = None,
     find_schema: Callable[[], Schema] = Schema,
+    metadata: SourceMetadata | None = None,
 ) -> list[Any]:
     """Fetch the files of all non-empty output parts, and return their paths or URLs in order.
 
@@ -112,9 +116,11 @@ def save_parts(
     parts = [*parts]
     filled = [part for part in parts if part.records]
     if not filled:
-        return save_items((), destination, format, header, (), find_schema)
+        return save_items((), destination, format, header, (), find_schema, metadata=metadata)
     storage = Storage(options=encode_storage_options(storage_options))
     files = _open_files(filled, destination, format, header)
+    if metadata:
+        files.on_aligned = metadata.warn_of_losses
     staging_folders: set[str] = set()
     with files.saving():
         for part in prefetch_parts(filled, session):
@@ -176,6 +182,7 @@ def save_items(
     partition_by: Sequence[str] = (),
     find_schema: Callable[[], Schema] = Schema,
     limits: FileLimits = NO_LIMITS,
+    metadata: SourceMetadata | None = None,
 ) -> list[Any]:
     """Write items from the script's process in the same way as a task. Raises OutputError."""
     items = iter(items)
@@ -183,6 +190,9 @@ def save_items(
     kind = look_up_format(format).kind
     schema = find_schema() if kind == "parquet" or (kind == "csv" and not first) else UNKNOWN
     files = NewFiles(destination, format, header, PIPELINE)
+    if metadata:
+        schema = metadata.annotate(schema)
+        files.on_aligned = metadata.warn_of_losses
     with warning_scope(), files.saving():
         if first and (partition_by or any(limits)):
             items = chain(first, items)

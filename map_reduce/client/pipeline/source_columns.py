@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from typing import Any
 
@@ -70,6 +70,39 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
                 found = _with_partitions(found, files)
                 return _copy_column_types(given, found) if given else found
     return given
+
+
+def is_arrow_input(data: Any) -> bool:
+    """Return whether an input consists of Parquet or Arrow files, or is a table of pyarrow."""
+    return isinstance(data, Parquet) or (_is_from_pyarrow(data) and hasattr(data, "schema"))
+
+
+def iter_arrow_schemas(data: Any) -> Iterator[Any]:
+    """Yield the Arrow schema of each readable file of an input, if the input has such schemas."""
+    if not is_arrow_input(data):
+        return
+    if not isinstance(data, Parquet):
+        yield data.schema
+        return
+    # Ignore errors and warnings here, because the job reports them when it reads the files.
+    try:
+        with no_warnings():
+            files = describe_input(data, skip_unreadable=True)
+    except (InputError, OSError):
+        return
+    assert isinstance(files, FileInput)
+    for path in files.paths:
+        if path not in files.pipes and (schema := _read_arrow_schema(files, path)) is not None:
+            yield schema
+
+
+def _read_arrow_schema(files: FileInput, path: str) -> Any:
+    from map_reduce.readers.tables.files import open_table
+
+    with no_warnings(), suppress(InputError, OSError), open_input(path, files) as (file, whole, _):
+        if whole.end:
+            return open_table(file, whole, ()).schema
+    return None
 
 
 def has_uniform_schema(data: Files[Any, Any]) -> bool:
@@ -141,8 +174,11 @@ def _with_partitions(found: Schema, files: FileInput) -> Schema:
 
 def _read_frame(frame: Any) -> Schema:
     """Return the columns of a pyarrow table, or ``UNKNOWN`` for any other object."""
-    is_arrow = type(frame).__module__.startswith("pyarrow")
-    return Schema(tuple(map(_from_arrow, frame.schema))) if is_arrow else UNKNOWN
+    return Schema(tuple(map(_from_arrow, frame.schema))) if _is_from_pyarrow(frame) else UNKNOWN
+
+
+def _is_from_pyarrow(data: Any) -> bool:
+    return type(data).__module__.startswith("pyarrow")
 
 
 def _read_file(files: FileInput, path: str, with_types: bool) -> Schema:

@@ -127,6 +127,7 @@ class NewFiles:
         paths: the path at which each file is written, by name.
         outlines: the local files that are only outlines of staged files.
         on_add: called with the name and output part of each added file.
+        on_aligned: called with a CSV or Parquet file that has the final columns, before publishing.
     """
 
     def __init__(
@@ -136,6 +137,7 @@ class NewFiles:
         self.paths: dict[str, Path] = {}
         self.outlines: Outlines | None = None
         self.on_add: Callable[[str, OutputPart], None] = lambda name, part: None
+        self.on_aligned: Callable[[Path], None] = lambda path: None
         self._destination = destination
         self._header = header
         self._rule = rule
@@ -211,6 +213,8 @@ class NewFiles:
             from map_reduce.client.results.alignment import align_parts
 
             align_parts(parts, self.format, header, rule, self.outlines, self._columns)
+        if parts:
+            self.on_aligned(next(iter(parts)))
         by_default = self._kind == "csv" and (rule.has_header or has_names)
         for name in self._waiting:
             self._complete(name, has_header=by_default if header is None else bool(header))

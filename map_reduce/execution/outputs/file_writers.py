@@ -30,7 +30,7 @@ from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
 from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.system.files import delete_file, replace_file, write_file
-from map_reduce.util.schema import UNKNOWN, Schema
+from map_reduce.util.schema import UNKNOWN, Schema, SchemaWithMetadata
 from map_reduce.writers.columns import (
     EMPTY_COLUMN,
     ColumnRule,
@@ -166,13 +166,16 @@ class ParquetWriter(ResultWriter):
         *,
         digests: bool,
     ) -> None:
+        # Imported lazily, because few jobs write Parquet.
+        from map_reduce.writers.key_growth import KeyGrowth
+
         # The pickles need no digest. ``finish`` computes the digest of the Parquet file.
         super().__init__(path, digests=False)
         self._needs_digest = digests
         self._rule = rule
         self._schema = schema
         self._metadata = metadata
-        self._union = ColumnUnion()
+        self._union = ColumnUnion(on_growth=KeyGrowth().add_row)
         self._pickle_sizes: list[int] = []
 
     def _append(self, data: bytes) -> None:
@@ -194,12 +197,16 @@ class ParquetWriter(ResultWriter):
         reported as a failure of reduce.
         """
         # Imported lazily, because few jobs write Parquet.
-        from map_reduce.writers.parquet import write_parquet
+        from map_reduce.writers.parquet import write_parquet, write_parquet_with_metadata
 
         path = self._path.with_name(f".{self._path.name}.parquet.unfinished")
         pickles = super().finish()
+        tables = partial(self._iter_arrow_tables, pickles)
         try:
-            write_parquet(path, partial(self._iter_arrow_tables, pickles), self._metadata)
+            if isinstance(self._schema, SchemaWithMetadata):
+                write_parquet_with_metadata(path, tables, self._metadata, self._schema.metadata)
+            else:
+                write_parquet(path, tables, self._metadata)
         except MapReduceError as error:
             if not self._rule.has_keys:
                 raise

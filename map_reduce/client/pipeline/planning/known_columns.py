@@ -69,9 +69,9 @@ def find_schema(
     def derive(step: steps.Step, depth: int) -> Schema:
         function = step.function
         if isinstance(step, steps.ReadStep):
-            return _union_schemas([source.schema(with_types=with_types) for source in step.sources])
+            return union_schemas([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
-            return _union_schemas([find_step_schema(earlier, depth) for earlier in step.inputs])
+            return union_schemas([find_step_schema(earlier, depth) for earlier in step.inputs])
         if step.argument_columns is not None:
             # In with_column, the preceding step has already declared the new column.
             return find_step_schema(step.inputs[0], depth)
@@ -99,15 +99,18 @@ def find_schema(
     return find_step_schema(last, 0)
 
 
-def find_table_schema(last: steps.Step) -> Schema:
-    """Return the columns of a file or data frame holding a step's items, including join pairs."""
+def find_table_schema(last: steps.Step, known: dict[steps.Step, Schema] | None = None) -> Schema:
+    """Return the columns of a file or data frame holding a step's items, including join pairs.
+
+    ``known`` is as for :func:`find_schema`.
+    """
     step = last
     while _keeps_items(step):
         step = step.inputs[0]
     # Only inner and left joins always have a left row.
     if step.join_kind not in ("inner", "left"):
-        return find_schema(last)
-    left, right = map(find_schema, step.inputs)
+        return find_schema(last, known)
+    left, right = (find_schema(side, known) for side in step.inputs)
     return _merge(left, right, ()) if left and right else UNKNOWN
 
 
@@ -136,7 +139,7 @@ def _copy_column(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
     return Column(name) if found is None else replace(columns[found], name=name)
 
 
-def _union_schemas(parts: list[Schema]) -> Schema:
+def union_schemas(parts: list[Schema]) -> Schema:
     """Return the union of several schemas."""
     columns: dict[Any, Column] = {}
     for column in (column for part in parts for column in part.columns):

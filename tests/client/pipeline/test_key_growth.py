@@ -1,0 +1,59 @@
+"""A table whose rows keep bringing new dict keys is built, or is rejected with a remedy."""
+
+from __future__ import annotations
+
+import pytest
+
+from map_reduce import Parquet
+from map_reduce.errors import OutputError
+from map_reduce.writers import key_growth
+
+pa = pytest.importorskip("pyarrow")
+
+ROWS = {
+    "top": lambda n: {"id": n, f"k{n}": n},
+    "nested": lambda n: {"id": n, "cells": {f"k{n}": n}},
+    "in a list": lambda n: {"id": n, "cells": [{"inner": {f"k{n}": n}}]},
+}
+
+
+@pytest.fixture(autouse=True)
+def low_limit(monkeypatch):
+    monkeypatch.setattr(key_growth, "ROWS_WITH_NEW_KEYS_MAX", 20)
+
+
+@pytest.mark.parametrize("shape", ROWS)
+def test_too_many_rows_with_new_keys_are_rejected(server, tmp_path, shape):
+    rows = server.read(range(40)).map(ROWS[shape])
+    for action in (rows.to_arrow, lambda: rows.save(tmp_path / "out", "parquet")):
+        with pytest.raises(OutputError, match="more than 20 rows each bring a new dict key"):
+            action()
+
+
+def test_new_keys_are_counted_across_files(server, tmp_path):
+    rows = server.read(range(24)).map(ROWS["nested"])
+    with pytest.raises(OutputError, match=r"new dict key, such as 'cells\.k"):
+        rows.save(tmp_path / "out", "parquet", rows_per_file=6)
+
+
+def test_keys_below_the_limit_are_saved_in_all_files(server, tmp_path):
+    server.read(range(3)).map(ROWS["nested"]).save(tmp_path / "out", "parquet", rows_per_file=2)
+    assert server.read(Parquet(tmp_path / "out")).collect()[2] == {
+        "id": 2,
+        "cells": {"k0": None, "k1": None, "k2": 2},
+    }
+
+
+def test_wide_rows_with_the_same_keys_are_accepted(server, tmp_path):
+    wide = {f"k{n}": n for n in range(30)}
+    rows = server.read([{**wide, "cells": wide}] * 60 + [{**wide, "cells": wide, "note": 1}])
+    assert rows.to_arrow().shape == (61, 32)
+    assert rows.save(tmp_path / "out", "parquet", rows_per_file=30)
+
+
+def test_keys_as_values_are_accepted(server, tmp_path):
+    def to_pairs(cells):
+        return {"cells": [{"key": key, "value": value} for key, value in cells.items()]}
+
+    server.read(range(40)).map(ROWS["top"]).map(to_pairs).save(tmp_path / "out", "parquet")
+    assert server.read(Parquet(tmp_path / "out")).count() == 40
