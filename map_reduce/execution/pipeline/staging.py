@@ -23,7 +23,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -56,8 +56,11 @@ UPLOAD_BYTES_MIN = 1 << 20
 Smaller outputs do not justify importing a storage library, which takes about a second.
 """
 
-CustomHeader = tuple[str, ...] | Literal[False] | None
-"""A CSV file's custom header names, False for no header, or None for the default header."""
+CustomHeader = tuple[str, ...] | bool | None
+"""A CSV file's custom header names, False for no header, or None for the default header.
+
+The value is never True, but msgspec cannot decode ``Literal[False]`` before version 0.22.
+"""
 
 _unreachable: set[str] = set()
 """The remote staging folders in which this process could not find the token file.
@@ -219,12 +222,15 @@ def _apply_header(
 
     columns = part.columns or columns_from_names(csv_files.read_csv_header(path, part.packing))
     names = name_columns(columns, PIPELINE)
-    if header and len(header) != len(names):
+    custom_names = header if isinstance(header, tuple) else ()
+    if custom_names and len(custom_names) != len(names):
         return part, None
     format = f"{part.form}.{part.packing}"
     written = FileColumns([columns], [0, part.records])
     running_task().keep_alive()
-    csv_files.rewrite_csv(path, format.rstrip("."), written, names, header or None, has_header=True)
+    csv_files.rewrite_csv(
+        path, format.rstrip("."), written, names, custom_names or None, has_header=True
+    )
     return replace(part, columns=tuple(names)), header
 
 
