@@ -15,12 +15,14 @@ from map_reduce.fingerprints.fingerprint import (
     ITEMS_PART,
     combine_parts,
     complete_parts,
+    describe_unknown,
     fingerprint_items,
 )
 from map_reduce.fingerprints.plain import digest_short
 from map_reduce.fingerprints.values import digest_builtin
-from map_reduce.fingerprints.walk import UNKNOWN_PART, UNNAMED_MARKER_PART, ContentWalk, Walk
+from map_reduce.fingerprints.walk import UNNAMED_MARKER_PART, ContentWalk, Walk
 from map_reduce.pickling import markers
+from map_reduce.util.user_warnings import warn
 
 MEMOIZED_OBJECTS_MAX = 100_000
 """Maximum number of objects that an item digester keeps alive before it clears its memo."""
@@ -56,6 +58,14 @@ def digest_builtin_item(values: Sequence[Any]) -> bytes | None:
     return contents and _NO_CODE_PARTS.digest(digest_short(b"part:" + contents))
 
 
+def explain_unknown_items(unknown: str) -> str:
+    """Add a remedy to the description of the parts of items that differ in every run."""
+    return (
+        f"{unknown}. Replace it with a plain value or a global variable, or create it in your "
+        "function"
+    )
+
+
 class MemoizedParts(NamedTuple):
     """The memoized code parts that are shared by items that refer to the same definitions.
 
@@ -81,11 +91,13 @@ class ItemDigester:
         tokens: the tokens of the classes, markers and modules in all items digested so far.
         has_generated_classes: whether any of these items uses a class that was generated at run
             time (``generated_classes.py``).
+        unknown: the parts of an item that make its digest differ in every run, if there are any.
     """
 
     def __init__(self, *, with_code: bool, with_all_tokens: bool = False) -> None:
         self.tokens: set[tuple[str, str]] = set()
         self.has_generated_classes = False
+        self.unknown = ""
         self.with_code = with_code
         self._with_all_tokens = with_all_tokens
         self._remembered: dict[Hashable, MemoizedParts] = {}
@@ -110,6 +122,13 @@ class ItemDigester:
                     self.tokens.update(walk.list_tokens())
                     return others.digest(parts[ITEMS_PART])
         return self._digest_completely(values)
+
+    def warn_if_unknown(self) -> None:
+        """Warn if no later run can find the cached call result of an item digested so far."""
+        if self.unknown:
+            cause = explain_unknown_items(self.unknown)
+            text = f"every run repeats calls, because the cache cannot identify an item: {cause}"
+            warn(text, subject="unknown input")
 
     def digest_unregistered(self, values: Sequence[Any], known: Container[str]) -> bytes | None:
         """Like :meth:`digest`, but treat markers that have no name as ordinary instances.
@@ -155,7 +174,8 @@ class ItemDigester:
         self._lookups.reuse_lookups(walk)
         if self._with_all_tokens and not self.with_code:
             self.tokens.update(fingerprint_items(values).tokens)
-        if any(UNKNOWN_PART in name for name in parts):
+        if unknown := describe_unknown(parts):
+            self.unknown = unknown
             return _CodeParts.of(parts).digest(parts.get(ITEMS_PART, b""))
         others = _CodeParts.of(parts)
         has_closures = any(

@@ -277,6 +277,26 @@ install_package() {
     logged "Installing map-reduce $what" "${pip[@]}" "$compile" --constraint "$wanted" "$@"
 }
 
+# install_lower_bounds [EXTRA]: downgrade an environment with the group "test" to the oldest
+# dependencies and extras that pyproject.toml admits, until this script exits. Ray and Spark are
+# large, so they are installed only if EXTRA names them.
+install_lower_bounds() {
+    local bounds=$VENV/lower-bounds.txt omitted install=("$VENV_PYTHON" -m pip install --no-input)
+    if has_uv; then install=(uv_install); fi
+    omitted=$(printf '%s\n' ray spark | grep -vxF -- "${1:-}")
+    # Without its stamps, the environment gets the pinned versions back on its next use.
+    trap 'rm -f "$VENV"/.installed-*' EXIT
+    find_python
+    take_lock
+    cd "$ROOT"
+    # shellcheck disable=SC2086  # several extras
+    "$VENV_PYTHON" scripts/lib/lower_bounds.py $omitted >"$bounds"
+    # With the groups, the test tools get versions that work with the old packages.
+    logged "Installing the oldest dependencies" "${install[@]}" --requirement "$bounds" \
+        --group={test,gs-test}
+    release_lock
+}
+
 # prepare core|certs|test|browser|postgres|dev|docs|dask: ensure that VENV contains the package and
 # the extra or dependency group of that name. "prepare ci" installs all of them.
 prepare() {

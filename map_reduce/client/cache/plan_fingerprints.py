@@ -78,17 +78,23 @@ def describe_stages(
             )
             for feed in stage.feeds
         )
-        codes.append(StageCode(feeds, fingerprint(*_list_output_parts(stage))))
+        codes.append(StageCode(feeds, fingerprint(*list_output_parts(stage))))
     return codes
 
 
 def has_functions(parts: Iterable[PlanPart]) -> bool:
     """Return whether any of these parts of a plan calls a function that the user has passed."""
-    values = (value for part in parts for value in get_cache_key_fields(part)[1])
-    return any(callable(field) for value in values for field in _unwrap(value, has_types=True))
+    return any(map(list_functions, parts))
 
 
-def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
+def list_functions(part: PlanPart) -> list[Any]:
+    """Return the functions and reducers that a part of a plan calls."""
+    values = get_cache_key_fields(part)[1]
+    fields = (field for value in values for field in _unwrap(value, has_types=True))
+    return [*filter(callable, fields)]
+
+
+def list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
     """Return the operations that a stage applies to its feeds' pairs, and its storage format."""
     output = stage.output
     later = stage.later

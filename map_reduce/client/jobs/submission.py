@@ -299,11 +299,14 @@ def submit(
             return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
+            from map_reduce.client.cache import unknown_inputs
+
             use = cached_jobs.look_up_job(lookup, job, sources, split_input)
             feed = use.feeds[0].feed
             list_keys = partial(_list_job_keys, use.feeds[0])
             if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input, list_keys):
                 use = lookup.look_up([feed])
+            unknown_inputs.warn_about_job_input(split_input)
             lookup.record_run(use, submission.job_id)
             # Sort in one partition, because sampling the key ranges would map some records again.
             partitions = (

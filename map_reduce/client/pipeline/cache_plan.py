@@ -21,6 +21,7 @@ from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
+from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
@@ -182,6 +183,7 @@ class PipelineCache:
         owner = EntryOwner(job_id, self._job_name)
         for feed in self._list_uncached_feeds(use):
             warn_of_changed_limits(self._lookup.store, owner, feed)
+        warn_about_pipeline_inputs(self._plan, sources)
         self._lookup.record_run(use, job_id, self._list_code(lineage))
         store = self._lookup.store
         readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)

@@ -90,6 +90,7 @@ class CallOutcomeRestorer:
         questions: list[CacheQuery] = []
         searches = deque(self._search_journals(call, questions) for call in calls)
         calls.clear()
+        self._digester.warn_if_unknown()
         results = self._look_up(questions)
         while searches:
             search = searches.popleft()

@@ -112,6 +112,7 @@ class CallLinker:
             call.script_digest, call.digest = call.digest, digester.digest(values)
             if self._has_answers and not call.is_restored:
                 missing[call] = values
+        digester.warn_if_unknown()
         # An EOFError means that the call stream has ended, so another stream will get the items.
         with suppress(EOFError):
             self._look_up([(call, call.digest, values) for call, values in missing.items()])

@@ -30,6 +30,7 @@ class SplitContent(NamedTuple):
         released: the split's digests in releases 0.6.0, 0.5.0 and 0.4.0, if any of them differs
             from ``digest``. The cache also looks up entries under these digests.
         paths: the file paths among the split's items.
+        unknown: the parts of the items that make ``digest`` differ in every run, if there are any.
     """
 
     digest: bytes
@@ -40,6 +41,7 @@ class SplitContent(NamedTuple):
     list_other_digests: Callable[[], Iterable[bytes]] = tuple
     released: tuple[bytes, ...] = ()
     paths: Sequence[PathItem] = ()
+    unknown: str = ""
 
     @property
     def digests(self) -> tuple[bytes, ...]:

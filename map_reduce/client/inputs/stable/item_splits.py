@@ -24,7 +24,7 @@ from map_reduce.client.inputs.stable.chunk_meter import ChunkMeter
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
 from map_reduce.client.inputs.stable.path_items import PathFinder
 from map_reduce.execution.calls.alternate_keys import iter_decimal_variants
-from map_reduce.fingerprints import Fingerprint, fingerprint_items
+from map_reduce.fingerprints import Fingerprint, describe_unknown, fingerprint_items
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
 
@@ -80,7 +80,12 @@ def describe_chunk(
         log.info("cannot cache item %d and later items: %r", chunk.first_index, error)
         return None
     paths = tuple(finder.find(items)) if finder else ()
-    content = SplitContent(_digest(chunk, fingerprint), tokens=fingerprint.tokens, paths=paths)
+    content = SplitContent(
+        _digest(chunk, fingerprint),
+        tokens=fingerprint.tokens,
+        paths=paths,
+        unknown=describe_unknown(fingerprint.parts),
+    )
     # A pickle that contains a Decimal also contains the name of that class.
     if is_of_map and b"Decimal" in chunk.data:
         return content._replace(list_other_digests=partial(_list_other_digests, chunk))

@@ -110,6 +110,11 @@ def compile_plan(
     make = partial(_run_passes, last, action, output, operations, runner, options, is_earlier_job)
     if not options.cache:
         return make("")
+    has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
+    if runs:
+        from map_reduce.client.pipeline.planning.limited_steps import warn_about_limited_steps
+
+        warn_about_limited_steps(last, is_limited=has_limit and is_earlier_job)
     if reason := _explain_stable_options(options):
         return make(reason)
     from map_reduce.client.pipeline.planning.costly_steps import find_costly_steps
@@ -120,7 +125,6 @@ def compile_plan(
     elif persists:
         reason = "the cache, since the steps after persist() can be expensive"
     usual = make(reason)
-    has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
     reads_head = has_limit and find_head(usual.plan.stages) == 0
     # A preview of the beginning of an input does not use the cache, so there is nothing to compare.
     if reads_head or not only_compute:

@@ -1,0 +1,60 @@
+"""Warns about costly steps that the cache does not cover, because a ``limit`` stops their tasks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.costly_steps import find_costly_steps
+from map_reduce.client.pipeline.planning.planner import STREAMING
+from map_reduce.execution.pipeline.plan import CallItems
+from map_reduce.util.user_warnings import warn
+
+
+def warn_about_limited_steps(last: steps.Step, *, is_limited: bool) -> None:
+    """Warn if every run repeats a costly step because a ``limit`` follows it.
+
+    Args:
+        is_limited: whether the pipeline is the separate job that computes the input of a limit.
+    """
+    limited = [*_list_streamed_steps(last)] if is_limited else []
+    limited += _list_steps_fused_with_limits(last)
+    if not limited:
+        return
+    for step in find_costly_steps(last).steps:
+        if step in limited and step.function is not None and not _has_call_limits(step):
+            warn(
+                f"every run repeats {step.name} at {step.place}, because the cache does not store "
+                "work that limit() can stop early. Pass retry=1 to the step, which caches each "
+                "call's result, or limit the step's input instead",
+                subject="steps before a limit",
+            )
+            return
+
+
+def _list_streamed_steps(last: steps.Step) -> Iterator[steps.Step]:
+    """Yield the steps that run only until ``last`` has produced enough items."""
+    unseen = [last]
+    while unseen:
+        if isinstance(step := unseen.pop(), STREAMING):
+            yield step
+            unseen += step.inputs
+
+
+def _list_steps_fused_with_limits(last: steps.Step) -> Iterator[steps.Step]:
+    """Yield the steps that run in the same tasks as a limit of this job."""
+    ordered = steps.topological_order(last)
+    consumers = Counter(earlier for step in ordered for earlier in step.inputs)
+    unseen = [step.inputs[0] for step in ordered if isinstance(step, steps.LimitStep)]
+    while unseen:
+        step = unseen.pop()
+        # A branch or a step with call limits ends its stage, which is cached as usual.
+        ends_stage = consumers[step] > 1 or _has_call_limits(step)
+        if isinstance(step, steps.ItemStep | steps.ConcatStep) and not ends_stage:
+            yield step
+            unseen += step.inputs
+
+
+def _has_call_limits(step: steps.Step) -> bool:
+    return isinstance(step.item_operation, CallItems)
