@@ -95,8 +95,13 @@ class LibhdfsMixin(_HdfsMixin):
     """Workarounds for libhdfs, Hadoop's own client library."""
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        """Read a byte range. By default, the base class opens files as non-seekable streams."""
-        data: bytes = super().cat_file(path, start, end, seekable=True)  # type: ignore[misc]
+        """Read a byte range.
+
+        The base class opens files as non-seekable streams, and ignores the range in older versions.
+        """
+        from fsspec import AbstractFileSystem
+
+        data: bytes = AbstractFileSystem.cat_file(self, path, start, end, seekable=True)
         return data
 
 
