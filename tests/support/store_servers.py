@@ -32,6 +32,8 @@ REGION = "eu-west-1"
 @contextlib.contextmanager
 def closing_store_connections() -> Iterator[None]:
     """On exit, close all storage connections and stop fsspec's I/O thread."""
+    # Otherwise the finalizer of an old s3fs creates an event loop, and never closes it.
+    asyncio.set_event_loop(None)
     try:
         yield
     finally:

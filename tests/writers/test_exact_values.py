@@ -109,12 +109,10 @@ ARROW_COLUMNS = [
     *[same(f"int{bits}", -(1 << bits - 1), (1 << bits - 1) - 1) for bits in (8, 16, 32, 64)],
     *[same(f"uint{bits}", (1 << bits) - 1) for bits in (8, 16, 32, 64)],
     *[same(kind, 0.5, -0.0, float("inf"), float("nan")) for kind in ("float32", "float64")],
-    (pa.array(np.array([1.5], "float16")), [1.5], EVERY_FORM),
     same(pa.decimal128(38, 2), Decimal("1" * 36 + ".10")),
     same(pa.decimal256(76, 2), Decimal("1" * 74 + ".10")),
-    *[same(kind, "", "ü") for kind in (pa.string(), pa.large_string(), pa.string_view())],
+    *[same(kind, "", "ü") for kind in (pa.string(), pa.large_string())],
     *[same(kind, b"\xff\0") for kind in (pa.binary(), pa.large_binary(), pa.binary(2))],
-    same(pa.binary_view(), b"\xff"),
     (pa.array([b"a", b"\xff"]).view(pa.string()), ["a", BAD], EVERY_FORM),
     *[same(kind, date.min, date.max) for kind in (pa.date32(), pa.date64())],
     (
@@ -163,19 +161,26 @@ ARROW_COLUMNS = [
         [1, NOON],
         NO_PARQUET,
     ),
-    (pa.array([ID.bytes, None], pa.uuid()), [ID, None], EVERY_FORM),
-    same(pa.json_(), '{"a": 1}'),
-    (
-        pa.ExtensionArray.from_storage(pa.bool8(), pa.array([0, 2], "int8")),
-        [False, True],
-        EVERY_FORM,
-    ),
     of_pandas([MONTH], "period[M]"),
-    of_pandas([MONTH], "category", "frame"),
     of_pandas([pd.Interval(0.5, 2.0, "left")]),
     of_pandas([pd.Interval(pd.Timestamp(NOON), FINE)]),
-    of_pandas([pd.Interval(0.5, 2.0)], "category", "frame"),  # pyarrow cannot read such files
 ]
+# Older versions of pyarrow support these types only in part, or not at all.
+if hasattr(pa, "json_"):
+    ARROW_COLUMNS += [
+        (pa.array(np.array([1.5], "float16")), [1.5], EVERY_FORM),
+        same(pa.string_view(), "", "ü"),
+        same(pa.binary_view(), b"\xff"),
+        of_pandas([MONTH], "category", "frame"),
+        of_pandas([pd.Interval(0.5, 2.0)], "category", "frame"),  # pyarrow cannot read such files
+        (pa.array([ID.bytes, None], pa.uuid()), [ID, None], EVERY_FORM),
+        same(pa.json_(), '{"a": 1}'),
+        (
+            pa.ExtensionArray.from_storage(pa.bool8(), pa.array([0, 2], "int8")),
+            [False, True],
+            EVERY_FORM,
+        ),
+    ]
 
 
 def forms_with_marks(number: int, forms: list[str]) -> list[tuple[str, Any]]:
@@ -450,7 +455,8 @@ def written(values: list[Any], form: str, folder: Path) -> list[Any]:
 def test_results_are_written_exactly_or_raise_error_naming_the_column(
     tmp_path: Path, values: list[Any], expected: Any, form: str
 ) -> None:
-    if expected is BAD:
+    # Older versions of pyarrow have no type for UUIDs.
+    if expected is BAD or (isinstance(values[0], UUID) and not hasattr(pa, "uuid")):
         with pytest.raises(OutputError, match="column 'value'"):
             written(values, form, tmp_path)
         return
