@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Any
 
 from map_reduce.errors import OutputError
+from map_reduce.util.job_local import JobLocal
 from map_reduce.util.native import kinds_of
 
 ROWS_WITH_NEW_KEYS_MAX = 15_000
@@ -65,6 +66,14 @@ class KeyGrowth:
                 'large. Turn such keys into values with map(), as in [{"key": key, "value": '
                 'value} for key, value in cells.items()], or save the items as "jsonl"'
             )
+
+
+JOB_KEY_GROWTH = JobLocal(KeyGrowth)
+"""Counts the files that this process has written for a job.
+
+Slow tasks are divided, so each can stay below the limit. Without this count, the script would
+reject the files only after all of them had been written.
+"""
 
 
 def check_key_growth(cells: Sequence[Any]) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import reduce
+
 import pytest
 
 from map_reduce import Parquet
@@ -34,6 +36,20 @@ def test_new_keys_are_counted_across_files(server, tmp_path):
     rows = server.read(range(24)).map(ROWS["nested"])
     with pytest.raises(OutputError, match=r"new dict key, such as 'cells\.k"):
         rows.save(tmp_path / "out", "parquet", rows_per_file=6)
+
+
+def test_new_keys_are_counted_across_the_tasks_of_a_process(server, tmp_path):
+    parts = [server.read(range(start, start + 8)) for start in range(0, 40, 8)]
+    rows = reduce(lambda one, other: one.concat(other), parts).map(ROWS["top"])
+    with pytest.raises(OutputError, match=r"(?s)new dict key.*map task"):
+        rows.save(tmp_path / "out", "parquet")
+
+
+def test_new_keys_are_not_counted_across_saves(server, tmp_path):
+    for start in range(0, 45, 15):
+        rows = server.read(range(start, start + 15)).map(ROWS["top"])
+        rows.save(tmp_path / "out", "parquet", mode="overwrite")
+        rows.start().save(tmp_path / "out", "parquet", mode="overwrite")
 
 
 def test_keys_below_the_limit_are_saved_in_all_files(server, tmp_path):
