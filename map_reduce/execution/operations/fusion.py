@@ -24,7 +24,7 @@ from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
 from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
-from map_reduce.execution.operations.record_steps import Batcher, ItemStream, StepCount
+from map_reduce.execution.operations.record_steps import Batcher, ItemGate, ItemStream, StepCount
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
     has_mutable_values,
@@ -502,6 +502,13 @@ def prepend_batch_step(
     return expanded._replace(
         many=lambda items: chain.from_iterable(map(run, fill(items))), end=end, batcher=batcher
     )
+
+
+def prepend_gate(gate: ItemGate, rest: ItemChain) -> ItemChain:
+    """Return a chain that passes only the items and frames that the gate admits to ``rest``."""
+    gate.later_counts = rest.counts
+    gated = rest._replace(many=lambda items: rest.many(filter(gate.admits, items)))
+    return gated._replace(frame=None if rest.frame is None else gated.one)
 
 
 def make_terminal_chain(rest: ItemChain) -> ItemChain:

@@ -12,12 +12,16 @@ lists for a later stage, and cannot fail. Most map functions have only a head.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import PerTask
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    from map_reduce.execution.operations.written_items import WrittenItems
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
 
@@ -124,6 +128,34 @@ class Batcher(NamedTuple):
         return self.run(batch) if batch else ()
 
 
+class ItemGate:
+    """Omits some of a record's items before the first ``map_batches``, during a search.
+
+    Attributes:
+        later_counts: the item counts of the steps after the gate.
+    """
+
+    def __init__(self) -> None:
+        self.later_counts: tuple[StepCount, ...] = ()
+        self._omitted = range(0)
+        self._index = 0
+
+    @contextmanager
+    def omitting(self, indexes: range) -> Iterator[None]:
+        """Omit the items with these indexes, counted from the start of the ``with`` block."""
+        self._omitted = indexes
+        self._index = 0
+        try:
+            yield
+        finally:
+            self._omitted = range(0)
+
+    def admits(self, _: Any) -> bool:
+        """Return whether the next item passes."""
+        self._index += 1
+        return self._index - 1 not in self._omitted
+
+
 class MapSections(NamedTuple):
     """The sections of a map function for one task: the head, the batched steps and the rest.
 
@@ -135,6 +167,8 @@ class MapSections(NamedTuple):
         counts: the item counts of the head's steps and the batched steps, in order.
         skipper: skips single items at the head's skip boundaries.
         defaults: replaces the head for a bad record, if the step has ``default=``.
+        gate: precedes the first ``map_batches``, if that step is part of the head.
+        written: the items that the last of several batched steps has written.
     """
 
     head: ItemStream
@@ -147,6 +181,8 @@ class MapSections(NamedTuple):
     packs: bool = False
     skipper: ItemSkipper | None = None
     defaults: ItemStream | None = None
+    gate: ItemGate | None = None
+    written: WrittenItems | None = None
 
     def flush(self) -> Iterator[Any]:
         """Run all incomplete batches, and return an iterator over their results."""

@@ -11,8 +11,9 @@ cheapest of these mechanisms that can identify the bad record:
    raises (``good_records.py``). So only good items enter a batch.
 2. **A search.** An error in a batch does not identify a record. ``single_pass.py`` drops the
    results since the last moment at which no batch was incomplete, reads those records again
-   (``rereading.py``), and maps them batch by batch, then one by one. For calls with
-   ``per_item``, ``calls/batch_search.py`` bisects the batch instead.
+   (``rereading.py``), and maps them batch by batch, then one by one. It omits the items of batches
+   that have succeeded (``checkpoints.py``). For calls with ``per_item``,
+   ``calls/batch_search.py`` bisects the batch instead.
 3. **A cautious rerun.** A record's output can already be mixed with other output when the error
    appears: its items exceeded ``buffer_limit.py``, or one of its pairs is unusable. The attempt
    then restarts with more ``Caution`` (``policy.py``, ``map_wrappers.py``).

@@ -73,12 +73,26 @@ class SkipContext(NamedTuple):
     note: TraceRecord | None
 
 
+class ItemsPosition(NamedTuple):
+    """The position of a list of items, relative to the cursor's record.
+
+    Attributes:
+        first: the index of the list's first item within that record. It is negative if the list
+            starts with items of earlier records.
+        counters: the user's counters from before that record.
+    """
+
+    first: int
+    counters: dict[str, int]
+
+
 class _Run:
     """The state of one stream of records through the head of a map function.
 
     Attributes:
         wanted: the stream ends after the record that brings the number of items to this value.
         start: the index of the current record's first item. Negative if some were already emitted.
+        emitted: the number of the current record's items that were already emitted.
         counters: a snapshot of the user's counters from before the current record.
         bad_items: the failures of individual items of the current record. The stream ends after a
             record that has any.
@@ -92,9 +106,16 @@ class _Run:
         self.bad_items: list[UserCodeFailure] = []
         self.items: list[Any] = []
         self.start = 0
+        self.emitted = 0
         self.current: Any = None
         self.counters: dict[str, int] = {}
         self.is_exhausted = False
+
+    def locate_items(self) -> ItemsPosition:
+        """Return the position of the buffered items."""
+        index = self.emitted if self.start < 0 else -self.start
+        # Indexes are not reproducible if bad items were omitted.
+        return ItemsPosition(-len(self.items) if self.bad_items else index, self.counters)
 
     def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
         """Yield the inputs, recording the item offset and the counters at the start of each."""
@@ -120,12 +141,14 @@ class GoodRecords:
 
     Attributes:
         is_exhausted: whether the last call of :meth:`take` reached the end of its inputs.
+        position: the position of the list that :meth:`take` has yielded last.
     """
 
     def __init__(
         self, steps: MapSections, context: SkipContext, report: Callable[[SkipReport], None]
     ) -> None:
         self.is_exhausted = False
+        self.position = ItemsPosition(0, {})
         self._steps = steps
         self._context = context
         self._bad_records = context.bad_records
@@ -197,6 +220,7 @@ class GoodRecords:
                 bad_records.doubts.record_working_process()
             if not is_single and (enough is None or self._length < enough):
                 self._length = choose_length(run.items, start_s)
+            self.position = run.locate_items()
             yield run.items
         if failure is None:
             self._report_bad_items(cursor, run, is_repeated=False)
@@ -251,10 +275,12 @@ class GoodRecords:
                 return self._fail(cursor, run, error)
             finally:
                 tracker.origin, tracker.locate = outer
+            self.position = run.locate_items()
             if rehearses:
                 bad_records.restore_counters(run.counters)
                 run.bad_items.clear()
             else:
+                run.emitted = self.position.first + len(items)
                 run.start = -1
             yield items[:]
             items.clear()
@@ -340,6 +366,7 @@ class GoodRecords:
         self._context.tracker.killed_children.end_second_try(first.original if first else None)
         if failure is None:
             self._bad_records.doubts.record_success("map")
+            self.position = run.locate_items()
             yield run.items
             self._report_bad_items(cursor, run, is_repeated=has_failed)
         else:

@@ -3,8 +3,9 @@
 The head emits only the items of good records (``good_records.py``), so batches stay full. However,
 an error in or after a batched step does not identify a record. So the results of the batched steps
 are buffered until no batcher holds an item. The records since the last such moment form a *group*,
-which is usually one batch. If a batched step raises, the group's results and counts are discarded.
-Its records are then reread and searched: batch by batch if there are several, and then one by one.
+which is usually one batch. If a batched step raises, the results and counts since the group's last
+checkpoint are discarded (``checkpoints.py``). The records from there on are then reread and
+searched: batch by batch if there are several, and then one by one.
 
 If a group crashes the process, the node restarts the attempt (``workers/crashes.py``). From that
 group on, the records are mapped one by one, so that the next crash identifies the bad record.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from functools import cached_property, partial
@@ -29,6 +30,13 @@ from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.operations.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
+from map_reduce.execution.skipping.checkpoints import (
+    Checkpoint,
+    Checkpoints,
+    FinishedItems,
+    ResumingHead,
+    subtract,
+)
 from map_reduce.execution.skipping.good_records import (
     GoodRecords,
     ItemLists,
@@ -120,10 +128,12 @@ class _BatchedMapper(_UnbatchedMapper):
         return self._context.new_rereader()
 
     @cached_property
+    def _unbatched_steps(self) -> MapSections:
+        return self._context.begin_unbatched()
+
+    @cached_property
     def _unbatched_mapper(self) -> _UnbatchedMapper:
-        return _UnbatchedMapper(
-            self._context.begin_unbatched(), self._context._replace(is_narrow=False)
-        )
+        return _UnbatchedMapper(self._unbatched_steps, self._context._replace(is_narrow=False))
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         if self._group is None:
@@ -148,8 +158,23 @@ class _BatchedMapper(_UnbatchedMapper):
         self._limit = BufferLimit(self._context.limit)
         # Whether any of the group's results or reports have already been emitted.
         self._has_escaped = False
-        self._counters = self._bad_records.snapshot_counters()
-        self._items_out = [count.items_out for count in self._steps.counts]
+        self._batch_counters: Counter[str] = Counter()
+        counters = Counter(self._bad_records.counters)
+        self._checkpoints = Checkpoints(self._take_checkpoint(first, 0, counters))
+
+    def _take_checkpoint(self, record: int, items: int, head_counters: Counter[str]) -> Checkpoint:
+        if self._steps.written is not None:
+            self._steps.written.commit()
+        return Checkpoint(
+            record,
+            items,
+            self._items_in,
+            len(self._results),
+            len(self._reports),
+            head_counters,
+            self._batch_counters.copy(),
+            [count.items_out for count in self._steps.counts],
+        )
 
     def _report(self, report: SkipReport) -> None:
         self._reports.append(report)
@@ -168,19 +193,48 @@ class _BatchedMapper(_UnbatchedMapper):
         steps = self._steps
         first = self._steps.batchers[0]
         is_good = True
-        assert steps.batched is not None
         assert self._group is not None
         with closing(self._good.take(cursor, inputs, first.size - len(first.get_held()))) as lists:
             for items in lists:
-                self._items_in += len(items)
-                is_good = yield from self._collect(cursor, partial(steps.batched, items))
+                is_good = yield from self._run_batches(cursor, items)
                 if not is_good:
                     break
         self._group = range(self._group.start, cursor.number + 1)
         if is_good and self._ends_groups and self._items_in >= first.size:
             is_good = yield from self._collect(cursor, steps.flush)
-        if not is_good or not any(batcher.get_held() for batcher in steps.batchers):
+        if not is_good or not self._holds_items():
             yield from self._end_group(is_good)
+
+    def _holds_items(self) -> bool:
+        return any(batcher.get_held() for batcher in self._steps.batchers)
+
+    def _run_batches(
+        self, cursor: SplitCursor, items: list[Any]
+    ) -> Generator[list[Any], None, bool]:
+        """Pass items to the batched steps, one batch at a time. Return False if a step fails."""
+        assert self._steps.batched is not None
+        batcher = self._steps.batchers[0]
+        counters = self._bad_records.counters
+        position = self._good.position
+        earlier_batch_counters = self._batch_counters
+        end = 0
+        while end < len(items):
+            some = items[end : end + batcher.size - len(batcher.get_held())]
+            end += len(some)
+            self._items_in += len(some)
+            before = counters.copy()
+            if not (yield from self._collect(cursor, partial(self._steps.batched, some))):
+                return False
+            if counters != before:
+                added = subtract(counters, before)
+                added.update(self._batch_counters)
+                self._batch_counters = added
+            if position.first + end > 0 and not self._holds_items():
+                head_counters = subtract(position.counters, earlier_batch_counters)
+                self._checkpoints.add(
+                    self._take_checkpoint(cursor.number, position.first + end, head_counters)
+                )
+        return True
 
     def _collect(
         self, cursor: SplitCursor, run: Callable[[], Iterable[Any]]
@@ -205,7 +259,7 @@ class _BatchedMapper(_UnbatchedMapper):
             try:
                 results += islice(stream, length)
             except StepFailure as error:
-                failure = map_failure(cursor, error)
+                failure = self._failure = map_failure(cursor, error)
                 # Close the steps' generators now, so that they do not update their counts after the
                 # rollback.
                 clear_frames(error.__traceback__)
@@ -246,37 +300,69 @@ class _BatchedMapper(_UnbatchedMapper):
             self._flush_reports()
             yield self._results
         else:
-            self._roll_back()
             yield from self._search(self._group)
         self._start_group(self._group.stop)
 
-    def _roll_back(self) -> None:
-        """Roll back the results, reports and counters of the current group."""
-        self._results = []
-        self._reports = []
-        self._bad_records.restore_counters(self._counters)
+    def _roll_back(self, final: Checkpoint) -> None:
+        """Discard the group's results, reports and counters since a checkpoint."""
+        del self._results[final.results :]
+        del self._reports[final.reports :]
+        counters = final.head_counters.copy()
+        counters.update(final.batch_counters)
+        self._bad_records.restore_counters(counters)
         for batcher in self._steps.batchers:
             batcher.get_held().clear()
-        for count, items_out in zip(self._steps.counts, self._items_out, strict=True):
+        counted = self._checkpoints.last.items_out
+        for count, items_out in zip(self._steps.counts, counted, strict=True):
             count.items_out = items_out
+        if self._steps.written is not None:
+            self._steps.written.roll_back()
 
     def _search(self, group: range) -> ItemLists:
         """Remap a failed group in smaller units, and yield the results of its good records."""
-        has_several = not self._ends_groups and self._items_in > self._steps.batchers[0].size
-        context = self._context._replace(is_narrow=False)
+        # Another worker maps released records from their first item, so their results must go.
+        if self._bad_records.released_from <= self._checkpoints.last.record:
+            self._checkpoints = Checkpoints(self._checkpoints.start)
+        unfinished = self._items_in - self._checkpoints.last.items_in
+        has_several = not self._ends_groups and unfinished > self._steps.batchers[0].size
         self._ends_groups = True
-        source = (
-            _BatchedMapper(self._steps, context, ends_groups=True)
-            if has_several
-            else self._unbatched_mapper
-        )
-        stop = int(min(group.stop, self._bad_records.released_from))
-        if stop <= group.start:
-            return
-        cursor, batches = self._create_rereader.read(group.start, stop)
+        final, finished = self._checkpoints.plan_search(self._results)
+        self._roll_back(final)
+        self._flush_reports()
+        yield self._results
+        resumed = range(final.record, max(finished, default=final.record - 1) + 1)
+        source = self._unbatched_mapper
+        if has_several:
+            context = self._context._replace(is_narrow=False)
+            source = _BatchedMapper(self._steps, context, ends_groups=True)
         with self._bad_records.remapping_earlier_records():
-            for keys, records in batches:
-                yield from source.map(cursor, keys, records)
-                # Exhaust the keys, or the cursor would assume that mapping has stopped early.
-                deque(keys, maxlen=0)
-            yield from source.finish(cursor)
+            if resumed:
+                yield from self._resume(resumed, finished)
+            stop = int(min(group.stop, self._bad_records.released_from))
+            if resumed.stop < stop:
+                yield from _remap(source, *self._create_rereader.read(resumed.stop, stop))
+        if self._steps.written is not None and not self._bad_records.is_looking_back:
+            self._steps.written.end_search()
+
+    def _resume(self, records: range, finished: dict[int, FinishedItems]) -> ItemLists:
+        """Remap records one by one, without the items whose batches have succeeded."""
+        cursor, batches = self._create_rereader.read(records.start, records.stop)
+        head = ResumingHead(self._unbatched_steps, cursor, finished, self._bad_records.counters)
+        steps = self._unbatched_steps._replace(head=head)
+        source = _UnbatchedMapper(steps, self._context._replace(is_narrow=False))
+        yield from _remap(source, cursor, batches)
+        # Only the last record can still be discarded, because the others have final results.
+        if finished.keys() - head.completed - {records[-1]}:
+            raise ItemsAlreadyEmitted(self._failure)
+
+
+def _remap(
+    source: _UnbatchedMapper,
+    cursor: SplitCursor,
+    batches: Iterator[tuple[Iterator[Any], Iterator[Any]]],
+) -> ItemLists:
+    for keys, records in batches:
+        yield from source.map(cursor, keys, records)
+        # Exhaust the keys, or the cursor would assume that mapping has stopped early.
+        deque(keys, maxlen=0)
+    yield from source.finish(cursor)

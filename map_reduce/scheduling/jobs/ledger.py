@@ -326,7 +326,12 @@ class Ledger:
             return replace(tally, total_loss="keys")
         if records_skipped and records_skipped >= self.records:
             return replace(tally, total_loss="records")
-        return replace(tally, total_loss="items") if records_skipped else tally
+        # A batch function that only writes, as to a database, is expected to produce no items.
+        only_writes = any(
+            step.name.startswith("map_batches") and step.items_in and not step.items_out
+            for step in tally.steps
+        )
+        return replace(tally, total_loss="items") if records_skipped and not only_writes else tally
 
     def size_bytes(self, task: Task) -> int:
         """Return the size of a task's input."""

@@ -1,0 +1,99 @@
+"""Skipping a bad record repeats only the failed batch, and discards all of the record's output."""
+
+import random
+
+import pytest
+
+from map_reduce import Options, counter
+from map_reduce.errors import MapReduceWarning
+
+SKIPPING = Options(on_bad_record="skip:100")
+
+
+def make_pages(sizes, bad):
+    """Return a function that yields a page's rows, of which those in ``bad`` are invalid."""
+
+    def read_page(page):
+        counter("pages").add(1)
+        for number in range(sizes[page]):
+            yield page, number, (page, number) not in bad
+
+    return read_page
+
+
+def make_insert(path, returns=False):
+    def check_and_write(batch):
+        if not all(is_valid for *_, is_valid in batch):
+            raise ValueError("an invalid row")
+        with open(path, "a") as file:
+            file.writelines(f"{page} {number}\n" for page, number, _ in batch)
+        counter("rows").add(len(batch))
+        return batch if returns else []
+
+    path.touch()
+    return check_and_write
+
+
+def list_written(path):
+    return sorted(tuple(map(int, line.split())) for line in path.read_text().splitlines())
+
+
+def draw_case(seed):
+    draw = random.Random(seed)
+    sizes = [draw.choice([0, 1, 7, 10, 30, 45]) for _ in range(draw.choice([6, 60]))] + [25]
+    rows = [(page, number) for page, size in enumerate(sizes) for number in range(size)]
+    return sizes, rows, set(draw.sample(rows, draw.randint(1, 4)))
+
+
+BETWEEN = {
+    "nothing": lambda rows: rows,
+    "filter": lambda rows: rows.filter(lambda row: row[1] % 3 or not row[2]),
+    "equal batches": lambda rows: rows.map_batches(list, size=10),
+    "other batches": lambda rows: rows.map_batches(lambda batch: batch[::-1], size=7),
+}
+
+
+@pytest.mark.parametrize("between", BETWEEN)
+@pytest.mark.parametrize("seed", range(4))
+def test_rows_are_written_once_if_some_are_bad(read, tmp_path, seed, between):
+    sizes, rows, bad = draw_case(seed)
+    pages = read(range(len(sizes)), options=SKIPPING).flat_map(make_pages(sizes, bad))
+    with pytest.warns(MapReduceWarning) as caught:
+        BETWEEN[between](pages).map_batches(make_insert(tmp_path / "table"), size=10).count()
+    written = list_written(tmp_path / "table")
+    bad_pages = {page for page, _ in bad}
+    kept = [row for row in rows if row[0] not in bad_pages and (between != "filter" or row[1] % 3)]
+    assert len(written) == len(set(written))
+    assert [row for row in written if row[0] not in bad_pages] == kept
+    assert not any("nothing is left" in str(warning.message) for warning in caught)
+
+
+@pytest.mark.parametrize("between", ["nothing", "equal batches"])
+@pytest.mark.parametrize("seed", range(4))
+def test_results_and_counts_of_bad_records_are_discarded(read, tmp_path, seed, between):
+    sizes, rows, bad = draw_case(seed)
+    pages = read(range(len(sizes)), options=SKIPPING).flat_map(make_pages(sizes, bad))
+    insert = make_insert(tmp_path / "table", returns=True)
+    with pytest.warns(MapReduceWarning):
+        run = BETWEEN[between](pages).map_batches(insert, size=10).start()
+        results = run.result()
+    bad_pages = {page for page, _ in bad}
+    assert results == [(*row, True) for row in rows if row[0] not in bad_pages]
+    assert run.counters == {"pages": len(sizes) - len(bad_pages), "rows": len(results)}
+
+
+def test_batches_with_results_run_once_if_they_hold_one_record(read, tmp_path):
+    pages = read(range(3), options=SKIPPING).flat_map(make_pages([50] * 3, {(1, 35)}))
+    with pytest.warns(MapReduceWarning):
+        assert pages.map_batches(make_insert(tmp_path / "table", True), size=10).count() == 100
+    written = list_written(tmp_path / "table")
+    assert len(written) == len(set(written)) == 135
+
+
+def test_rows_are_written_once_with_the_cache(read, tmp_path):
+    options = Options(on_bad_record="skip:100", cache=True)
+    pages = read(range(3), options=options).flat_map(make_pages([45] * 3, {(1, 35)}))
+    with pytest.warns(MapReduceWarning):
+        pages.map_batches(make_insert(tmp_path / "table"), size=10).count()
+    written = list_written(tmp_path / "table")
+    assert len(written) == len(set(written)) == 125
