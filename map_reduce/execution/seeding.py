@@ -53,6 +53,8 @@ class _JobGenerators:
         self.carried: NamedGenerators = {}
         # This watch is set only while calls run concurrently.
         self.concurrent_watch: RandomUseMonitor | None = None
+        # The suspended calls whose states are still in the generators.
+        self.suspended: list[SuspendedCall] = []
         self._of_functions: dict[int, tuple[Any, NamedGenerators]] = {}
         self._called_once: set[int] = set()
         self._script_job = SCRIPT_JOB.get()
@@ -83,6 +85,8 @@ class _JobGenerators:
         PROCESS.rng_checks.append(RandomUseMonitor(kept, text, allows_seeding=True))
 
     def start_call(self, seed: int, call: str, carried: NamedGenerators) -> None:
+        while self.suspended:
+            self.suspended.pop().save()
         is_first = self.seed is None
         self.seed = seed
         self.call = call
@@ -118,6 +122,39 @@ class _JobGenerators:
 
 
 _job_generators = JobLocal(_JobGenerators)
+
+
+class SuspendedCall:
+    """Preserves a generator function's random numbers while later steps run in a ``with`` block.
+
+    The states are copied only if one of these steps seeds the random generators.
+    """
+
+    def __init__(self) -> None:
+        self._own = _job_generators.get()
+        self._saved: tuple[str, NamedGenerators, dict[Any, bytes]] | None = None
+
+    def __enter__(self) -> None:
+        self._own.suspended.append(self)
+
+    def save(self) -> None:
+        """Copy the states of the random generators, which are about to be seeded."""
+        own = self._own
+        used = (own.carried | own.common).values()
+        self._saved = own.call, own.carried, {one: generators.get_state(one) for one in used}
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        own = self._own
+        saved = self._saved
+        self._saved = None
+        if saved is None:
+            own.suspended.remove(self)
+        # A generator that is being closed must not disturb the call that is running by then.
+        elif kind is None:
+            own.call, own.carried, states = saved
+            own.set_seeds({name: one for name, one in own.common.items() if one not in states})
+            for generator, state in states.items():
+                generators.set_state(generator, state)
 
 
 def _find_named_generators(name: str, root: Any) -> NamedGenerators:

@@ -40,7 +40,7 @@ def test_steps_count_their_results_over_several_streams():
             "end",
         ]
         assert counts_of(chain) == [60, 30, 30]
-        assert (chain.counts[0].latest, chain.counts[0].generator_s) == (40, 0)
+        assert (chain.counts[0].latest, chain.counts[0].generator_s) == (40, None)
         assert all(one.has_moved for one in chain.counts)
 
 
@@ -66,7 +66,8 @@ def test_running_step_is_visible_on_the_stack():
     assert labels == [13, 13, 13, None]
 
 
-def test_items_that_a_generator_still_changes_are_held_back():
+@pytest.mark.parametrize("rest", [END, fusion.select(len, TWO, END)], ids=["alone", "filtered"])
+def test_items_that_a_generator_still_changes_are_held_back(rest):
     def generate(_):
         for number in range(300):
             made.append(number)
@@ -75,7 +76,7 @@ def test_items_that_a_generator_still_changes_are_held_back():
             item.append("late")
 
     made = []
-    results = fusion.expand(generate, ONE, fusion.transform(tuple, TWO, END)).one(0)
+    results = map(tuple, fusion.expand(generate, ONE, rest).one(0))
     assert next(results) == (0, "late")
     assert len(made) < 300
     assert [*results] == [(number, "late") for number in range(1, 300)]

@@ -23,6 +23,7 @@ from map_reduce.execution.operations.fusion import ITEMS_AT_FIRST
 from map_reduce.execution.operations.record_steps import (
     Batcher,
     DivisibleMap,
+    ItemGate,
     ItemSkipper,
     MapSections,
     StepCount,
@@ -105,7 +106,10 @@ class Letters(DivisibleMap):
         )._replace(**self.sections)
         if self.size and has_batches:
             return steps._replace(batched=batched, batchers=(batcher,))
-        return steps._replace(head=lambda records: batched(self.split(records)))
+        gate = ItemGate()
+        return steps._replace(
+            head=lambda records: batched(filter(gate.admits, self.split(records))), gate=gate
+        )
 
     def run(self, records, skipping=None, cache=None, limit=None, **fields):
         work = MapWork(items_split([*records]), 1, cache=cache)
@@ -145,10 +149,10 @@ def test_failed_batch_is_searched_and_its_items_are_counted_once(tmp_path):
     assert (letters.count.items_out, letters.node.tracker.is_alive) == (10, True)
 
 
-def test_group_of_several_batches_is_searched_batch_by_batch(tmp_path):
+def test_search_of_a_group_omits_its_successful_batches(tmp_path):
     letters = Letters(tmp_path, 2)
     assert text_of(letters.run(["123", "X", "456", "7"])) == "1234567"
-    assert letters.batches == ["12", "3X", "12", "3", "X", "X", "45", "6", "7"]
+    assert letters.batches == ["12", "3X", "3", "X", "45", "6", "7"]
 
 
 def test_job_wide_error_in_a_batch_is_not_searched(tmp_path):

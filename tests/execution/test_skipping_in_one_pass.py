@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from map_reduce import counter, origin
 from map_reduce.counters import counting
 from map_reduce.execution.operations import fusion
-from map_reduce.execution.operations.record_steps import DivisibleMap, MapSections
+from map_reduce.execution.operations.record_steps import DivisibleMap, ItemGate, MapSections
 from map_reduce.execution.skipping import buffer_limit
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
 from map_reduce.execution.step_failures import StepLabel
@@ -32,6 +32,7 @@ class Steps(DivisibleMap):
     def start_steps(self, has_batches):
         chain, batched, batchers = fusion.AS_VALUES, None, []
         first = next((at for at, (_, size) in enumerate(self.steps) if size and has_batches), None)
+        gate = ItemGate()
         for number, (function, size) in reversed([*enumerate(self.steps)]):
             label = StepLabel(number, f"step {number}")
             if size:
@@ -39,11 +40,15 @@ class Steps(DivisibleMap):
                     function, size if has_batches else 1, label, chain
                 )
                 batchers.insert(0, chain.batcher)
+                if not (has_batches or any(size for _, size in self.steps[:number])):
+                    chain = fusion.prepend_gate(gate, chain)
             else:
                 chain = fusion.expand(function, label, chain)
             if number == first:
                 batched, chain = chain.many, fusion.make_terminal_chain(chain)
-        return MapSections(chain.many, False, tuple, batched, tuple(batchers), None, chain.counts)
+        return MapSections(
+            chain.many, False, tuple, batched, tuple(batchers), None, chain.counts, gate=gate
+        )
 
 
 def run(function, records, reduce=lambda key, values: values):

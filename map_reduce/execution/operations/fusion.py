@@ -7,6 +7,14 @@ Each step is a generator that pulls one item at a time from the previous step. A
 do not accumulate between steps, a dropped item causes no further work, and the most recently read
 record is always the one being processed. The innermost labelled stack frame identifies the running
 step (``current_step.py``).
+
+A chain has two parts. Its *steps* finish each item before they take the next. Its *holder* is
+everything from the first operation that keeps items, such as a batch, a join or the stage's output.
+The steps see each mutable item of a user's generator before that generator continues, as in a
+nested ``for`` loop. Immutable items are read ahead, which is faster.
+The holder receives their results in chunks (:class:`_ResultReader`)::
+
+    generator ── one item ──▶ steps ── chunks ──▶ holder
 """
 
 from __future__ import annotations
@@ -14,23 +22,30 @@ from __future__ import annotations
 import gc
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice, repeat
-from types import GeneratorType
+from types import FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
+from map_reduce.execution.operations.changed_items import (
+    CHUNKS_BETWEEN_SAMPLES_MAX,
+    read_and_watch,
+)
 from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.operations.record_steps import Batcher, ItemGate, ItemStream, StepCount
+from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
     has_mutable_values,
     objects_in_use,
 )
 from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.util.native import compiled
 from map_reduce.util.running_task import running_task
 
 ITEMS_AT_FIRST = 1 << 4
@@ -63,6 +78,8 @@ class ItemChain(NamedTuple):
         lookup: the lookup of a join that receives all items before any user function sees them.
         join_at: the index of that join among the steps.
         batcher: the batcher of the first step, if :func:`prepend_batch_step` created that step.
+        steps, holder: the two parts of ``many``. Both are None if the whole chain is a holder.
+        drops_items: whether the holder only counts its items.
     """
 
     many: ItemStream
@@ -72,6 +89,17 @@ class ItemChain(NamedTuple):
     lookup: Lookup | None = None
     join_at: int = 0
     batcher: Batcher | None = None
+    steps: ItemStream | None = None
+    holder: ItemStream | None = None
+    drops_items: bool = False
+
+    def get_holder(self) -> ItemStream:
+        """Return the part of the chain that follows its steps."""
+        return self.holder or self.many
+
+    def as_holder(self) -> ItemChain:
+        """Return the same chain, marked as one whose first operation keeps its items."""
+        return self._replace(steps=None, holder=None, drops_items=False)
 
     def one(self, item: Any) -> Iterator[Any]:
         """Return the pairs for a single item."""
@@ -86,6 +114,7 @@ AS_VALUES = ItemChain(lambda items: zip(repeat(None), items))
 AS_PLACEHOLDERS = ItemChain(
     lambda items: ((None, None) for _ in items),
     frame=lambda rows: repeat((None, None), len(rows)),
+    drops_items=True,
 )
 """Terminal chain for a stage that only counts. It drops the items, so they need not pickle."""
 
@@ -103,8 +132,16 @@ def _prepend_step(
     """Return a new chain that runs the generator ``step(label, count, items)`` before ``rest``."""
     count = StepCount(label)
     many = rest.many
+    later = rest.steps
+    own = partial(step, label, count)
     return ItemChain(
-        lambda items: many(step(label, count, items)), rest.end, None, (count, *rest.counts)
+        lambda items: many(own(items)),
+        rest.end,
+        None,
+        (count, *rest.counts),
+        steps=own if later is None else lambda items: later(own(items)),
+        holder=rest.get_holder(),
+        drops_items=rest.drops_items,
     )
 
 
@@ -196,40 +233,86 @@ def _select(
             bypassed.items_out += skipped
 
 
-def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Prepend a step that replaces each item with all the items that the function returns."""
-    step = with_step_label(label, _expand)
-    if rest.frame is None:
-        return _prepend_step(partial(step, function, None), label, rest)
-    count = StepCount(label)
+def expand(
+    function: ItemFunction,
+    label: StepLabel,
+    rest: ItemChain,
+    limit: int | None = None,
+    skips: bool = False,
+) -> ItemChain:
+    """Prepend a step that replaces each item with all the items that the function returns.
 
-    def streams(items: Iterable[Any]) -> Iterator[ItemPairs]:
+    Args:
+        limit: the maximum number of pairs that the task needs, or None if it needs all of them.
+        skips: whether the task continues after a bad record.
+    """
+    count = StepCount(label)
+    counts = (count, *rest.counts)
+    reader = _ResultReader(count, rest, limit, skips)
+    step = partial(with_step_label(label, _expand), function, reader, label, count)
+    if rest.frame is not None:
+        run_frame = rest.frame
+
+        def run_with_frames(items: Iterable[Any]) -> Iterator[ItemPairs]:
+            remaining = iter(items)
+            frames = list[Any]()
+            while True:
+                yield rest.many(step(remaining, frames, []))
+                if not frames:
+                    return
+                count.items_out += len(frames[0])
+                yield run_frame(frames.pop())
+
+        def many(items: Iterable[Any]) -> Iterator[Any]:
+            return chain.from_iterable(run_with_frames(items))
+
+        # Frames bypass the holder, so an earlier generator has to run this whole chain.
+        return ItemChain(many, rest.end, None, counts, steps=many, holder=iter)
+
+    later = rest.steps
+    holder = rest.get_holder()
+    expand_lazily = partial(with_step_label(label, _expand_lazily), function, reader, label, count)
+
+    def run_with_steps(items: Iterable[Any]) -> Iterator[Iterable[Any]]:
+        assert later is not None
         remaining = iter(items)
-        frames = list[Any]()
-        while True:
-            yield rest.many(step(function, frames, label, count, remaining))
-            if not frames:
-                return
-            assert rest.frame is not None
-            count.items_out += len(frames[0])
-            yield rest.frame(frames.pop())
+        interrupted: list[_InterruptedCall] = []
+        yield later(step(remaining, None, interrupted))
+        if interrupted:
+            yield from expand_lazily(interrupted.pop(), remaining)
+
+    def steps(items: Iterable[Any]) -> Iterator[Any]:
+        if later is None:
+            return step(items, None, [])
+        return chain.from_iterable(run_with_steps(items))
 
     return ItemChain(
-        lambda items: chain.from_iterable(streams(items)), rest.end, None, (count, *rest.counts)
+        lambda items: holder(steps(items)),
+        rest.end,
+        None,
+        counts,
+        steps=steps,
+        holder=holder,
+        drops_items=rest.drops_items,
     )
 
 
 def _expand(
     function: ItemFunction,
-    frames: list[Any] | None,
+    reader: _ResultReader,
     label: StepLabel,
     count: StepCount,
     items: Iterable[Any],
+    frames: list[Any] | None,
+    interrupted: list[_InterruptedCall],
 ) -> Iterator[Any]:
     """Yield all items that the function returns for each item.
 
-    If ``frames`` is a list, stop at the first result that can stay in Arrow format, and append that
-    result to ``frames``.
+    Args:
+        frames: if it is a list, stop at the first result that can stay in Arrow format, and append
+            that result.
+        interrupted: receives the call at which this function stops, because later steps have to
+            see its results one at a time.
     """
     passed = 0
     try:
@@ -248,18 +331,258 @@ def _expand(
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
                 count.latest = 0
-                for some in _iter_result_chunks(results, label, item, count):
+                for some in reader.read(results, item, interrupted):
                     count.latest += len(some)
                     passed += len(some)
                     yield from some
-                    # Drop this reference, or ``_iter_result_chunks`` would assume that the user's
-                    # generator still holds the items.
+                    # Drop this reference, or the reader would assume that the user's generator
+                    # still holds the items.
                     del some
+                if interrupted:
+                    return
             elif rows:
                 frames.append(rows)
                 return
     finally:
         count.items_out += passed
+
+
+def _expand_lazily(
+    function: ItemFunction,
+    reader: _ResultReader,
+    label: StepLabel,
+    count: StepCount,
+    interrupted: _InterruptedCall,
+    items: Iterator[Any],
+) -> Iterator[Iterable[Any]]:
+    """Finish the interrupted call, expand the other items, and yield the later steps' results."""
+    yield from reader.read_through_steps(*interrupted)
+    del interrupted
+    for item in items:
+        count.has_moved = True
+        try:
+            results = function(item)
+        except BaseException as error:
+            if count.is_leading and running_task().hand_over_record(error):
+                return
+            raise StepFailure(label, item, error) from error
+        count.latest = 0
+        count.generator_s = 0.0
+        yield from reader.read_through_steps(results, item)
+
+
+class _InterruptedCall(NamedTuple):
+    """The remaining results of a function for one item, of which the first is mutable."""
+
+    results: Iterator[Any]
+    item: Any
+
+
+def _is_lazy(results: Any) -> bool:
+    """Return whether iterating over a function's results can run code that changes their items."""
+    kind = type(results)
+    if kind is GeneratorType or hasattr(kind, "__next__"):
+        return True
+    return isinstance(getattr(kind, "__iter__", None), FunctionType) and not _is_frame(results)
+
+
+def read_immutable(
+    items: Iterator[Any], length: int, checks_tuples: bool = True
+) -> tuple[list[Any], bool]:
+    """Read up to ``length`` items, but stop after the first one that could be mutable.
+
+    Returns the items, and whether they are all immutable.
+    """
+    some = []
+    for item in islice(items, length):
+        some.append(item)
+        if type(item) is str or type(item) in SCALARS:
+            continue
+        if not (checks_tuples and type(item) is tuple):
+            return some, False
+        for part in item:
+            if type(part) not in SCALARS:
+                return some, False
+    return some, True
+
+
+class _ResultReader:
+    """Reads the results of one step's function, and passes them on in chunks of bounded size.
+
+    A generator can complete an item after yielding it, but the holder can copy the item at any
+    time. Items that the generator still references are therefore held back for the next chunk.
+
+    Args:
+        limit, skips: as in :func:`expand`.
+    """
+
+    def __init__(self, count: StepCount, rest: ItemChain, limit: int | None, skips: bool) -> None:
+        # Checking a tuple takes longer than passing it on alone. It pays off if a generator can fail
+        # without ending the task, because the later steps are then not called for its items.
+        self._checks_tuples = skips
+        self._count = count
+        self._steps = rest.steps
+        self._is_held = not rest.drops_items
+        self._pull = with_step_label(count.label, _pull)
+        # The number of results that the task still needs. Later steps must not run for any others.
+        self._needed = limit
+        self._chunks = 0
+        self._next_sample = 0 if self._is_held else sys.maxsize
+
+    def read(
+        self, results: Any, item: Any, interrupted: list[_InterruptedCall]
+    ) -> Iterator[list[Any]]:
+        """Yield a function's results for one item.
+
+        If there are later steps, stop at an item that can change, and append to ``interrupted``.
+        """
+        count = self._count
+        count.generator_s = 0.0
+        length = ITEMS_AT_FIRST
+        try:
+            is_generator = type(results) is GeneratorType
+            remaining = results if is_generator else iterate_results(results)
+            may_change = is_generator or _is_lazy(results)
+            if may_change and self._steps is None:
+                some = self._take(remaining, length)
+                if len(some) == length:
+                    yield from self._hold_back(some, remaining, None)
+            else:
+                while True:
+                    start_s = time.perf_counter()
+                    count.has_moved = True
+                    if may_change:
+                        some, is_immutable = read_immutable(remaining, length, self._checks_tuples)
+                        if not is_immutable:
+                            # Unlike a list, its iterator releases the item after yielding it.
+                            remaining = chain(iter([some.pop()]), remaining)
+                            interrupted.append(_InterruptedCall(remaining, item))
+                    else:
+                        some = [*islice(remaining, length)]
+                    if len(some) < length:
+                        break
+                    length = choose_length(some, start_s)
+                    yield some
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            raise StepFailure(count.label, item, error) from error
+        finally:
+            count.generator_s = 0.0 if interrupted else None
+        yield some
+
+    def read_through_steps(self, results: Any, item: Any) -> Iterable[Iterable[Any]]:
+        """Return the later steps' results for one item.
+
+        These steps finish each of the function's results before the next one is produced.
+        """
+        assert self._steps is not None
+        stream = self._steps(self._pull(self._count, results, item))
+        if not self._is_held:
+            return (stream,)
+        if self._needed is not None:
+            return self._read_rest([], stream, results)
+        # This repeats the usual case of ``_take``, because most generators are short.
+        if self._chunks < self._next_sample:
+            self._chunks += 1
+            held = [*islice(stream, ITEMS_AT_FIRST)]
+        else:
+            held = self._take(stream, ITEMS_AT_FIRST)
+        return (held,) if len(held) < ITEMS_AT_FIRST else self._read_rest(held, stream, results)
+
+    def _read_rest(
+        self, held: list[Any], stream: Iterator[Any], source: Any
+    ) -> Iterator[list[Any]]:
+        yield from self._hold_back(held, stream, source)
+        if self._needed is not None:
+            self._needed -= len(held)
+        yield held
+
+    def _hold_back(
+        self, held: list[Any], stream: Iterator[Any], source: Any
+    ) -> Iterator[list[Any]]:
+        """Yield the finished items of ``held`` and the stream, and leave the last ones in ``held``.
+
+        Args:
+            source: the function's results, if the stream has passed through later steps.
+        """
+        length = ITEMS_AT_FIRST
+        has_limit = source is not None and self._needed is not None
+        while True:
+            if held:
+                finished = _count_finished(held, source, has_limit) if self._is_held else len(held)
+                items = held[:finished]
+                del held[:finished]
+                if self._needed is not None:
+                    self._needed -= finished
+                yield items
+                # Drop this reference, or it would look as if the generator still held the items.
+                del items
+            if has_limit:
+                length = max(1, min(length, self._needed or 0))
+            # Read more items than are already buffered, so that the loop makes progress even if no
+            # buffered item can be yielded yet.
+            wanted = max(length, 2 * len(held))
+            start_s = time.perf_counter()
+            self._count.has_moved = True
+            held += self._take(stream, wanted - len(held))
+            if len(held) < wanted:
+                return
+            length = choose_length(held, start_s)
+
+    def _take(self, stream: Iterator[Any], length: int) -> list[Any]:
+        """Return the next items of the stream, and occasionally check whether they change."""
+        self._chunks += 1
+        if self._chunks <= self._next_sample:
+            return [*islice(stream, length)]
+        self._next_sample = self._chunks + min(self._chunks // 2, CHUNKS_BETWEEN_SAMPLES_MAX)
+        return read_and_watch(stream, length, self._count.label)
+
+
+def _pull(count: StepCount, results: Any, item: Any) -> Iterator[Any]:
+    """Yield a function's results one at a time, and count them."""
+    before = count.latest
+    try:
+        for result in results if type(results) is GeneratorType else iterate_results(results):
+            count.latest += 1
+            yield result
+    except GeneratorExit:
+        raise
+    except BaseException as error:
+        raise StepFailure(count.label, item, error) from error
+    finally:
+        count.items_out += count.latest - before
+        count.generator_s = None
+
+
+def _are_private_before_last(items: list[Any]) -> bool:
+    """Return True if a fast check shows that only the list refers to its items, except the last."""
+    last = items.pop()
+    are_private = compiled is not None and compiled.are_private(items, Counter)
+    items.append(last)
+    return are_private
+
+
+def _count_finished(items: list[Any], source: Any, has_limit: bool) -> int:
+    """Return the number of items before the first item that a generator can still mutate.
+
+    Args:
+        source: the generator, if the items have passed through later steps.
+        has_limit: whether holding an item back can cause calls that the task does not need.
+    """
+    # The last item is usually in use. Assuming that it is saves a search through all items.
+    checked = len(items) if has_limit else len(items) - 1
+    if not has_limit and _are_private_before_last(items):
+        return checked
+    if not has_mutable_values(items):
+        return len(items)
+    in_use = objects_in_use(islice(items, checked))
+    finished = next(iter(find_indices_containing(in_use, items)), checked)
+    if finished or source is None:
+        return finished
+    # A later step can add a shared object to each item, which would hold them all back.
+    is_urgent = has_limit or len(items) * estimate_bytes(items[-1]) > LIST_BYTES_MAX
+    return checked if is_urgent and not find_indices_containing(in_use, [source]) else 0
 
 
 class Lookup(NamedTuple):
@@ -288,13 +611,12 @@ class Lookup(NamedTuple):
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Like :func:`expand` with ``join``, but use ``lookup`` to skip lazy rows."""
     quick = with_step_label(label, _join)
-    general = with_step_label(label, _expand)
 
     def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
         if (unchecked := lookup.count_unchecked()) == 0:
             return quick(join, lookup, label, count, items)
         remaining = iter(items)
-        checked = general(join, None, label, count, islice(remaining, unchecked))
+        checked = quick(join, None, label, count, islice(remaining, unchecked))
         return chain(checked, quick(join, lookup, label, count, remaining))
 
     return _prepend_step(step, label, rest)._replace(lookup=lookup)
@@ -356,46 +678,6 @@ def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
         raise StepFailure(label, item, error) from error
 
 
-def _iter_result_chunks(
-    results: Any, label: StepLabel, item: Any, count: StepCount
-) -> Iterator[list[Any]]:
-    """Yield a function's results for one item in chunks of bounded size.
-
-    A generator can mutate an item after yielding it, and because of the buffering, the next step
-    would see the mutation. Items that the generator still references are therefore held back for
-    the next chunk.
-    """
-    held: list[Any] = []
-    length = ITEMS_AT_FIRST
-    try:
-        remaining = iterate_results(results)
-        may_change = remaining is results
-        while True:
-            # Read more items than are already buffered, so that the loop makes progress even if no
-            # buffered item can be yielded yet.
-            wanted = max(length, 2 * len(held))
-            start_s = time.perf_counter()
-            count.has_moved = True
-            held += islice(remaining, wanted - len(held))
-            count.generator_s += time.perf_counter() - start_s
-            if len(held) < wanted:
-                break
-            length = choose_length(held, start_s)
-            finished = _count_finished(held) if may_change else wanted
-            items = held[:finished]
-            held = held[finished:]
-            yield items
-            # Drop this reference, or it would look as if the user's generator still held the items.
-            del items
-    except GeneratorExit:
-        raise
-    except BaseException as error:
-        raise StepFailure(label, item, error) from error
-    finally:
-        count.generator_s = 0.0
-    yield held
-
-
 def choose_length(items: list[Any], start_s: float) -> int:
     """Return the length of the next chunk, given the current one and when filling it started."""
     in_time = len(items) * LIST_S_MAX / max(time.perf_counter() - start_s, 1e-9)
@@ -412,12 +694,6 @@ def estimate_bytes(item: Any) -> int:
         containers = [part for part in level if isinstance(part, tuple | list | dict)]
         level = gc.get_referents(*containers)[:32]
     return total
-
-
-def _count_finished(items: list[Any]) -> int:
-    """Return the number of items before the first item that other code can still mutate."""
-    in_use = objects_in_use(items) if has_mutable_values(items) else {}
-    return next(iter(find_indices_containing(in_use, items)), len(items))
 
 
 def iterate_results(results: Any) -> Iterator[Any]:
@@ -499,7 +775,7 @@ def prepend_batch_step(
         yield from batcher.flush()
         yield from rest.end()
 
-    return expanded._replace(
+    return expanded.as_holder()._replace(
         many=lambda items: chain.from_iterable(map(run, fill(items))), end=end, batcher=batcher
     )
 

@@ -38,7 +38,8 @@ class StepCount:
         latest: the number of items that a ``flat_map`` has produced from its current input so far.
         has_moved: set when a call of the step's function starts. The watcher thread clears it and
             restarts the timeout.
-        generator_s: the time spent in the current call's generator, excluding later steps.
+        generator_s: the sampled time spent in the current call's generator, excluding later steps.
+            It is None if no generator is being read.
         is_leading: whether each call of the step precedes all output of its record.
     """
 
@@ -47,7 +48,7 @@ class StepCount:
         self.items_out = 0
         self.latest = 0
         self.has_moved = False
-        self.generator_s = 0.0
+        self.generator_s: float | None = None
         self.is_leading = False
 
 

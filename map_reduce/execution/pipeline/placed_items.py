@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
-from itertools import islice
 from typing import Any, NamedTuple
 
 from map_reduce.counters import counter, counting
@@ -18,14 +17,14 @@ from map_reduce.execution.pipeline.joins import join_key_function
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.places import digest_string, seed_path_of_key
-from map_reduce.execution.seeding import HarmlessSeeder, Seeder
+from map_reduce.execution.seeding import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.util.harmless import is_flat
 
 RESULTS_PER_SEED = 1 << 12
 """Number of results after which a generator function is reseeded.
 
-While the function is suspended, later steps run and reseed the same random number generators.
+Changing this number would change the random numbers of seeded programs.
 """
 
 
@@ -123,10 +122,10 @@ def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> It
     results = _call(function, seeder, placed)
     place = placed.place
     items = fusion.iterate_results(results)
-    if seeder is not None:
+    is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
+    if seeder is not None and not is_short_list:
         items = _iter_seeded_results(items, function, seeder, place)
     parts = with_child_seed_paths(place, items)
-    is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
     # Prefer a list, because the next step need not scan a list for items that can still be mutated.
     return [*parts] if is_short_list else parts
 
@@ -140,10 +139,15 @@ def _iter_seeded_results(
     results: Iterator[Any], function: ItemFunction, seeder: Seeder, place: str
 ) -> Iterator[Any]:
     count = 0
-    while some := [*islice(results, RESULTS_PER_SEED)]:
-        yield from some
+    suspended = SuspendedCall()
+    while True:
+        some, _ = fusion.read_immutable(results, RESULTS_PER_SEED - count % RESULTS_PER_SEED)
+        if not some:
+            return
+        with suspended:
+            yield from some
         count += len(some)
-        if len(some) == RESULTS_PER_SEED:
+        if count % RESULTS_PER_SEED == 0:
             seeder.prepare(function, f"{place}\0after {count}")
 
 

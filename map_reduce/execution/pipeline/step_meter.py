@@ -184,6 +184,9 @@ class StepMeter:
         label = find_running_label(frames)
         step = None if label is None else self._map.steps.get(label)
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
+        for count in tuple(self._running):
+            if count.label.number == label and (spent_s := count.generator_s) is not None:
+                count.generator_s = spent_s + elapsed_s
 
     def has_moved(self, timeout_s: float) -> bool:
         """Return whether the steps have made progress since the last check.
@@ -195,7 +198,7 @@ class StepMeter:
         moved = [count for count in counts if count.has_moved]
         for count in moved:
             count.has_moved = False
-        return bool(moved) and all(count.generator_s <= timeout_s for count in counts)
+        return bool(moved) and all((count.generator_s or 0) <= timeout_s for count in counts)
 
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
         """Return the metrics of the finished attempt or partial output, and reset the meter.

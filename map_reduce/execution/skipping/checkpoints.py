@@ -97,10 +97,9 @@ class Checkpoints:
 
 
 def subtract(counters: dict[str, int], earlier: dict[str, int]) -> Counter[str]:
-    """Return the difference of two sets of counters, including amounts that are not positive."""
-    difference = Counter(counters)
-    difference.subtract(earlier)
-    return difference
+    """Return the differences of the counters that are new or have changed. They can be negative."""
+    changed = (name for name, amount in counters.items() if amount != earlier.get(name))
+    return Counter({name: counters[name] - earlier.get(name, 0) for name in changed})
 
 
 class ResumingHead:

@@ -2,7 +2,6 @@
 
 import gc
 import weakref
-from operator import itemgetter
 
 import pytest
 
@@ -62,16 +61,6 @@ def test_origin_is_unavailable_in_batch_step():
     )
     with providing_origins(lambda: Origin("a.txt", 0)), pytest.raises(StepFailure, match="origin"):
         list(chain.one("a line"))
-
-
-def test_next_step_sees_mutation_made_by_generator_after_yield():
-    def sessions(count):
-        for number in range(count):
-            yield (pages := [])
-            pages.append(number)
-
-    chain = fusion.transform(itemgetter(0), LABEL, fusion.AS_PAIRS)
-    assert [*fusion.expand(sessions, LABEL, chain).one(1000)] == [*range(1000)]
 
 
 @pytest.mark.long

@@ -1,0 +1,155 @@
+"""Warns if a generator overwrites or empties an item that a later step has to hold.
+
+A file, a batch or a shuffle receives an item some time after its generator has continued. That is
+harmless if the generator only completes the item, as by appending to a list that it has yielded.
+But the item's content is lost in three cases:
+
+- The generator yields the same object again, with other content.
+- The generator empties the object, as in ``element.clear()``.
+- The object is a group of ``itertools.groupby``, which ends when the next group starts.
+
+Only a sample of the items is inspected, because that takes longer than most steps.
+"""
+
+from __future__ import annotations
+
+import gc
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import groupby, islice
+from typing import Any, NamedTuple
+
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.util.user_warnings import warn
+
+ITEMS_PER_SAMPLE = 8
+
+CHUNKS_BETWEEN_SAMPLES_MAX = 1 << 12
+"""Maximum number of chunks between two samples. The interval grows with the number of chunks."""
+
+PARTS_MAX = 32
+"""Maximum number of objects that are inspected on each level of an item."""
+
+LEVELS_MAX = 4
+
+VALUES_MAX = 256
+"""Maximum number of an object's values, or of kibibytes of its buffer, that are compared."""
+
+_GROUP = type(next(groupby([0]))[1])
+
+
+class _Content(NamedTuple):
+    """A shallow snapshot of an object.
+
+    Attributes:
+        values: the objects that it contains, which are compared by identity.
+        summary: a length or a checksum, which is compared by value.
+        can_grow: whether additional values are ignored. An object can cache new attributes.
+    """
+
+    values: list[Any]
+    summary: int = 0
+    can_grow: bool = False
+
+    def differs_from(self, later: _Content) -> bool:
+        if self.summary != later.summary:
+            return True
+        if len(self.values) != len(later.values) and not self.can_grow:
+            return True
+        return not all(map(_are_same, self.values, later.values))
+
+
+def _are_same(first: Any, second: Any) -> bool:
+    is_scalar = type(first) is type(second) and type(first) in (str, bytes, int, float)
+    return first is second or (is_scalar and first == second)
+
+
+def _take_snapshot(part: Any) -> _Content:
+    if isinstance(part, dict):
+        return _Content([*islice(dict.values(part), VALUES_MAX)], dict.__len__(part))
+    if type(part) in (list, set, deque):
+        return _Content([*islice(part, VALUES_MAX)], len(part))
+    kind = type(part)
+    # This matches the XML elements of both ElementTree and lxml.
+    if hasattr(kind, "attrib") and hasattr(kind, "findtext"):
+        text = [part.text] if part.text else []
+        return _Content([*text, *part.attrib.values()], len(part))
+    try:
+        with memoryview(part) as view:
+            rows = max(1, (VALUES_MAX << 10) * len(view) // max(1, view.nbytes))
+            return _Content([], zlib.crc32(view[:rows].tobytes()))
+    except (TypeError, ValueError, BufferError, NotImplementedError):
+        pass  # The object has no buffer, so its attributes are compared.
+    if hasattr(kind, "__slots__"):
+        return _Content(gc.get_referents(part)[:VALUES_MAX], can_grow=True)
+    attributes = vars(part) if kind.__dictoffset__ else {}
+    public = (value for name, value in attributes.items() if not name.startswith("_"))
+    return _Content([*islice(public, VALUES_MAX)], can_grow=True)
+
+
+class _Sample:
+    """The snapshots of the mutable objects in a few consecutive items."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, tuple[Any, _Content]] = {}
+
+    def add(self, item: Any) -> Any:
+        """Inspect an item that was just yielded. Return an object that was overwritten, or None."""
+        level = [item]
+        for _ in range(LEVELS_MAX):
+            values: list[Any] = []
+            for part in level[:PARTS_MAX]:
+                if isinstance(part, tuple):
+                    values += part[:PARTS_MAX]
+                elif type(part) is _GROUP or has_mutable_values([part]):
+                    content = _take_snapshot(part)
+                    _, earlier = self._seen.setdefault(id(part), (part, content))
+                    if earlier.differs_from(content):
+                        return part
+                    # The objects behind an attribute can be private caches, which change freely.
+                    values += () if content.can_grow else content.values
+            level = values
+        return None
+
+    def find_emptied(self) -> Any:
+        """Return an object that has lost all of its content since it was yielded, or None."""
+        for part, earlier in self._seen.values():
+            if type(part) is _GROUP:
+                return part
+            if (earlier.values or earlier.summary) and not earlier.can_grow:
+                content = _take_snapshot(part)
+                if not (content.values or content.summary):
+                    return part
+        return None
+
+
+def read_and_watch(items: Iterator[Any], count: int, label: StepLabel) -> list[Any]:
+    """Return the next ``count`` items, and warn if reading them destroys the first ones."""
+    sample = _Sample()
+    some = []
+    changed = None
+    for item in islice(items, min(count, ITEMS_PER_SAMPLE)):
+        some.append(item)
+        if changed is None:
+            changed = _inspect(sample.add, item)
+    some += islice(items, count - len(some))
+    if changed is None:
+        changed = _inspect(sample.find_emptied)
+    if changed is not None:
+        is_group = type(changed) is _GROUP
+        warn(
+            f"{label.text} changes an object of type {type(changed).__name__} after yielding it. "
+            "A later step or the result has to hold the items, so it gets that object in its last "
+            f"state. Yield a copy, such as {'list(group)' if is_group else 'copy.deepcopy(item)'}",
+            subject=f"changed items of {label.text}",
+        )
+    return some
+
+
+def _inspect(find: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        return find(*arguments)
+    except Exception:  # noqa: BLE001  a user's class can raise anything, but the item is valid
+        return None

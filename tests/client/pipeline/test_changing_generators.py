@@ -1,0 +1,131 @@
+"""Later steps see a generator's items as a nested loop would, and a lost item causes a warning."""
+
+import io
+import itertools
+import random
+from xml.etree import ElementTree
+
+import pytest
+
+from map_reduce import Options
+from map_reduce.errors import MapReduceWarning
+
+pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+
+SIZES = [0, 3, 100, 16]
+
+
+def reuse_row(count):
+    row = {}
+    for number in range(count):
+        row["n"] = number
+        yield row
+
+
+def clear_elements(count):
+    pages = "".join(f"<page n='{number}'/>" for number in range(count))
+    for _, element in ElementTree.iterparse(io.StringIO(f"<wiki>{pages}</wiki>")):
+        if element.tag == "page":
+            yield element
+            element.clear()
+
+
+def group_numbers(count):
+    return itertools.groupby(range(count), lambda number: number // 2)
+
+
+def reuse_row_after_strings(count):
+    yield from "a" * 40
+    yield from (("row", row) for row in reuse_row(count))
+
+
+class Rows:
+    def __init__(self, count):
+        self.count = count
+
+    def __iter__(self):
+        return reuse_row(self.count)
+
+
+def fill_sessions(count):
+    for number in range(count):
+        yield (pages := [])
+        pages.append(number)
+
+
+CASES = {
+    "reused row": (reuse_row, dict),
+    "cleared element": (clear_elements, lambda page: page.get("n")),
+    "groupby": (group_numbers, lambda pair: list(pair[1])),
+    "late reuse": (reuse_row_after_strings, repr),
+    "iterable": (Rows, dict),
+}
+OPTIONS = {
+    "plain": Options(),
+    "skipping": Options(on_bad_record="skip:1"),
+    "seed": Options(seed=1),
+    "cache": Options(cache=True),
+}
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("case", CASES)
+def test_next_step_sees_each_item_before_the_generator_continues(read, case, options):
+    generate, look = CASES[case]
+    items = read(SIZES, options=OPTIONS[options]).flat_map(generate).filter(lambda _: True)
+    assert items.map(look).collect() == [look(item) for size in SIZES for item in generate(size)]
+
+
+def test_generator_of_a_batch_can_reuse_its_row(read):
+    rows = read([20]).map_batches(lambda batch: reuse_row(batch[0]))
+    assert rows.map(lambda row: row["n"]).collect() == [*range(20)]
+
+
+def test_generator_after_a_shuffle_can_reuse_its_row(read):
+    rows = read([7] * 20).group_by(str).flat_map(lambda group: reuse_row(len(group[1])))
+    assert rows.map(lambda row: row["n"]).collect() == [*range(20)]
+
+
+def test_nested_generators_can_reuse_their_rows(read):
+    rows = read([20]).flat_map(reuse_row).flat_map(lambda row: reuse_row(row["n"]))
+    assert rows.count() == 190
+    assert rows.map(dict).collect() == [{"n": n} for size in range(20) for n in range(size)]
+
+
+@pytest.mark.parametrize("generate", [reuse_row, clear_elements, group_numbers])
+@pytest.mark.parametrize("holder", ["collect", "filter", "batch", "shuffle"])
+def test_held_item_that_changes_causes_one_warning(read, generate, holder):
+    items = read(SIZES).flat_map(generate)
+    held = {
+        "collect": items,
+        "filter": items.filter(lambda _: True),
+        "batch": items.map_batches(lambda batch: [len(batch)]),
+        "shuffle": items.group_by(lambda _: 0),
+    }[holder]
+    with pytest.warns(MapReduceWarning, match="Yield a copy") as caught:
+        held.collect()
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+def test_item_that_is_filled_after_yield_is_complete(read, options):
+    sessions = read([5000], options=OPTIONS[options]).flat_map(fill_sessions)
+    assert sessions.filter(lambda _: True).collect() == [[number] for number in range(5000)]
+
+
+def test_shared_object_that_does_not_change_causes_no_warning(read):
+    def share(count):
+        header = {"names": ["a", "b"]}
+        return ({"n": number, "header": header} for number in range(count))
+
+    assert len(read(SIZES).flat_map(share).collect()) == sum(SIZES)
+
+
+def test_later_step_does_not_change_the_random_numbers_of_a_generator(read):
+    def draw(count):
+        return ([random.random()] for _ in range(count))
+
+    numbers = read(SIZES, options=Options(seed=1)).flat_map(draw)
+    assert (
+        numbers.map(lambda item: item + [0] * int(random.random())).collect() == numbers.collect()
+    )
