@@ -352,7 +352,7 @@ def test_stream_can_be_closed_within_a_generators_results():
     results = chain.one(0)
     assert next(results) == 0
     results.close()
-    assert counts_of(chain) == [fusion.ITEMS_AT_FIRST]
+    assert 0 < counts_of(chain)[0] <= fusion.ITEMS_AT_FIRST
 
 
 def test_ordinary_items_are_not_wrapped_as_lazy_rows():

@@ -16,9 +16,8 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any
 
-from map_reduce.execution.calls.invocation import ResultOrError
+from map_reduce.execution.calls.invocation import ResultOrError, read_result
 from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
-from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.system import signals
 from map_reduce.system.clocks import unpatched_monotonic
 from map_reduce.util.blocking import BlockingCaller
@@ -91,7 +90,7 @@ def _make_call(
     for variable, value in of_call.items():
         context.run(variable.set, value)
     try:
-        outcome.set_result((context.run(lambda: read_iterator(call())), None))
+        outcome.set_result((context.run(lambda: read_result(call())), None))
     except BaseException as error:
         # Ctrl-C can also occur just after the result was set.
         if not outcome.done():

@@ -16,6 +16,7 @@ from typing import Any
 
 from map_reduce.calls import CONCURRENCY_MAX, is_async
 from map_reduce.errors import TaskTimeoutError
+from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.util.record_clock import using_clock_pause
@@ -29,6 +30,11 @@ CHECK_S_MIN, CHECK_S_MAX = 0.005, 10.0
 """Minimum and maximum delay before running calls are checked for timeouts."""
 
 _loop_lock = threading.Lock()
+
+
+def read_result(result: Any) -> Any:
+    """Return a call's result, with an iterator replaced by its items."""
+    return read_iterator(watch_generator(result, "a function with call limits"))
 
 
 class CallTimeoutError(TaskTimeoutError, TimeoutError):
@@ -178,7 +184,7 @@ class Invoker:
             return
         began_s = time.perf_counter()
         try:
-            self._returned.append((outcome, (read_iterator(function(*arguments)), None)))
+            self._returned.append((outcome, (read_result(function(*arguments)), None)))
         except BaseException as error:  # noqa: BLE001  any error becomes the record's outcome
             # Concurrent calls share the working folder, and so does a call that has timed out.
             if self._threads_max == 1 and not outcome.done():
@@ -222,7 +228,7 @@ class Invoker:
                 result = await result
             if inspect.isasyncgen(result):
                 result = [item async for item in result]
-            self._running.conclude(outcome, (read_iterator(result), None))
+            self._running.conclude(outcome, (read_result(result), None))
         except BaseException as error:  # noqa: BLE001  any error becomes the record's outcome
             self._running.conclude(outcome, (None, error))
         self._add_call_duration(began_s)

@@ -17,11 +17,11 @@ import gc
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
+from types import GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.util.user_warnings import warn
 
 ITEMS_PER_SAMPLE = 8
@@ -125,7 +125,7 @@ class _Sample:
         return None
 
 
-def read_and_watch(items: Iterator[Any], count: int, label: StepLabel) -> list[Any]:
+def read_and_watch(items: Iterator[Any], count: int, step: str) -> list[Any]:
     """Return the next ``count`` items, and warn if reading them destroys the first ones."""
     sample = _Sample()
     some = []
@@ -140,12 +140,22 @@ def read_and_watch(items: Iterator[Any], count: int, label: StepLabel) -> list[A
     if changed is not None:
         is_group = type(changed) is _GROUP
         warn(
-            f"{label.text} changes an object of type {type(changed).__name__} after yielding it. "
+            f"{step} changes an object of type {type(changed).__name__} after yielding it. "
             "A later step or the result has to hold the items, so it gets that object in its last "
             f"state. Yield a copy, such as {'list(group)' if is_group else 'copy.deepcopy(item)'}",
-            subject=f"changed items of {label.text}",
+            subject=f"changed items of {step}",
         )
     return some
+
+
+def watch_generator(result: Any, step: str) -> Any:
+    """Check the first items of a generator that the caller will turn into a list.
+
+    Returns an iterator over all of its items. Any other result is returned unchanged.
+    """
+    if type(result) not in (GeneratorType, groupby):
+        return result
+    return chain(read_and_watch(result, ITEMS_PER_SAMPLE, step), result)
 
 
 def _inspect(find: Callable[..., Any], *arguments: Any) -> Any:

@@ -417,8 +417,8 @@ class _ResultReader:
     """
 
     def __init__(self, count: StepCount, rest: ItemChain, limit: int | None, skips: bool) -> None:
-        # Checking a tuple takes longer than passing it on alone. It pays off if a generator can fail
-        # without ending the task, because the later steps are then not called for its items.
+        # Checking a tuple takes longer than passing it on alone. It pays off if a generator can
+        # fail without ending the task, because later steps are then not called for its items.
         self._checks_tuples = skips
         self._count = count
         self._steps = rest.steps
@@ -536,7 +536,7 @@ class _ResultReader:
         if self._chunks <= self._next_sample:
             return [*islice(stream, length)]
         self._next_sample = self._chunks + min(self._chunks // 2, CHUNKS_BETWEEN_SAMPLES_MAX)
-        return read_and_watch(stream, length, self._count.label)
+        return read_and_watch(stream, length, self._count.label.text)
 
 
 def _pull(count: StepCount, results: Any, item: Any) -> Iterator[Any]:
@@ -578,11 +578,13 @@ def _count_finished(items: list[Any], source: Any, has_limit: bool) -> int:
         return len(items)
     in_use = objects_in_use(islice(items, checked))
     finished = next(iter(find_indices_containing(in_use, items)), checked)
-    if finished or source is None:
+    if source is None:
         return finished
     # A later step can add a shared object to each item, which would hold them all back.
-    is_urgent = has_limit or len(items) * estimate_bytes(items[-1]) > LIST_BYTES_MAX
-    return checked if is_urgent and not find_indices_containing(in_use, [source]) else 0
+    is_stalled = not finished and len(items) * estimate_bytes(items[-1]) > LIST_BYTES_MAX
+    if (has_limit or is_stalled) and not find_indices_containing(in_use, [source]):
+        return checked
+    return finished
 
 
 class Lookup(NamedTuple):

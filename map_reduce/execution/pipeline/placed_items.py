@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import counter, counting
 from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.joins import join_key_function
@@ -163,7 +164,7 @@ class _FromFailedBatch(NamedTuple):
 def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> list[Placed]:
     try:
         with counting() as counts:
-            results = [*_expand(function, seeder, batch._replace(item=[*batch.item]))]
+            results = _list_batch_results(function, seeder, batch)
     except MemoryError:
         raise
     except Exception:  # noqa: BLE001  The bad item raises the error again when it is retried.
@@ -180,4 +181,11 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
 def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> list[Placed]:
     if type(placed.item) is not _FromFailedBatch:
         return [placed]
-    return [*_expand(function, seeder, placed._replace(item=[*placed.item]))]
+    return _list_batch_results(function, seeder, placed)
+
+
+def _list_batch_results(
+    function: ItemFunction, seeder: Seeder | None, batch: Placed
+) -> list[Placed]:
+    results = _expand(function, seeder, batch._replace(item=[*batch.item]))
+    return [*watch_generator(results, "the function of map_batches")]

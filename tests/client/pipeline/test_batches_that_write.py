@@ -74,8 +74,8 @@ def test_results_and_counts_of_bad_records_are_discarded(read, tmp_path, seed, b
     sizes, rows, bad = draw_case(seed)
     pages = read(range(len(sizes)), options=SKIPPING).flat_map(make_pages(sizes, bad))
     insert = make_insert(tmp_path / "table", returns=True)
+    run = BETWEEN[between](pages).map_batches(insert, size=10).start()
     with pytest.warns(MapReduceWarning):
-        run = BETWEEN[between](pages).map_batches(insert, size=10).start()
         results = run.result()
     bad_pages = {page for page, _ in bad}
     assert results == [(*row, True) for row in rows if row[0] not in bad_pages]

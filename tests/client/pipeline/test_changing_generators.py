@@ -107,6 +107,14 @@ def test_held_item_that_changes_causes_one_warning(read, generate, holder):
     assert len(caught) == 1
 
 
+def test_step_that_stores_each_call_warns_about_a_reused_row(read):
+    seeded = read([3], options=Options(seed=1, on_bad_record="skip:1"))
+    limited = read([3]).flat_map(reuse_row, concurrency=2)
+    for rows in (limited, seeded.map_batches(lambda _: reuse_row(3))):
+        with pytest.warns(MapReduceWarning, match="Yield a copy"):
+            rows.map(dict).collect()
+
+
 @pytest.mark.parametrize("options", OPTIONS)
 def test_item_that_is_filled_after_yield_is_complete(read, options):
     sessions = read([5000], options=OPTIONS[options]).flat_map(fill_sessions)
