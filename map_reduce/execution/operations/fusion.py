@@ -11,8 +11,8 @@ step (``current_step.py``).
 A chain has two parts. Its *steps* finish each item before they take the next. Its *holder* is
 everything from the first operation that keeps items, such as a batch, a join or the stage's output.
 The steps see each mutable item of a user's generator before that generator continues, as in a
-nested ``for`` loop. Immutable items are read ahead, which is faster.
-The holder receives their results in chunks (:class:`_ResultReader`)::
+nested ``for`` loop. Immutable items are read ahead, which is faster. The holder receives the
+steps' results in chunks (:class:`_ResultReader`)::
 
     generator ── one item ──▶ steps ── chunks ──▶ holder
 """
@@ -613,12 +613,14 @@ class Lookup(NamedTuple):
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Like :func:`expand` with ``join``, but use ``lookup`` to skip lazy rows."""
     quick = with_step_label(label, _join)
+    general = with_step_label(label, _expand)
 
     def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
         if (unchecked := lookup.count_unchecked()) == 0:
             return quick(join, lookup, label, count, items)
         remaining = iter(items)
-        checked = quick(join, None, label, count, islice(remaining, unchecked))
+        reader = _ResultReader(count, AS_PAIRS, limit=None, skips=False)
+        checked = general(join, reader, label, count, islice(remaining, unchecked), None, [])
         return chain(checked, quick(join, lookup, label, count, remaining))
 
     return _prepend_step(step, label, rest)._replace(lookup=lookup)
