@@ -427,7 +427,18 @@ class Fields(_ConfiguredMap):
 
 
 def _is_null(value: Any) -> bool:
-    return value is None or (isinstance(value, str) and value.strip() in NULL_STRINGS)
+    if isinstance(value, str):
+        return value.strip() in NULL_STRINGS
+    return value is None or _is_masked(value)
+
+
+def _is_masked(value: Any) -> bool:
+    if not hasattr(value, "mask"):
+        return False
+    # Imported lazily, because few values have a mask.
+    from map_reduce.util.ordering import is_masked
+
+    return is_masked(value)
 
 
 def _tuple_getter(places: list[Any]) -> Callable[[Any], Any]:
@@ -461,6 +472,9 @@ def _exact_number(value: Any) -> Any:
 
     if isinstance(value, Decimal):
         return int(value) if value.as_tuple().exponent == 0 else value
+    # operator.index() would return the number behind the mask.
+    if _is_masked(value):
+        raise ValueError("a masked element is not a number")
     numpy_kind = getattr(getattr(value, "dtype", None), "kind", None)
     if numpy_kind in ("c", "m", "M"):
         raise TypeError("complex numbers and times are not real numbers")

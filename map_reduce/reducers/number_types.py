@@ -8,6 +8,7 @@ from numbers import Integral
 from typing import Any
 
 from map_reduce.util.native import kinds_of
+from map_reduce.util.ordering import is_masked, is_masked_array
 
 NOT_ADDABLE = (str, bytes, bytearray, tuple, list, dict, set, frozenset)
 
@@ -43,6 +44,21 @@ def python_number(value: Any) -> Any:
         return float(value)
     kind: Any = type(value)
     return int(value) if is_numpy_integer(kind) else value
+
+
+def without_masked(values: list[Any], kinds: set[type]) -> list[Any]:
+    """Return the values, whose types are ``kinds``, without NumPy's masked elements.
+
+    Every comparison with such an element is false, so it has no place in a sorted order. A
+    disk-backed list stays on disk.
+    """
+    if not any(map(is_masked_array, kinds)):
+        return values
+    if type(values) is list:
+        return [value for value in values if not is_masked(value)]
+    on_disk: Any = values
+    kept: list[Any] = on_disk.convert(lambda batch: without_masked(batch, kinds))
+    return kept
 
 
 def are_arrays(kinds: set[type]) -> bool:

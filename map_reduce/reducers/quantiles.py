@@ -17,7 +17,12 @@ from typing import Any
 
 from map_reduce.errors import FunctionError, shown
 from map_reduce.reducers.batching import as_list
-from map_reduce.reducers.number_types import NOT_ADDABLE, is_narrow_float, python_number
+from map_reduce.reducers.number_types import (
+    NOT_ADDABLE,
+    is_narrow_float,
+    python_number,
+    without_masked,
+)
 from map_reduce.reducers.ready_made import Reducer, format_key_suffix
 from map_reduce.util.ordering import is_missing, is_nan, less
 
@@ -50,12 +55,18 @@ class Quantile(Reducer):
     def sort(self, key: Any, values: list[Any]) -> list[Any]:
         """Return a sorted copy of the values, or a list of just the first NaN if there is one.
 
+        Masked elements are omitted. If there are no other values, the list has just the first.
+
         Raises:
             TypeError: a value is None, a string or a collection, or two values cannot be compared.
         """
         kinds = set(map(type, values))
         examples = []
         if not kinds <= _NUMBERS:
+            present = without_masked(values, kinds)
+            if not present:
+                return [values[0]]
+            values = present
             examples = list(dict(zip(map(type, values), values, strict=True)).values())
         for value in examples:
             if is_missing(value) or isinstance(value, NOT_ADDABLE):

@@ -3,7 +3,8 @@
 All processes must sort the same values in the same way, whatever their initial order. Python's
 ``<`` guarantees this for strings and for numbers. These rules cover the other cases::
 
-    None          sorts before everything else, even inside tuples and lists; pandas' NA is next
+    None          sorts before everything else, even inside tuples and lists; pandas' NA and
+                  NumPy's masked elements are next
     NaN           sorts after all other numbers, even inside tuples and lists; all NaNs are equal.
                   NaT (NumPy, pandas) sorts after all other times
     sets          cannot be sorted: ``<`` means "is a subset of", which is only a partial order
@@ -26,6 +27,7 @@ of its values:
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date, datetime
 from decimal import Decimal
@@ -175,9 +177,21 @@ def _is_less(one: Any, other: Any) -> bool:
 
 
 def is_missing(value: Any) -> bool:
-    """Return whether a value is None or ``pandas.NA``, which marks a missing value of any type."""
+    """Return whether a value is None, ``pandas.NA`` or masked, which can replace any type."""
     kind: Any = type(value)
-    return value is None or (kind.__name__ == "NAType" and _is_numpy_or_pandas(kind))
+    if not _is_numpy_or_pandas(kind):
+        return value is None
+    return kind.__name__ == "NAType" or is_masked(value)
+
+
+def is_masked_array(kind: type) -> bool:
+    """Return whether a class is a NumPy masked array, which includes ``numpy.ma.masked``."""
+    return issubclass(kind, getattr(sys.modules.get("numpy.ma"), "MaskedArray", ()))
+
+
+def is_masked(value: Any) -> bool:
+    """Return whether a value is a single masked element, such as ``numpy.ma.masked``."""
+    return is_masked_array(type(value)) and not value.ndim and value.tolist() is None
 
 
 def is_nan(value: Any) -> bool:

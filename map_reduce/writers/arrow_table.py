@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import date
+from itertools import product
 from typing import Any, NamedTuple
 
 from map_reduce.errors import ConfigError, OutputError, shortened
@@ -144,17 +145,19 @@ def is_converted(cells: Sequence[Any]) -> bool:
 def cells_to_array(cells: Sequence[Any]) -> Any:
     """Convert cells to an Arrow array, changing their types only if pyarrow requires it."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
-    from map_reduce.writers.arrow_cells import to_arrow_cell
+    from map_reduce.writers.arrow_cells import simplify_numpy_times, to_arrow_cell
 
     try:
         return _array_of_valid_text(cells)
     except CONVERSION_ERRORS:
         if (array := convert_nested_arrays(cells)) is not None:
             return array
-        for tuples_as_structs in (False, True):
+        for simplifies_times, tuples_as_structs in product((False, True), repeat=2):
             # If the fallbacks fail too, re-raise the first error, which is the most informative.
             with suppress(RecursionError, *CONVERSION_ERRORS):
                 converted = [to_arrow_cell(cell, tuples_as_structs) for cell in cells]
+                if simplifies_times:
+                    converted = [*map(simplify_numpy_times, converted)]
                 return _array_of_valid_text(converted)
         raise
 

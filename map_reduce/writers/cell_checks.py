@@ -13,10 +13,10 @@ from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-from map_reduce.util.library_values import is_saved_as_string
+from map_reduce.util.library_values import is_null_marker, is_saved_as_string
 from map_reduce.util.native import compiled
 from map_reduce.writers.nested_arrays import is_nested_array
-from map_reduce.writers.values import is_number_or_vector
+from map_reduce.writers.values import has_arrow_unit, is_number_or_vector
 
 TABLE_SCALARS = frozenset((str, float, bool, bytes, date, datetime, type(None)))
 
@@ -32,8 +32,6 @@ def is_known_to_fit_arrow(cell: Any) -> bool:
     kind = type(cell)
     if kind in TABLE_SCALARS or (compiled and compiled.copy_plain_cell(cell) is not None):
         return True
-    if kind is UUID:
-        return _accepts_uuids()
     # The precision that a Decimal needs is at most its written digits plus the zeros that its
     # exponent implies.
     if kind is Decimal:
@@ -46,11 +44,12 @@ def is_known_to_fit_arrow(cell: Any) -> bool:
         is_plain_zone = re.fullmatch(r"None|UTC|\w+/[\w/]+", str(cell.tzinfo))
         return bool(is_plain_zone and 1 < cell.year < 9999)
     if kind.__name__ in ("datetime64", "timedelta64"):
-        return bool(cell.dtype.str.endswith(("[s]", "[ms]", "[us]", "[ns]")))
+        # Other units fit if they can be converted to a date or to seconds.
+        return has_arrow_unit(cell.dtype) or isinstance(cell.item(), date | timedelta | None)
     return (
         _fits_when_nested(cell)
         or isinstance(cell, str | PurePath)
-        or kind.__name__ in ("NAType", "NaTType")
+        or is_null_marker(cell)
         or is_saved_as_string(kind)
     )
 
@@ -72,6 +71,8 @@ def _fits_when_nested(value: Any) -> bool:
     kind = type(value)
     if kind is int:
         return bool(value.bit_length() < 64)
+    if kind is UUID:
+        return _accepts_uuids()
     if kind is timedelta:
         return bool(abs(value.days) < _DURATION_DAYS_MAX)
     if kind is str:
@@ -86,6 +87,8 @@ def _fits_when_nested(value: Any) -> bool:
         return all(map(_fits_when_nested, value))
     if kind is list:
         kinds = set(map(type, value))
+        if kinds == {UUID}:
+            return _accepts_uuids()
         if kinds == {tuple}:
             layouts = {tuple(map(type, item)) for item in value}
             is_flat = len(layouts) == 1 and {str, int, float}.issuperset(*layouts)

@@ -10,7 +10,7 @@ This module is imported only when results are converted to a table.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
@@ -20,6 +20,7 @@ from pyarrow import types
 
 from map_reduce.util.schema import Column
 from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, array_of_type, exact_cast
+from map_reduce.writers.arrow_types import is_list, map_child_types
 from map_reduce.writers.columns import TableUse
 from map_reduce.writers.empty_dicts import remove_placeholders
 
@@ -145,7 +146,7 @@ def widen_decimals(array: Any) -> Any:
 def widen_decimal_type(kind: Any) -> Any:
     """Return a type in which all decimals, including nested ones, are widened to 38 digits."""
     if not types.is_decimal(kind):
-        return _map_child_types(kind, widen_decimal_type)
+        return map_child_types(kind, widen_decimal_type)
     whole_digits = kind.precision - kind.scale
     for places in (*DECIMAL_PLACES, max(kind.scale, 0)):
         if kind.scale <= places <= DECIMAL_DIGITS - max(whole_digits, 0):
@@ -157,7 +158,7 @@ def to_utc_type(kind: Any) -> Any:
     """Return a type in which all time zones, including nested ones, are replaced by UTC."""
     if types.is_timestamp(kind) and kind.tz:
         return pa.timestamp(kind.unit, "UTC")
-    return _map_child_types(kind, to_utc_type)
+    return map_child_types(kind, to_utc_type)
 
 
 def is_convertible(own: Any, kind: Any) -> bool:
@@ -228,7 +229,7 @@ def _plain_storage_type(kind: Any) -> Any:
     if types.is_dictionary(kind):
         return _plain_storage_type(kind.value_type)
     kind = remove_placeholders(_WITHOUT_VIEWS.get(str(kind), kind))
-    return _map_child_types(kind, _plain_storage_type)
+    return map_child_types(kind, _plain_storage_type)
 
 
 def _allow_null_lists(kind: Any, gaps: int) -> Any:
@@ -237,21 +238,3 @@ def _allow_null_lists(kind: Any, gaps: int) -> Any:
     pyarrow cannot read a null fixed-size list from Parquet.
     """
     return pa.list_(kind.value_type) if gaps and types.is_fixed_size_list(kind) else kind
-
-
-def is_list(kind: Any) -> bool:
-    """Return whether an Arrow type is any kind of list, excluding maps."""
-    return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))
-
-
-def _map_child_types(kind: Any, change: Callable[[Any], Any]) -> Any:
-    """Apply ``change`` to each child type of a nested type, and make the children nullable."""
-    if types.is_map(kind):
-        return pa.map_(change(kind.key_type), change(kind.item_type))
-    if types.is_struct(kind):
-        return pa.struct([(field.name, change(field.type)) for field in kind])
-    if types.is_large_list(kind):
-        return pa.large_list(change(kind.value_type))
-    if is_list(kind):
-        return pa.list_(change(kind.value_type), getattr(kind, "list_size", -1))
-    return kind

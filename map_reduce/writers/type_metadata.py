@@ -26,9 +26,9 @@ from map_reduce.writers.arrow_arrays import (
     exact_cast,
     prefer_decimals,
 )
+from map_reduce.writers.arrow_types import is_list, to_portable_type
 from map_reduce.writers.column_types import (
     is_convertible,
-    is_list,
     to_utc_type,
     type_for_null_column,
 )
@@ -68,8 +68,8 @@ def restored_type(field: Any) -> Any:
 
 
 def to_stored_field(field: Any) -> Any:
-    """Return a version of a field that Parquet can store (see ``empty_dicts.py``)."""
-    kind = insert_placeholders(field.type)
+    """Return a field that Parquet can store (see ``empty_dicts.py``), and Polars can read."""
+    kind = to_portable_type(insert_placeholders(field.type))
     own = _read_original_type(field)
     if kind == field.type:
         return field

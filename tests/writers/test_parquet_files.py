@@ -49,7 +49,7 @@ def test_shared_dictionary_does_not_shrink_row_groups(tmp_path, monkeypatch):
 
 
 def test_out_of_memory_is_not_reported_as_conversion_error(monkeypatch):
-    def fail(values):
+    def fail(values, kind):
         raise pa.ArrowMemoryError("malloc failed")
 
     monkeypatch.setattr(pa, "array", fail)

@@ -34,7 +34,8 @@ from map_reduce.execution.pipeline import rows
 from map_reduce.util.column_names import find_name
 from map_reduce.util.schema import UNKNOWN, Column, Schema, SchemaWithMetadata
 from map_reduce.util.user_warnings import warn
-from map_reduce.writers.column_types import is_convertible, is_list
+from map_reduce.writers.arrow_types import is_list
+from map_reduce.writers.column_types import is_convertible
 
 Metadata = dict[bytes, bytes]
 

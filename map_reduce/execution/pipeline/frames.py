@@ -29,6 +29,7 @@ from map_reduce.readers.tables.arrow_values import simplify
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.arrow_rows import ArrowRows
 from map_reduce.writers.arrow_table import TableTypes
+from map_reduce.writers.arrow_types import with_portable_zones
 from map_reduce.writers.items import items_to_table
 from map_reduce.writers.pandas_frames import to_pandas
 
@@ -36,7 +37,7 @@ from map_reduce.writers.pandas_frames import to_pandas
 def _to_polars(table: Any) -> Any:
     import polars
 
-    return polars.from_arrow(table)
+    return polars.from_arrow(with_portable_zones(table))
 
 
 _FRAME_MAKERS: dict[str, Callable[[Any], Any]] = {
