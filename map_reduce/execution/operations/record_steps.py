@@ -151,6 +151,10 @@ class ItemGate:
         finally:
             self._omitted = range(0)
 
+    def has_reached_omitted(self) -> bool:
+        """Return whether all items before the omitted ones have passed and finished."""
+        return self._index > self._omitted.start
+
     def admits(self, _: Any) -> bool:
         """Return whether the next item passes."""
         self._index += 1

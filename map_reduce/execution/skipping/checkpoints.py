@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.execution.inputs.cursor import SplitCursor
-from map_reduce.execution.operations.record_steps import MapSections
+from map_reduce.execution.operations.record_steps import ItemGate, MapSections
 
 
 class Checkpoint(NamedTuple):
@@ -54,6 +54,9 @@ class FinishedItems(NamedTuple):
     indexes: range
     results: list[Any]
     counters: Counter[str]
+
+
+_NOTHING = FinishedItems(range(0), [], Counter())
 
 
 class Checkpoints:
@@ -127,17 +130,29 @@ class ResumingHead:
         assert steps.gate is not None
         for given in inputs:
             number = self._cursor.number
-            finished = self._finished.get(number) or FinishedItems(range(0), [], Counter())
+            finished = self._finished.get(number, _NOTHING)
+            # A skip boundary delays results, so stored ones cannot be inserted among them in order.
+            if finished.indexes.start and steps.skipper is not None:
+                finished = _NOTHING
             for name, amount in finished.counters.items():
                 self._counters[name] = self._counters.get(name, 0) + amount
-            yield from finished.results
             # The first pass has already counted the items that the record sends to the batches.
             counts = [count for count in steps.counts if count not in steps.gate.later_counts]
             counted = [(count, count.items_out) for count in counts]
             try:
                 with steps.gate.omitting(finished.indexes):
-                    yield from steps.head([given])
+                    yield from _insert(finished.results, steps.head([given]), steps.gate)
             finally:
                 for count, items_out in counted:
                     count.items_out = items_out
             self.completed.add(number)
+
+
+def _insert(stored: list[Any], results: Iterable[Any], gate: ItemGate) -> Iterator[Any]:
+    """Yield a record's results, with the stored ones at the position of the omitted items."""
+    for result in results:
+        if stored and gate.has_reached_omitted():
+            yield from stored
+            stored = []
+        yield result
+    yield from stored

@@ -90,6 +90,14 @@ def test_batches_with_results_run_once_if_they_hold_one_record(read, tmp_path):
     assert len(written) == len(set(written)) == 135
 
 
+def test_results_stay_in_order_if_a_record_starts_inside_a_batch(read, tmp_path):
+    sizes = [13, 45, 5] + [0] * 200
+    pages = read(range(len(sizes)), options=SKIPPING).flat_map(make_pages(sizes, {(2, 0)}))
+    with pytest.warns(MapReduceWarning):
+        results = pages.map_batches(make_insert(tmp_path / "table", True), size=10).collect()
+    assert results == [(page, number, True) for page in (0, 1) for number in range(sizes[page])]
+
+
 def test_rows_are_written_once_with_the_cache(read, tmp_path):
     options = Options(on_bad_record="skip:100", cache=True)
     pages = read(range(3), options=options).flat_map(make_pages([45] * 3, {(1, 35)}))
