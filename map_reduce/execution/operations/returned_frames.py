@@ -35,6 +35,14 @@ def as_frame_or_items(result: Any) -> Any:
     return result
 
 
+def _cast_view(cells: Any, kind: Any) -> Any:
+    try:
+        return cells.cast(kind)
+    except pa.ArrowNotImplementedError:
+        # Older versions of pyarrow cannot cast the view types, which Polars uses.
+        return pa.array(cells.to_pylist(), kind)
+
+
 def keep_in_arrow(frame: Any) -> ArrowRows | None:
     """Return a frame's rows as ``ArrowRows``, or None if Arrow cannot represent their values."""
     own = DataFrameRows.of(frame).list_columns()
@@ -52,7 +60,7 @@ def keep_in_arrow(frame: Any) -> ArrowRows | None:
                 field, cells = table.field(0).with_metadata(FROM_VALUES), table.column(0)
             kind = _WITHOUT_VIEWS.get(str(field.type), field.type)
             fields.append(field.with_name(name).with_type(kind))
-            arrays.append(cells if kind == field.type else cells.cast(kind))
+            arrays.append(cells if kind == field.type else _cast_view(cells, kind))
     except OutputError:
         # Fall back to dicts. They can still be counted, and a later error can show the bad row.
         return None
