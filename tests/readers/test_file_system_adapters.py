@@ -412,9 +412,9 @@ def test_matching_uploads_are_aborted_on_every_page():
 
 
 def test_libhdfs_reads_ranges_from_seekable_files():
-    base = type("Base", (), {"cat_file": Mock(), "_open": Mock()})
+    base = type("Base", (), {"open": Mock(return_value=io.BytesIO(b"abcdefg")), "_open": Mock()})
     files = type("Files", (hdfs.LibhdfsMixin, base), {})()
-    files.cat_file("/f", 2, 5)
-    base.cat_file.assert_called_once_with("/f", 2, 5, seekable=True)
+    assert files.cat_file("/f", 2, 5) == b"cde"
+    base.open.assert_called_once_with("/f", "rb", seekable=True)
     files._open("/f", "wb", block_size=9)
     base._open.assert_called_once_with("/f", "wb", block_size=9)

@@ -315,7 +315,7 @@ def test_s3_prefix_is_not_read_as_a_file(s3: S3Server) -> None:
     ) as e:
         describe_input(Files("s3://books/logs", storage_options=s3.options))
     assert type(e.value) is InputUnreadableError
-    with pytest.raises(InputMissingError, match=r"matches no file; for files in subfolders, use"):
+    with pytest.raises(InputMissingError, match=r"matches only directories; for the files in"):
         describe_input(Files("s3://books/*", storage_options=s3.options))
     assert records(Files("S3://books/logs/a.txt", storage_options=s3.options)) == [(0, "x")]
 
