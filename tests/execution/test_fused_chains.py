@@ -347,11 +347,11 @@ def test_rows_that_a_join_skips_are_counted_for_the_steps_before_it(lazy):
     assert counts_of(chain) == [6, 6, 2]
 
 
-def test_stream_can_be_closed_within_a_generators_results():
+def test_stream_can_be_dropped_within_a_generators_results():
     chain = fusion.expand(count, ONE, END)
     results = chain.one(0)
     assert next(results) == 0
-    results.close()
+    del results
     assert 0 < counts_of(chain)[0] <= fusion.ITEMS_AT_FIRST
 
 

@@ -249,7 +249,8 @@ def expand(
     count = StepCount(label)
     counts = (count, *rest.counts)
     reader = _ResultReader(count, rest, limit, skips)
-    step = partial(with_step_label(label, _expand), function, reader, label, count)
+    chunks = partial(with_step_label(label, _expand), function, reader, label, count)
+    flatten = chain.from_iterable
     if rest.frame is not None:
         run_frame = rest.frame
 
@@ -257,7 +258,7 @@ def expand(
             remaining = iter(items)
             frames = list[Any]()
             while True:
-                yield rest.many(step(remaining, frames, []))
+                yield rest.many(flatten(chunks(remaining, frames, [])))
                 if not frames:
                     return
                 count.items_out += len(frames[0])
@@ -277,13 +278,13 @@ def expand(
         assert later is not None
         remaining = iter(items)
         interrupted: list[_InterruptedCall] = []
-        yield later(step(remaining, None, interrupted))
+        yield later(flatten(chunks(remaining, None, interrupted)))
         if interrupted:
             yield from expand_lazily(interrupted.pop(), remaining)
 
     def steps(items: Iterable[Any]) -> Iterator[Any]:
         if later is None:
-            return step(items, None, [])
+            return flatten(chunks(items, None, []))
         return chain.from_iterable(run_with_steps(items))
 
     return ItemChain(
@@ -305,8 +306,8 @@ def _expand(
     items: Iterable[Any],
     frames: list[Any] | None,
     interrupted: list[_InterruptedCall],
-) -> Iterator[Any]:
-    """Yield all items that the function returns for each item.
+) -> Iterator[list[Any]]:
+    """Yield all items that the function returns for each item, in chunks.
 
     Args:
         frames: if it is a list, stop at the first result that can stay in Arrow format, and append
@@ -328,13 +329,13 @@ def _expand(
                 length = len(results)
                 count.latest = length
                 passed += length
-                yield from results
+                yield results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
                 count.latest = 0
                 for some in reader.read(results, item, interrupted):
                     count.latest += len(some)
                     passed += len(some)
-                    yield from some
+                    yield some
                     # Drop this reference, or the reader would assume that the user's generator
                     # still holds the items.
                     del some
@@ -621,7 +622,7 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
         remaining = iter(items)
         reader = _ResultReader(count, AS_PAIRS, limit=None, skips=False)
         checked = general(join, reader, label, count, islice(remaining, unchecked), None, [])
-        return chain(checked, quick(join, lookup, label, count, remaining))
+        return chain(chain.from_iterable(checked), quick(join, lookup, label, count, remaining))
 
     return _prepend_step(step, label, rest)._replace(lookup=lookup)
 
