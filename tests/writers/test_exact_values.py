@@ -456,7 +456,7 @@ def test_results_are_written_exactly_or_raise_error_naming_the_column(
     tmp_path: Path, values: list[Any], expected: Any, form: str
 ) -> None:
     # Older versions of pyarrow have no type for UUIDs.
-    if expected is BAD or (isinstance(values[0], UUID) and not hasattr(pa, "uuid")):
+    if expected is BAD or ("UUID(" in repr(values) and not hasattr(pa, "uuid")):
         with pytest.raises(OutputError, match="column 'value'"):
             written(values, form, tmp_path)
         return

@@ -64,7 +64,11 @@ def test_missing_value_is_written_like_none(missing):
         ([SECOND, np.datetime64(1000, "ms")], [SECOND.item()] * 2),
         ([np.array([1, "NaT"], "M8[D]"), np.array([], "M8[D]")], [[date(1970, 1, 2), None], []]),
         ([np.timedelta64(3, "D")], [timedelta(days=3)]),
-        ([{"lines": [{"id": ID}, None]}, None], [{"lines": [{"id": ID}, None]}, None]),
+        pytest.param(
+            [{"lines": [{"id": ID}, None]}, None],
+            [{"lines": [{"id": ID}, None]}, None],
+            marks=pytest.mark.xfail(not hasattr(pa, "uuid"), reason="pyarrow has no UUID type"),
+        ),
     ],
 )
 def test_library_values_are_converted_exactly(cells, expected):
@@ -115,5 +119,5 @@ def test_half_hour_offset_is_readable_by_polars_and_kept_elsewhere(tmp_path):
         assert polars.from_arrow(rows.to_arrow()).to_dicts() == [row]
         assert rows.map_batches(lambda frame: frame, format="polars").collect() == [row]
         assert parquet.read_table(path)["time"][0].as_py().isoformat() == INDIA.isoformat()
-        assert server.read(Parquet(path)).collect()[0]["time"].tzinfo == INDIA.tzinfo
+        assert server.read(Parquet(path)).collect()[0]["time"].utcoffset() == INDIA.utcoffset()
         assert rows.to_pandas()["time"].dt.tz.utcoffset(None) == INDIA.utcoffset()
