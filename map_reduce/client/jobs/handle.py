@@ -17,6 +17,7 @@ from map_reduce.client.results.fetch import ResultPairs, saved_format
 from map_reduce.errors import ConfigError, JobError, UserCodeError
 from map_reduce.messages import JobStatus, parts_to_splits
 from map_reduce.pickling.broadcast import Broadcast
+from map_reduce.util.user_warnings import warning_scope
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -143,7 +144,8 @@ class JobHandle(JobControl, Generic[K, V]):
         # If pyarrow is missing, fail now rather than after the job has finished.
         arrow_table.require_pyarrow()
         results = self.result(timeout_s)
-        return arrow_table.build_table([*results], [*results.values()], names)
+        with warning_scope():
+            return arrow_table.build_table([*results], [*results.values()], names)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
