@@ -196,7 +196,7 @@ class _FormulaGuard:
         if isinstance(cell, Number):
             return str(cell)
         text = cell_text(cell)
-        if (protected := protect_formula(text)) != text:
+        if (protected := protect_formula(text, cell)) != text:
             self._count += 1
             self._first = self._first or text
         return protected

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from functools import partial
 
 from map_reduce.util.native import compiled
@@ -22,9 +23,17 @@ def looks_like_formula(text: str) -> bool:
     return text.lstrip()[:1] in _FORMULA_STARTS and not _HARMLESS.fullmatch(text)
 
 
-def protect_formula(text: str) -> str:
-    """Prefix a string with an apostrophe if a spreadsheet might evaluate it as a formula."""
-    return f"'{text}" if looks_like_formula(text) else text
+def protect_formula(text: str, cell: object) -> str:
+    """Prefix a cell's text with an apostrophe if a spreadsheet might evaluate it as a formula."""
+    # Like a negative number, a negative duration cannot contain a formula.
+    if looks_like_formula(text) and not _is_duration(cell):
+        return f"'{text}"
+    return text
+
+
+def _is_duration(cell: object) -> bool:
+    """Return whether a cell is a duration of Python, pandas, NumPy or Arrow."""
+    return isinstance(cell, timedelta) or type(cell).__name__ in ("timedelta64", "DurationScalar")
 
 
 def csv_row_formatter(

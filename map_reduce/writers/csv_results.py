@@ -74,7 +74,7 @@ def _cell_encoder(*, raw: bool) -> Callable[[list[Any], Sequence[int]], list[str
                 continue
             text = cell if type(cell) is str else find_converter(cell.__class__)(cell)
             if isinstance(text, str):
-                cells[at] = text if raw else protect_formula(text)
+                cells[at] = text if raw else protect_formula(text, cell)
             elif text is UNKNOWN:
                 cells[at] = to_json(cell)
             else:

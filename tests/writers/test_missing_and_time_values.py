@@ -6,15 +6,16 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 import pytest
-from pandas import NA, NaT
+from pandas import NA, NaT, Timedelta
 from pyarrow import parquet
 
 from map_reduce import Parquet, ServerInterface
+from map_reduce.cli.tables import Layout, format_table
 from map_reduce.errors import OutputError
 from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 from map_reduce.writers.arrow_table import build_table, cells_to_array
 from map_reduce.writers.arrow_types import to_portable_type
-from map_reduce.writers.csv_results import csv_item_encoder
+from map_reduce.writers.csv_results import csv_item_encoder, csv_result_encoder
 from map_reduce.writers.items import items_to_table
 from map_reduce.writers.values import json_encoder
 
@@ -121,3 +122,15 @@ def test_half_hour_offset_is_readable_by_polars_and_kept_elsewhere(tmp_path):
         assert parquet.read_table(path)["time"][0].as_py().isoformat() == INDIA.isoformat()
         assert server.read(Parquet(path)).collect()[0]["time"].utcoffset() == INDIA.utcoffset()
         assert rows.to_pandas()["time"].dt.tz.utcoffset(None) == INDIA.utcoffset()
+
+
+@pytest.mark.parametrize(
+    "duration",
+    [timedelta(hours=-7), Timedelta(hours=-7), np.timedelta64(-7, "h"), pa.scalar(timedelta(-1))],
+)
+def test_negative_duration_is_not_escaped_as_formula(duration: object) -> None:
+    text = str(duration)
+    row = {"duration": duration, "text": text}
+    assert csv_item_encoder(raw=False)(row)[1] == [text, f"'{text}"]
+    assert "'" not in csv_result_encoder(raw=False)("key", duration)
+    assert "".join(format_table([row], Layout(value_names=None), "csv")).count("'") == 1
