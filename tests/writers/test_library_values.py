@@ -3,6 +3,7 @@
 from ipaddress import ip_address, ip_interface, ip_network
 from pathlib import PurePosixPath
 
+import numpy as np
 import pytest
 from pydantic import BaseModel, Field, HttpUrl, NameEmail, RootModel, SecretStr
 from pydantic_core import Url
@@ -12,7 +13,7 @@ from map_reduce.execution.pipeline.keys import make_hashable
 from map_reduce.writers.arrow_table import cells_to_array
 from map_reduce.writers.columns import split_all
 from map_reduce.writers.formats import item_encoder
-from map_reduce.writers.items import items_to_table
+from map_reduce.writers.items import item_to_table_row, items_to_table
 from map_reduce.writers.values import json_encoder
 
 
@@ -89,3 +90,17 @@ def test_a_sqlalchemy_row_loses_no_column():
     assert items_to_table(rows).to_pylist() == [{"a": 1, "b": 2}]
     with pytest.raises(OutputError):
         items_to_table(ambiguous)
+
+
+@pytest.mark.parametrize("shape", [(), (0,), (3,), (2, 3)])
+@pytest.mark.parametrize("code", ["f4", "f8", "i2", "u8", "M8[s]", "U2", "i4,f8"])
+def test_byte_order_of_array_does_not_affect_table(shape: tuple[int, ...], code: str) -> None:
+    native = np.arange(1, 1 + np.prod(shape, dtype=int)).reshape(shape).astype(code)
+    swapped = native.astype(native.dtype.newbyteorder())
+    original_bytes = swapped.tobytes()
+    expected = cells_to_array([native, native])
+    item_to_table_row({"flux": swapped})
+    assert items_to_table([{"flux": swapped}] * 2)["flux"].combine_chunks() == expected
+    assert cells_to_array([native, swapped]) == expected
+    assert cells_to_array([{"flux": swapped}] * 2).field("flux") == expected
+    assert swapped.tobytes() == original_bytes

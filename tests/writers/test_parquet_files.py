@@ -88,10 +88,9 @@ def test_unrepresentable_decimal_fails_during_row_conversion(text):
         item_to_table_row({"price": Decimal(text)})
 
 
-@pytest.mark.parametrize("code", ["complex64", ">f4"])
-def test_unsupported_vector_dtype_fails_during_row_conversion(code):
+def test_unsupported_vector_dtype_fails_during_row_conversion():
     with pytest.raises(OutputError, match="column 'vector'"):
-        item_to_table_row({"vector": np.ones(2, code)})
+        item_to_table_row({"vector": np.ones(2, "complex64")})
 
 
 @pytest.mark.long
