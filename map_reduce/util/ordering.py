@@ -56,6 +56,13 @@ _SPECIALLY_ORDERED = (type(None), Real, Decimal, tuple, list, set, frozenset)
 _LIBRARIES = frozenset(("numpy", "pandas"))
 """Libraries with non-numeric missing values, such as NaT, that are not equal to themselves."""
 
+NAIVE_AND_AWARE = "naive and timezone-aware datetimes are mixed"
+"""The reason in all errors about datetimes of which only some have a time zone."""
+
+TIME_ZONE_HINT = (
+    "give the naive datetimes their time zone, for example with value.replace(tzinfo=timezone.utc)"
+)
+
 DEPTH_MAX = 10_000
 """Maximum nesting depth of tuples and lists. A deeper value probably contains itself."""
 
@@ -81,11 +88,20 @@ class IncomparableError(TypeError):
 
     def __str__(self) -> str:
         one, other = map(shown, self.values)
-        return f"{one} and {other} cannot be compared: {self.reason}"
+        text = f"{one} and {other} cannot be compared: {self.reason}"
+        return f"{text}; {self.hint}" if self.hint else text
+
+    @property
+    def hint(self) -> str:
+        """A clause that says how to make the values comparable, or "" if the fix is unknown."""
+        return TIME_ZONE_HINT if self.reason == NAIVE_AND_AWARE else ""
 
     @property
     def reason(self) -> str:
         """A clause that explains why the values cannot be compared."""
+        are_datetimes = all(isinstance(part, datetime) for part in self.parts)
+        if are_datetimes and sum(part.tzinfo is None for part in self.parts) == 1:
+            return NAIVE_AND_AWARE
         one, other = (type(part).__name__ for part in self.parts)
         if one == other:
             return f"values of type {one} have no order"

@@ -21,13 +21,25 @@ OBJECT_HINT = (
 """The hint for a row that neither a table nor JSON can represent."""
 
 
+def choose_hint(reason: str, default: str) -> str:
+    """Return the hint for an error with the given reason, which is usually ``default``."""
+    # Imported lazily, because small jobs do not need this module.
+    from map_reduce.util.ordering import NAIVE_AND_AWARE, TIME_ZONE_HINT
+
+    if NAIVE_AND_AWARE in reason:
+        return f"To store them in one column, {TIME_ZONE_HINT}"
+    return default
+
+
 def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputError:
     """Return the error for a job result that cannot be written as ``target``."""
     result = shortened(f"{key!r}: {value!r}")
-    return OutputError(
-        f"a result cannot be written as {target}: {reason}. It is {result}. Return another type "
-        'from reduce, or save the results in another format; "pickle" accepts nearly any type'
+    hint = choose_hint(
+        reason,
+        'Return another type from reduce, or save the results in another format; "pickle" accepts '
+        "nearly any type",
     )
+    return OutputError(f"a result cannot be written as {target}: {reason}. It is {result}. {hint}")
 
 
 def unwritable_item_error(target: str, item: Any, reason: str, advice: str) -> OutputError:

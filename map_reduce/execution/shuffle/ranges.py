@@ -122,21 +122,25 @@ class UnsortableKeys(UserCodeFailure):
     def __init__(self, error: IncomparableError, origins_text: str = "") -> None:
         self.error = error
         first, other = map(format_value, error.values)
+        hint = error.hint or (
+            "return keys that can be compared, such as only strings, or tuples of the same types"
+        )
         super().__init__(
             BadKeyError,
             f"in sorting by keys{': ' if origins_text else ''}{origins_text}",
             f"the keys {first} and {other} cannot be sorted, which sort=True requires: "
-            f"{error.reason}; return keys that can be compared, such as only strings, or tuples "
-            "of the same types",
+            f"{error.reason}; {hint}",
         )
 
     def attribute_to_step(self, step: StepLabel | None) -> None:
         if step is not None:
             first, other = map(format_value, self.error.values)
             self.step, self.where = step, f"in {step.text}"
+            hint = self.error.hint or (
+                "sort by keys that can be compared, such as a column of numbers or one of strings"
+            )
             self.headline = (
-                f"the keys {first} and {other} cannot be sorted: {self.error.reason}; sort by keys "
-                "that can be compared, such as a column of numbers or one of strings"
+                f"the keys {first} and {other} cannot be sorted: {self.error.reason}; {hint}"
             )
 
 
