@@ -328,13 +328,18 @@ def _get_columns_and_index(frame: Any) -> dict[Any, Any]:
 
 def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
     """Convert a pandas column to a pyarrow array, or to a NumPy array if it contains objects."""
+    import numpy
     import pandas
 
     from map_reduce.readers.tables.arrow_values import simplify_column
+    from map_reduce.util.library_values import to_native_byte_order
 
     values = getattr(column.dtype, "categories", column)
     if values.dtype == object and pandas.api.types.infer_dtype(values) not in _UNIFORM_OBJECTS:
         return column.to_numpy(object, copy=True)
+    # pyarrow supports only the machine's byte order.
+    if isinstance(column.dtype, numpy.dtype) and not column.dtype.isnative:
+        column = to_native_byte_order(column.to_numpy())
     try:
         return simplify_column(pa.array(column, from_pandas=True))
     except UnicodeEncodeError:

@@ -4,10 +4,12 @@ from ipaddress import ip_address, ip_interface, ip_network
 from pathlib import PurePosixPath
 
 import numpy as np
+import pandas as pd
 import pytest
 from pydantic import BaseModel, Field, HttpUrl, NameEmail, RootModel, SecretStr
 from pydantic_core import Url
 
+from map_reduce import ServerInterface
 from map_reduce.errors import OutputError
 from map_reduce.execution.pipeline.keys import make_hashable
 from map_reduce.writers.arrow_table import cells_to_array
@@ -104,3 +106,12 @@ def test_byte_order_of_array_does_not_affect_table(shape: tuple[int, ...], code:
     assert cells_to_array([native, swapped]) == expected
     assert cells_to_array([{"flux": swapped}] * 2).field("flux") == expected
     assert swapped.tobytes() == original_bytes
+
+
+def test_big_endian_columns_of_pandas_frame_keep_their_values() -> None:
+    frame = pd.DataFrame({"flux": np.array([1.5, np.nan], ">f4"), "id": np.array([1, 2], ">i2")})
+    expected = [{"flux": 1.5, "id": 1}, {"flux": None, "id": 2}]
+    with ServerInterface("inline", quiet=True) as server:
+        assert server.read(frame).to_arrow().to_pylist() == expected
+        returned = server.read([{"a": 1}]).map_batches(lambda _: frame, format="pandas")
+        assert returned.to_arrow().to_pylist() == expected
