@@ -22,7 +22,7 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice, repeat
@@ -67,6 +67,19 @@ ItemFunction = Callable[[Any], Any]
 ItemPairs = Iterable[Any]
 
 
+class PairLimit(NamedTuple):
+    """The maximum number of pairs that a task needs.
+
+    Attributes:
+        is_direct: whether each result of the chain's steps becomes one of these pairs.
+        skips: whether a bad record can discard results, so that they do not count.
+    """
+
+    pairs: int
+    is_direct: bool
+    skips: bool
+
+
 class ItemChain(NamedTuple):
     """A fused sequence of operations that extends to the end of a stage.
 
@@ -80,6 +93,7 @@ class ItemChain(NamedTuple):
         batcher: the batcher of the first step, if :func:`prepend_batch_step` created that step.
         steps, holder: the two parts of ``many``. Both are None if the whole chain is a holder.
         drops_items: whether the holder only counts its items.
+        limit: the limit of the task. It must be set on each chain that :func:`expand` extends.
     """
 
     many: ItemStream
@@ -92,6 +106,7 @@ class ItemChain(NamedTuple):
     steps: ItemStream | None = None
     holder: ItemStream | None = None
     drops_items: bool = False
+    limit: PairLimit | None = None
 
     def get_holder(self) -> ItemStream:
         """Return the part of the chain that follows its steps."""
@@ -234,21 +249,16 @@ def _select(
 
 
 def expand(
-    function: ItemFunction,
-    label: StepLabel,
-    rest: ItemChain,
-    limit: int | None = None,
-    skips: bool = False,
+    function: ItemFunction, label: StepLabel, rest: ItemChain, skips: bool = False
 ) -> ItemChain:
     """Prepend a step that replaces each item with all the items that the function returns.
 
     Args:
-        limit: the maximum number of pairs that the task needs, or None if it needs all of them.
         skips: whether the task continues after a bad record.
     """
     count = StepCount(label)
     counts = (count, *rest.counts)
-    reader = _ResultReader(count, rest, limit, skips)
+    reader = _ResultReader(count, rest, skips)
     chunks = partial(with_step_label(label, _expand), function, reader, label, count)
     flatten = chain.from_iterable
     if rest.frame is not None:
@@ -278,7 +288,7 @@ def expand(
         assert later is not None
         remaining = iter(items)
         interrupted: list[_InterruptedCall] = []
-        yield later(flatten(chunks(remaining, None, interrupted)))
+        yield reader.count_results(later(flatten(chunks(remaining, None, interrupted))))
         if interrupted:
             yield from expand_lazily(interrupted.pop(), remaining)
 
@@ -414,10 +424,10 @@ class _ResultReader:
     time. Items that the generator still references are therefore held back for the next chunk.
 
     Args:
-        limit, skips: as in :func:`expand`.
+        skips: as in :func:`expand`.
     """
 
-    def __init__(self, count: StepCount, rest: ItemChain, limit: int | None, skips: bool) -> None:
+    def __init__(self, count: StepCount, rest: ItemChain, skips: bool) -> None:
         # Checking a tuple takes longer than passing it on alone. It pays off if a generator can
         # fail without ending the task, because later steps are then not called for its items.
         self._checks_tuples = skips
@@ -426,7 +436,8 @@ class _ResultReader:
         self._is_held = not rest.drops_items
         self._pull = with_step_label(count.label, _pull)
         # The number of results that the task still needs. Later steps must not run for any others.
-        self._needed = limit
+        self._needed = None if rest.limit is None else rest.limit.pairs
+        self._limit = rest.limit
         self._chunks = 0
         self._next_sample = 0 if self._is_held else sys.maxsize
 
@@ -455,8 +466,8 @@ class _ResultReader:
                     if may_change:
                         some, is_immutable = read_immutable(remaining, length, self._checks_tuples)
                         if not is_immutable:
-                            # Unlike a list, its iterator releases the item after yielding it.
-                            remaining = chain(iter([some.pop()]), remaining)
+                            # Pop the item, or it would look as if the generator still held it.
+                            remaining = chain(map(list.pop, [[some.pop()]]), remaining)
                             interrupted.append(_InterruptedCall(remaining, item))
                     else:
                         some = [*islice(remaining, length)]
@@ -472,13 +483,28 @@ class _ResultReader:
             count.generator_s = 0.0 if interrupted else None
         yield some
 
+    def count_results(self, results: Iterator[Any]) -> Iterator[Any]:
+        """Return results of the later steps that are not held back, counted toward the limit."""
+        return results if self._needed is None else map(self._count_result, results)
+
+    def _count_result(self, result: Any) -> Any:
+        assert self._needed is not None
+        self._needed -= 1
+        return result
+
     def read_through_steps(self, results: Any, item: Any) -> Iterable[Iterable[Any]]:
         """Return the later steps' results for one item.
 
         These steps finish each of the function's results before the next one is produced.
         """
         assert self._steps is not None
-        stream = self._steps(self._pull(self._count, results, item))
+        pulled = self._pull(self._count, results, item)
+        if self._limit is not None and self._limit.is_direct:
+            if self._limit.skips:
+                self._needed = self._limit.pairs
+            ahead = _ReadAhead(pulled, results, self._count)
+            return self._read_rest([], self._steps(ahead), results, ahead)
+        stream = self._steps(pulled)
         if not self._is_held:
             return (stream,)
         if self._needed is not None:
@@ -492,26 +518,31 @@ class _ResultReader:
         return (held,) if len(held) < ITEMS_AT_FIRST else self._read_rest(held, stream, results)
 
     def _read_rest(
-        self, held: list[Any], stream: Iterator[Any], source: Any
+        self, held: list[Any], stream: Iterator[Any], source: Any, ahead: _ReadAhead | None = None
     ) -> Iterator[list[Any]]:
-        yield from self._hold_back(held, stream, source)
+        yield from self._hold_back(held, stream, source, ahead)
         if self._needed is not None:
             self._needed -= len(held)
         yield held
 
     def _hold_back(
-        self, held: list[Any], stream: Iterator[Any], source: Any
+        self, held: list[Any], stream: Iterator[Any], source: Any, ahead: _ReadAhead | None = None
     ) -> Iterator[list[Any]]:
         """Yield the finished items of ``held`` and the stream, and leave the last ones in ``held``.
 
         Args:
             source: the function's results, if the stream has passed through later steps.
+            ahead: the input of these steps, if their results are the task's pairs.
         """
         length = ITEMS_AT_FIRST
         has_limit = source is not None and self._needed is not None
         while True:
             if held:
-                finished = _count_finished(held, source, has_limit) if self._is_held else len(held)
+                finished = len(held)
+                if ahead is not None and finished >= (self._needed or 0):
+                    ahead.finish(held)
+                elif self._is_held:
+                    finished = _count_finished(held, source, has_limit)
                 items = held[:finished]
                 del held[:finished]
                 if self._needed is not None:
@@ -524,6 +555,8 @@ class _ResultReader:
             # Read more items than are already buffered, so that the loop makes progress even if no
             # buffered item can be yielded yet.
             wanted = max(length, 2 * len(held))
+            if ahead is not None:
+                wanted = min(wanted, max(1, self._needed or 0))
             start_s = time.perf_counter()
             self._count.has_moved = True
             held += self._take(stream, wanted - len(held))
@@ -538,6 +571,32 @@ class _ResultReader:
             return [*islice(stream, length)]
         self._next_sample = self._chunks + min(self._chunks // 2, CHUNKS_BETWEEN_SAMPLES_MAX)
         return read_and_watch(stream, length, self._count.label.text)
+
+
+class _ReadAhead:
+    """Iterates over a generator's items, and can advance the generator without the later steps."""
+
+    def __init__(self, items: Iterator[Any], generator: Any, count: StepCount) -> None:
+        self._items = items
+        self._generator = generator
+        self._count = count
+        self._unused: deque[Any] = deque()
+
+    def __iter__(self) -> Iterator[Any]:
+        for item in self._items:
+            yield item
+            while self._unused:
+                yield self._unused.popleft()
+
+    def finish(self, results: list[Any]) -> None:
+        """Advance the generator until it cannot change the last results that the task needs."""
+        unused = self._unused
+        while find_indices_containing(objects_in_use(results), [self._generator]):
+            length = len(unused)
+            self._count.has_moved = True
+            unused += islice(self._items, max(1, length))
+            if len(unused) == length:
+                return
 
 
 def _pull(count: StepCount, results: Any, item: Any) -> Iterator[Any]:
@@ -620,7 +679,7 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
         if (unchecked := lookup.count_unchecked()) == 0:
             return quick(join, lookup, label, count, items)
         remaining = iter(items)
-        reader = _ResultReader(count, AS_PAIRS, limit=None, skips=False)
+        reader = _ResultReader(count, AS_PAIRS, skips=False)
         checked = general(join, reader, label, count, islice(remaining, unchecked), None, [])
         return chain(chain.from_iterable(checked), quick(join, lookup, label, count, remaining))
 

@@ -137,3 +137,58 @@ def test_later_step_does_not_change_the_random_numbers_of_a_generator(read):
     assert (
         numbers.map(lambda item: item + [0] * int(random.random())).collect() == numbers.collect()
     )
+
+
+def keep_rows(count):
+    for number in range(count):
+        row = {"n": number}
+        yield row
+
+
+def share_header(count):
+    header = ["n"]
+    return ({"n": number, "header": header} for number in range(count))
+
+
+def start_with_list(count):
+    return [{"n": 0}] if count < 2 else keep_rows(count)
+
+
+@pytest.mark.parametrize("options", ["plain", "seed", "cache"])
+@pytest.mark.parametrize("generate", [keep_rows, share_header, fill_sessions, start_with_list])
+@pytest.mark.parametrize("count", [1, 3])
+def test_take_maps_only_the_items_that_it_returns(read, generate, count, options):
+    expected = [*generate(1), *generate(100)][:count]
+
+    def check(item):
+        assert next(calls) < count
+        return item
+
+    calls = iter(range(1000))
+    sizes = read([0], options=OPTIONS[options]).flat_map(lambda _: [1, 100])
+    assert sizes.flat_map(generate).map(check).take(count) == expected
+
+
+@pytest.mark.parametrize(
+    ("step", "options"), [("flat_map", "plain"), ("flat_map", "skipping"), ("map_batches", "plain")]
+)
+def test_take_does_not_map_all_items_that_share_an_object(read, step, options):
+    def check(row):
+        assert row["n"] < 50
+        return row
+
+    items = getattr(read([0], options=OPTIONS[options]), step)(lambda _: share_header(100))
+    assert items.map(check).take(3) == [*share_header(3)]
+
+
+def test_take_sees_each_state_of_a_reused_row_after_a_bad_record(read):
+    def generate(count):
+        header = ["n"]
+        yield from ((row, header) for row in reuse_row(count))
+        if count == 4:
+            raise ValueError
+
+    items = read([4, 9], options=OPTIONS["skipping"]).flat_map(generate)
+    with pytest.warns(MapReduceWarning, match="skip"):
+        taken = items.map(lambda pair: (pair[0]["n"], pair[1])).take(5)
+    assert taken == [(number, ["n"]) for number in range(5)]
