@@ -117,12 +117,13 @@ def as_relative_path(value: object) -> str:
 @functools.cache
 def track_folder_changes() -> None:
     """Permanently wrap ``os.chdir`` in this process, so that :func:`restore_folder` can work."""
+    home = sys.modules[os.chdir.__module__]
     tracked = _TrackedChdir(os.chdir)
     if os.chdir in os.supports_fd:
         os.supports_fd.add(tracked)
     os.chdir = tracked
     # Pickle finds the function in the module that defines it, which is ``posix`` or ``nt``.
-    vars(sys.modules[os.name])["chdir"] = tracked
+    vars(home)["chdir"] = tracked
 
 
 def restore_folder(error: BaseException | None) -> None:
