@@ -644,11 +644,15 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
+NEWER_NAMES = {"map_reduce.errors.WorkerBrokenError"}
+"""Public names that some releases lack. Each has its own case in the steps of its release."""
+
+
 def list_public_names() -> list[str]:
     """Return the public functions and classes under the names that they have in keys."""
     names = []
     for row in read_table():
-        if PUBLIC in row.marks:
+        if PUBLIC in row.marks and f"map_reduce.{row.name.replace(':', '.')}" not in NEWER_NAMES:
             moved = [member[3:] for member in row.members if member.startswith("as=")]
             names.append("map_reduce." + (moved[0] if moved else row.name))
     return names
