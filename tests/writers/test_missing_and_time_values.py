@@ -117,7 +117,7 @@ def test_half_hour_offset_is_readable_by_polars_and_kept_elsewhere(tmp_path):
         rows = server.read([row])
         [path] = rows.save(tmp_path / "out", "parquet")
         assert polars.read_parquet(path).to_dicts() == [row]
-        assert polars.from_arrow(rows.to_arrow()).to_dicts() == [row]
+        assert rows.to_arrow()["time"].type.tz == "+05:30"
         assert rows.map_batches(lambda frame: frame, format="polars").collect() == [row]
         assert parquet.read_table(path)["time"][0].as_py().isoformat() == INDIA.isoformat()
         assert server.read(Parquet(path)).collect()[0]["time"].utcoffset() == INDIA.utcoffset()

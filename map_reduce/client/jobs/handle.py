@@ -131,14 +131,6 @@ class JobHandle(JobControl, Generic[K, V]):
             ConfigError: ``names`` has the wrong length, or pyarrow is not installed.
             MapReduceError: see :meth:`result`.
         """
-        table = self._build_table(names, timeout_s)
-        # Imported lazily, because it requires pyarrow.
-        from map_reduce.writers.arrow_types import with_portable_zones
-
-        return with_portable_zones(table)
-
-    def _build_table(self, names: Sequence[str] | None, timeout_s: float | None) -> Any:
-        """Return the results as an Arrow table, in their own time zones."""
         from map_reduce.writers import arrow_table
 
         # If pyarrow is missing, fail now rather than after the job has finished.
@@ -159,7 +151,7 @@ class JobHandle(JobControl, Generic[K, V]):
         """
         from map_reduce.writers import pandas_frames
 
-        table = self._build_table(names, timeout_s)
+        table = self.to_arrow(names, timeout_s)
         return pandas_frames.to_pandas(table)
 
     def stream(self, timeout_s: float | None = None) -> Iterator[tuple[K, V]]:

@@ -116,14 +116,6 @@ class PipelineHandle(JobControl, Generic[T]):
 
             table = handle.to_arrow(["length"])
         """
-        table = self._build_table(names, timeout_s)
-        # Imported lazily, because it requires pyarrow.
-        from map_reduce.writers.arrow_types import with_portable_zones
-
-        return with_portable_zones(table)
-
-    def _build_table(self, names: Sequence[str] | None, timeout_s: float | None = None) -> Any:
-        """Return the items as an Arrow table, in their own time zones."""
         from map_reduce.writers.arrow_table import TableTypes
         from map_reduce.writers.items import items_to_table
 
@@ -140,7 +132,7 @@ class PipelineHandle(JobControl, Generic[T]):
         """
         from map_reduce.writers import pandas_frames
 
-        return pandas_frames.to_pandas(self._build_table(names, timeout_s))
+        return pandas_frames.to_pandas(self.to_arrow(names, timeout_s))
 
     def save(
         self,
@@ -264,7 +256,7 @@ class PipelineHandle(JobControl, Generic[T]):
             return RingInput(parts_to_splits(parts, as_items=True), (), self.fetch_block)
 
     def _take_table(self, names: Sequence[str] | None) -> Any:
-        """Like :meth:`_build_table`, but build the table from the columns that the tasks produced.
+        """Like :meth:`to_arrow`, but build the table from the columns that the tasks produced.
 
         The handle has no items afterwards.
         """
