@@ -1,4 +1,4 @@
-"""Warns if a generator overwrites or empties an item that a later step has to hold.
+"""Warns if a generator changes an item after ``yield``, so that a later step misses its content.
 
 A file, a batch or a shuffle receives an item some time after its generator has continued. That is
 harmless if the generator only completes the item, as by appending to a list that it has yielded.
@@ -8,15 +8,20 @@ But the item's content is lost in three cases:
 - The generator empties the object, as in ``element.clear()``.
 - The object is a group of ``itertools.groupby``, which ends when the next group starts.
 
+A step that does not hold its items, such as ``map``, has the opposite problem. It is not affected
+by these changes, but it misses anything that the generator adds later.
+
 Only a sample of the items is inspected, because that takes longer than most steps.
 """
 
 from __future__ import annotations
 
 import gc
+import inspect
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from dataclasses import is_dataclass
 from itertools import chain, groupby, islice
 from types import GeneratorType
 from typing import Any, NamedTuple
@@ -146,6 +151,51 @@ def read_and_watch(items: Iterator[Any], count: int, step: str) -> list[Any]:
             subject=f"changed items of {step}",
         )
     return some
+
+
+def watch_completion(items: Generator[Any, None, None], step: str) -> Iterator[Any]:
+    """Yield the first few items, and warn if one is filled after the later steps have read it."""
+    lengths: list[tuple[Any, int]] = []
+    for item in islice(items, ITEMS_PER_SAMPLE):
+        containers = _list_containers(item)
+        # A container that recurs is reused or shared on purpose.
+        if {*map(id, containers)} & {id(container) for container, _ in lengths}:
+            yield item
+            return
+        _warn_if_grown(lengths, step)
+        yield item
+        lengths = [(container, len(container)) for container in containers]
+    if inspect.getgeneratorstate(items) == inspect.GEN_CLOSED:
+        _warn_if_grown(lengths, step)
+
+
+def _list_containers(item: Any) -> list[Any]:
+    """Return the built-in mutable containers on an item's first levels."""
+    containers: list[Any] = []
+    level = [item]
+    for _ in range(LEVELS_MAX):
+        containers += (part for part in level if type(part) in (dict, list, set))
+        parents = (
+            part for part in level if type(part) in (dict, list, tuple) or is_dataclass(type(part))
+        )
+        level = [*islice(chain.from_iterable(map(_iter_values, parents)), PARTS_MAX)]
+    return containers
+
+
+def _iter_values(part: Any) -> Iterable[Any]:
+    if isinstance(part, list | tuple):
+        return part
+    return (part if type(part) is dict else getattr(part, "__dict__", {})).values()
+
+
+def _warn_if_grown(lengths: list[tuple[Any, int]], step: str) -> None:
+    if any(len(container) > length for container, length in lengths):
+        warn(
+            f"{step} adds to an item after yielding it. The following steps have already read the "
+            "item by then, as in a nested loop. Yield each item when it is complete, or return a "
+            "list of the items",
+            subject=f"changed items of {step}",
+        )
 
 
 def watch_generator(result: Any, step: str) -> Any:

@@ -23,7 +23,7 @@ import gc
 import sys
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice, repeat
 from types import FunctionType, GeneratorType
@@ -33,7 +33,9 @@ from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
 from map_reduce.execution.operations.changed_items import (
     CHUNKS_BETWEEN_SAMPLES_MAX,
+    ITEMS_PER_SAMPLE,
     read_and_watch,
+    watch_completion,
 )
 from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
@@ -438,6 +440,7 @@ class _ResultReader:
         # The number of results that the task still needs. Later steps must not run for any others.
         self._needed = None if rest.limit is None else rest.limit.pairs
         self._limit = rest.limit
+        self._calls_to_watch = ITEMS_PER_SAMPLE
         self._chunks = 0
         self._next_sample = 0 if self._is_held else sys.maxsize
 
@@ -498,12 +501,17 @@ class _ResultReader:
         These steps finish each of the function's results before the next one is produced.
         """
         assert self._steps is not None
-        pulled = self._pull(self._count, results, item)
+        generator = self._pull(self._count, results, item)
+        pulled: Iterator[Any] = generator
         if self._limit is not None and self._limit.is_direct:
             if self._limit.skips:
                 self._needed = self._limit.pairs
             ahead = _ReadAhead(pulled, results, self._count)
             return self._read_rest([], self._steps(ahead), results, ahead)
+        # Watching keeps references to items, which would delay the end of a task with a limit.
+        if self._calls_to_watch and self._limit is None:
+            self._calls_to_watch -= 1
+            pulled = chain(watch_completion(generator, self._count.label.text), generator)
         stream = self._steps(pulled)
         if not self._is_held:
             return (stream,)
@@ -599,7 +607,7 @@ class _ReadAhead:
                 return
 
 
-def _pull(count: StepCount, results: Any, item: Any) -> Iterator[Any]:
+def _pull(count: StepCount, results: Any, item: Any) -> Generator[Any, None, None]:
     """Yield a function's results one at a time, and count them."""
     before = count.latest
     try:

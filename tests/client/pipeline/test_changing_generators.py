@@ -118,7 +118,15 @@ def test_step_that_stores_each_call_warns_about_a_reused_row(read):
 @pytest.mark.parametrize("options", OPTIONS)
 def test_item_that_is_filled_after_yield_is_complete(read, options):
     sessions = read([5000], options=OPTIONS[options]).flat_map(fill_sessions)
-    assert sessions.filter(lambda _: True).collect() == [[number] for number in range(5000)]
+    assert sessions.collect() == [[number] for number in range(5000)]
+
+
+@pytest.mark.parametrize("count", [1, 50])
+@pytest.mark.parametrize("options", OPTIONS)
+def test_step_that_reads_item_before_it_is_filled_causes_warning(read, options, count):
+    sessions = read([count], options=OPTIONS[options]).flat_map(fill_sessions)
+    with pytest.warns(MapReduceWarning, match="adds to an item after yielding it"):
+        assert sessions.map(len).collect() == [0] * count
 
 
 def test_shared_object_that_does_not_change_causes_no_warning(read):
