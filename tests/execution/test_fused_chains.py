@@ -67,6 +67,7 @@ def test_running_step_is_visible_on_the_stack():
 
 
 @pytest.mark.parametrize("rest", [END, fusion.select(len, TWO, END)], ids=["alone", "filtered"])
+@pytest.mark.filterwarnings("ignore:.*adds to an item after yielding it")
 def test_items_that_a_generator_still_changes_are_held_back(rest):
     def generate(_):
         for number in range(300):
