@@ -549,7 +549,9 @@ class _ResultReader:
                 finished = len(held)
                 if ahead is not None and finished >= (self._needed or 0):
                     ahead.finish(held)
-                elif self._is_held:
+                # Without ``ahead``, the generator cannot advance alone. Holding items back would
+                # then call the later steps for items that a task with a limit does not need.
+                elif self._is_held and (ahead is not None or not has_limit):
                     finished = _count_finished(held, source, has_limit)
                 items = held[:finished]
                 del held[:finished]

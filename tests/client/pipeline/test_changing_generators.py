@@ -189,6 +189,15 @@ def test_take_does_not_map_all_items_that_share_an_object(read, step, options):
     assert items.map(check).take(3) == [*share_header(3)]
 
 
+def test_take_after_batch_maps_only_the_first_batch(read):
+    def check(row):
+        assert row["n"] < 4
+        return row
+
+    rows = read([100]).flat_map(share_header).map(check)
+    assert rows.map_batches(list, 4).take(3) == [*share_header(3)]
+
+
 def test_take_sees_each_state_of_a_reused_row_after_a_bad_record(read):
     def generate(count):
         header = ["n"]
