@@ -47,7 +47,7 @@ from map_reduce.execution.failures import (
     release_frames,
     to_failed_outcome,
 )
-from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations import fusion, result_reader
 from map_reduce.execution.pipeline import folding, pair_functions
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
@@ -336,6 +336,7 @@ def test_signature_hint_is_given_only_for_functions_of_jobs():
     for kind, module, function, has_hint in [
         (MapError, error_text, lambda item: 0, True),
         (MapError, fusion, lambda item: 0, False),
+        (MapError, result_reader, lambda item: 0, False),
         (MapError, error_text, lambda a, b: a + b, False),
         (ReduceError, error_text, lambda a, b: 1 / 0, True),
         (CombineError, error_text, lambda key, values: key + values, True),

@@ -11,7 +11,7 @@ from shuffle_fakes import collected_warnings, probe_for
 from map_reduce.counters import origin
 from map_reduce.errors import MapError, UserCodeError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.operations import fusion, lazy_rows
+from map_reduce.execution.operations import chunk_size, fusion, lazy_rows, result_reader
 from map_reduce.execution.operations.current_step import find_running_label
 from map_reduce.execution.operations.record_steps import ItemSkipper
 from map_reduce.execution.pipeline import plan
@@ -84,17 +84,17 @@ def test_items_that_a_generator_still_changes_are_held_back(rest):
 
 
 def test_chunk_length_is_limited_by_growth_time_and_size(monkeypatch):
-    monkeypatch.setattr(fusion, "time", SimpleNamespace(perf_counter=float))
-    large = ({"cell": bytes(fusion.LIST_BYTES_MAX // 4)},)
+    monkeypatch.setattr(chunk_size, "time", SimpleNamespace(perf_counter=float))
+    large = ({"cell": bytes(chunk_size.LIST_BYTES_MAX // 4)},)
     cases = [
         ([0] * 10, 0, 80),
-        ([0] * 999, 0, fusion.ITEMS_AT_A_TIME),
+        ([0] * 999, 0, chunk_size.ITEMS_AT_A_TIME),
         ([0] * 10, 0.018, 5),
         ([0], 9, 2),
         ([0, large], 0, 3),
     ]
     for items, spent_s, length in cases:
-        assert fusion.choose_length(items, -spent_s) == length
+        assert chunk_size.choose_length(items, -spent_s) == length
 
 
 def test_single_results_are_rejected_with_a_hint():
@@ -113,7 +113,7 @@ def test_single_results_are_rejected_with_a_hint():
     ]
     for results, message in cases:
         with pytest.raises(TypeError, match=message):
-            fusion.iterate_results(results)
+            result_reader.iterate_results(results)
 
 
 def test_batches_span_streams_and_flush_in_step_order():
@@ -353,7 +353,7 @@ def test_stream_can_be_dropped_within_a_generators_results():
     results = chain.one(0)
     assert next(results) == 0
     del results
-    assert 0 < counts_of(chain)[0] <= fusion.ITEMS_AT_FIRST
+    assert 0 < counts_of(chain)[0] <= chunk_size.ITEMS_AT_FIRST
 
 
 def test_ordinary_items_are_not_wrapped_as_lazy_rows():
@@ -363,4 +363,4 @@ def test_ordinary_items_are_not_wrapped_as_lazy_rows():
 
 def test_error_for_dict_of_columns_suggests_arrow_table():
     with pytest.raises(TypeError, match=r"Return pyarrow\.table\(result\)"):
-        fusion.iterate_results({"a": [1, 2]})
+        result_reader.iterate_results({"a": [1, 2]})

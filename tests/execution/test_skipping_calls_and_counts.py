@@ -19,7 +19,7 @@ from worker_fakes import (
 
 from map_reduce import counter, origin, reducers
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.operations.fusion import ITEMS_AT_FIRST
+from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST
 from map_reduce.execution.operations.record_steps import (
     Batcher,
     DivisibleMap,

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from map_reduce import counter, origin
 from map_reduce.counters import counting
-from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations import chunk_size, fusion
 from map_reduce.execution.operations.record_steps import DivisibleMap, ItemGate, MapSections
 from map_reduce.execution.skipping import buffer_limit
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
@@ -146,7 +146,7 @@ def test_only_the_failing_batch_is_retried_item_by_item():
 def test_items_of_large_record_do_not_accumulate_in_memory(monkeypatch):
     monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 100)
     # Disable the time limit, so that list lengths do not depend on the machine's speed.
-    monkeypatch.setattr(fusion, "LIST_S_MAX", 1000)
+    monkeypatch.setattr(chunk_size, "LIST_S_MAX", 1000)
     alive, most = weakref.WeakSet(), 0
 
     class Frame:
@@ -164,7 +164,7 @@ def test_items_of_large_record_do_not_accumulate_in_memory(monkeypatch):
 
     results, tally = run(Steps((frames, 0), (lambda batch: [len(batch)], 8)), [30_000, 30_001, 2])
     assert (sum(results[None]), tally.records_skipped) == (30_002, 1)
-    assert most < 5 * fusion.ITEMS_AT_A_TIME < 30_000
+    assert most < 5 * chunk_size.ITEMS_AT_A_TIME < 30_000
 
 
 def test_retry_receives_unmodified_record():

@@ -96,7 +96,7 @@ class BatchCall(RecordCall):
 
     def _list_results(self, result: Any) -> list[Any]:
         # Imported lazily, because only pipelines need it.
-        from map_reduce.execution.operations.fusion import iterate_results
+        from map_reduce.execution.operations.result_reader import iterate_results
 
         results = list(iterate_results(result))
         if len(results) != len(self.missing):

@@ -34,7 +34,10 @@ _MESSAGE_CHARACTERS_MAX = 4000
 _CAUSES_MAX = 3
 _GROUP_MEMBERS_MAX = 5
 _EXECUTION_FOLDER = os.path.join(PACKAGE_FOLDER, "execution", "")
-_FUSION_FILE = os.path.join(_EXECUTION_FOLDER, "operations", "fusion.py")
+_STEP_FILES = {
+    os.path.join(_EXECUTION_FOLDER, "operations", name)
+    for name in ("fusion.py", "result_reader.py")
+}
 _FOLDING_FILES = {
     os.path.join(_EXECUTION_FOLDER, "pipeline", name)
     for name in ("folding.py", "pair_functions.py")
@@ -83,7 +86,8 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     codes = [entry.tb_frame.f_code for entry in _walk_traceback(error.__traceback__)]
     files = [code.co_filename for code in codes]
     # A pipeline's steps have other signatures, so the hints do not apply to them.
-    is_step = _FUSION_FILE in files if kind is MapError else not _FOLDING_FILES.isdisjoint(files)
+    step_files = _STEP_FILES if kind is MapError else _FOLDING_FILES
+    is_step = not step_files.isdisjoint(files)
     if kind not in _SIGNATURE_HINTS or not files or is_step:
         return
     called = [code for code in codes if not code.co_filename.startswith(_EXECUTION_FOLDER)]

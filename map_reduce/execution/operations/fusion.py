@@ -10,76 +10,35 @@ step (``current_step.py``).
 
 A chain has two parts. Its *steps* finish each item before they take the next. Its *holder* is
 everything from the first operation that keeps items, such as a batch, a join or the stage's output.
-The steps see each mutable item of a user's generator before that generator continues, as in a
-nested ``for`` loop. Immutable items are read ahead, which is faster. The holder receives the
-steps' results in chunks (:class:`_ResultReader`)::
-
-    generator ── one item ──▶ steps ── chunks ──▶ holder
+``result_reader.py`` passes the items of a user's generator to both parts.
 """
 
 from __future__ import annotations
 
-import gc
-import sys
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, islice, repeat
-from types import FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
-from map_reduce.errors import shown, with_article
-from map_reduce.execution.operations.changed_items import (
-    CHUNKS_BETWEEN_SAMPLES_MAX,
-    ITEMS_PER_SAMPLE,
-    read_and_watch,
-    watch_completion,
-)
+from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.operations.record_steps import Batcher, ItemGate, ItemStream, StepCount
-from map_reduce.execution.shuffle.serialization import SCALARS
-from map_reduce.execution.shuffle.values_in_use import (
-    find_indices_containing,
-    has_mutable_values,
-    objects_in_use,
+from map_reduce.execution.operations.result_reader import (
+    InterruptedCall,
+    ResultReader,
+    to_arrow_rows,
+)
+from map_reduce.execution.operations.result_reader import (
+    PairLimit as PairLimit,
 )
 from map_reduce.execution.step_failures import StepFailure, StepLabel
-from map_reduce.util.native import compiled
 from map_reduce.util.running_task import running_task
-
-ITEMS_AT_FIRST = 1 << 4
-"""Number of items in the first chunk that is read from a generator."""
-
-ITEMS_AT_A_TIME = 1 << 12
-"""Maximum number of items per chunk that is read from a generator."""
-
-LIST_BYTES_MAX = 4 << 20
-"""Approximate maximum size in bytes of a chunk that is read from a generator."""
-
-LIST_S_MAX = 0.01
-"""Approximate maximum time to read one chunk from a generator.
-
-This also limits memory for objects that do not report their true size, but are slow to create.
-"""
 
 ItemFunction = Callable[[Any], Any]
 ItemPairs = Iterable[Any]
-
-
-class PairLimit(NamedTuple):
-    """The maximum number of pairs that a task needs.
-
-    Attributes:
-        is_direct: whether each result of the chain's steps becomes one of these pairs.
-        skips: whether a bad record can discard results, so that they do not count.
-    """
-
-    pairs: int
-    is_direct: bool
-    skips: bool
 
 
 class ItemChain(NamedTuple):
@@ -260,7 +219,9 @@ def expand(
     """
     count = StepCount(label)
     counts = (count, *rest.counts)
-    reader = _ResultReader(count, rest, skips)
+    reader = ResultReader(
+        count, steps=rest.steps, is_held=not rest.drops_items, limit=rest.limit, skips=skips
+    )
     chunks = partial(with_step_label(label, _expand), function, reader, label, count)
     flatten = chain.from_iterable
     if rest.frame is not None:
@@ -289,7 +250,7 @@ def expand(
     def run_with_steps(items: Iterable[Any]) -> Iterator[Iterable[Any]]:
         assert later is not None
         remaining = iter(items)
-        interrupted: list[_InterruptedCall] = []
+        interrupted: list[InterruptedCall] = []
         yield reader.count_results(later(flatten(chunks(remaining, None, interrupted))))
         if interrupted:
             yield from expand_lazily(interrupted.pop(), remaining)
@@ -312,12 +273,12 @@ def expand(
 
 def _expand(
     function: ItemFunction,
-    reader: _ResultReader,
+    reader: ResultReader,
     label: StepLabel,
     count: StepCount,
     items: Iterable[Any],
     frames: list[Any] | None,
-    interrupted: list[_InterruptedCall],
+    interrupted: list[InterruptedCall],
 ) -> Iterator[list[Any]]:
     """Yield all items that the function returns for each item, in chunks.
 
@@ -342,7 +303,7 @@ def _expand(
                 count.latest = length
                 passed += length
                 yield results
-            elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
+            elif frames is None or (rows := to_arrow_rows(results, label, item)) is None:
                 count.latest = 0
                 for some in reader.read(results, item, interrupted):
                     count.latest += len(some)
@@ -362,10 +323,10 @@ def _expand(
 
 def _expand_lazily(
     function: ItemFunction,
-    reader: _ResultReader,
+    reader: ResultReader,
     label: StepLabel,
     count: StepCount,
-    interrupted: _InterruptedCall,
+    interrupted: InterruptedCall,
     items: Iterator[Any],
 ) -> Iterator[Iterable[Any]]:
     """Finish the interrupted call, expand the other items, and yield the later steps' results."""
@@ -382,279 +343,6 @@ def _expand_lazily(
         count.latest = 0
         count.generator_s = 0.0
         yield from reader.read_through_steps(results, item)
-
-
-class _InterruptedCall(NamedTuple):
-    """The remaining results of a function for one item, of which the first is mutable."""
-
-    results: Iterator[Any]
-    item: Any
-
-
-def _is_lazy(results: Any) -> bool:
-    """Return whether iterating over a function's results can run code that changes their items."""
-    kind = type(results)
-    if kind is GeneratorType or hasattr(kind, "__next__"):
-        return True
-    return isinstance(getattr(kind, "__iter__", None), FunctionType) and not _is_frame(results)
-
-
-def read_immutable(
-    items: Iterator[Any], length: int, checks_tuples: bool = True
-) -> tuple[list[Any], bool]:
-    """Read up to ``length`` items, but stop after the first one that could be mutable.
-
-    Returns the items, and whether they are all immutable.
-    """
-    some = []
-    for item in islice(items, length):
-        some.append(item)
-        if type(item) is str or type(item) in SCALARS:
-            continue
-        if not (checks_tuples and type(item) is tuple):
-            return some, False
-        for part in item:
-            if type(part) not in SCALARS:
-                return some, False
-    return some, True
-
-
-class _ResultReader:
-    """Reads the results of one step's function, and passes them on in chunks of bounded size.
-
-    A generator can complete an item after yielding it, but the holder can copy the item at any
-    time. Items that the generator still references are therefore held back for the next chunk.
-
-    Args:
-        skips: as in :func:`expand`.
-    """
-
-    def __init__(self, count: StepCount, rest: ItemChain, skips: bool) -> None:
-        # Checking a tuple takes longer than passing it on alone. It pays off if a generator can
-        # fail without ending the task, because later steps are then not called for its items.
-        self._checks_tuples = skips
-        self._count = count
-        self._steps = rest.steps
-        self._is_held = not rest.drops_items
-        self._pull = with_step_label(count.label, _pull)
-        # The number of results that the task still needs. Later steps must not run for any others.
-        self._needed = None if rest.limit is None else rest.limit.pairs
-        self._limit = rest.limit
-        self._calls_to_watch = ITEMS_PER_SAMPLE
-        self._chunks = 0
-        self._next_sample = 0 if self._is_held else sys.maxsize
-
-    def read(
-        self, results: Any, item: Any, interrupted: list[_InterruptedCall]
-    ) -> Iterator[list[Any]]:
-        """Yield a function's results for one item.
-
-        If there are later steps, stop at an item that can change, and append to ``interrupted``.
-        """
-        count = self._count
-        count.generator_s = 0.0
-        length = ITEMS_AT_FIRST
-        try:
-            is_generator = type(results) is GeneratorType
-            remaining = results if is_generator else iterate_results(results)
-            may_change = is_generator or _is_lazy(results)
-            if may_change and self._steps is None:
-                some = self._take(remaining, length)
-                if len(some) == length:
-                    yield from self._hold_back(some, remaining, None)
-            else:
-                while True:
-                    start_s = time.perf_counter()
-                    count.has_moved = True
-                    if may_change:
-                        some, is_immutable = read_immutable(remaining, length, self._checks_tuples)
-                        if not is_immutable:
-                            # Pop the item, or it would look as if the generator still held it.
-                            remaining = chain(map(list.pop, [[some.pop()]]), remaining)
-                            interrupted.append(_InterruptedCall(remaining, item))
-                    else:
-                        some = [*islice(remaining, length)]
-                    if len(some) < length:
-                        break
-                    length = choose_length(some, start_s)
-                    yield some
-        except GeneratorExit:
-            raise
-        except BaseException as error:
-            raise StepFailure(count.label, item, error) from error
-        finally:
-            count.generator_s = 0.0 if interrupted else None
-        yield some
-
-    def count_results(self, results: Iterator[Any]) -> Iterator[Any]:
-        """Return results of the later steps that are not held back, counted toward the limit."""
-        return results if self._needed is None else map(self._count_result, results)
-
-    def _count_result(self, result: Any) -> Any:
-        assert self._needed is not None
-        self._needed -= 1
-        return result
-
-    def read_through_steps(self, results: Any, item: Any) -> Iterable[Iterable[Any]]:
-        """Return the later steps' results for one item.
-
-        These steps finish each of the function's results before the next one is produced.
-        """
-        assert self._steps is not None
-        generator = self._pull(self._count, results, item)
-        pulled: Iterator[Any] = generator
-        if self._limit is not None and self._limit.is_direct:
-            if self._limit.skips:
-                self._needed = self._limit.pairs
-            ahead = _ReadAhead(pulled, results, self._count)
-            return self._read_rest([], self._steps(ahead), results, ahead)
-        # Watching keeps references to items, which would delay the end of a task with a limit.
-        if self._calls_to_watch and self._limit is None:
-            self._calls_to_watch -= 1
-            pulled = chain(watch_completion(generator, self._count.label.text), generator)
-        stream = self._steps(pulled)
-        if not self._is_held:
-            return (stream,)
-        if self._needed is not None:
-            return self._read_rest([], stream, results)
-        # This repeats the usual case of ``_take``, because most generators are short.
-        if self._chunks < self._next_sample:
-            self._chunks += 1
-            held = [*islice(stream, ITEMS_AT_FIRST)]
-        else:
-            held = self._take(stream, ITEMS_AT_FIRST)
-        return (held,) if len(held) < ITEMS_AT_FIRST else self._read_rest(held, stream, results)
-
-    def _read_rest(
-        self, held: list[Any], stream: Iterator[Any], source: Any, ahead: _ReadAhead | None = None
-    ) -> Iterator[list[Any]]:
-        yield from self._hold_back(held, stream, source, ahead)
-        if self._needed is not None:
-            self._needed -= len(held)
-        yield held
-
-    def _hold_back(
-        self, held: list[Any], stream: Iterator[Any], source: Any, ahead: _ReadAhead | None = None
-    ) -> Iterator[list[Any]]:
-        """Yield the finished items of ``held`` and the stream, and leave the last ones in ``held``.
-
-        Args:
-            source: the function's results, if the stream has passed through later steps.
-            ahead: the input of these steps, if their results are the task's pairs.
-        """
-        length = ITEMS_AT_FIRST
-        has_limit = source is not None and self._needed is not None
-        while True:
-            if held:
-                finished = len(held)
-                if ahead is not None and finished >= (self._needed or 0):
-                    ahead.finish(held)
-                # Without ``ahead``, the generator cannot advance alone. Holding items back would
-                # then call the later steps for items that a task with a limit does not need.
-                elif self._is_held and (ahead is not None or not has_limit):
-                    finished = _count_finished(held, source, has_limit)
-                items = held[:finished]
-                del held[:finished]
-                if self._needed is not None:
-                    self._needed -= finished
-                yield items
-                # Drop this reference, or it would look as if the generator still held the items.
-                del items
-            if has_limit:
-                length = max(1, min(length, self._needed or 0))
-            # Read more items than are already buffered, so that the loop makes progress even if no
-            # buffered item can be yielded yet.
-            wanted = max(length, 2 * len(held))
-            if ahead is not None:
-                wanted = min(wanted, max(1, self._needed or 0))
-            start_s = time.perf_counter()
-            self._count.has_moved = True
-            held += self._take(stream, wanted - len(held))
-            if len(held) < wanted:
-                return
-            length = choose_length(held, start_s)
-
-    def _take(self, stream: Iterator[Any], length: int) -> list[Any]:
-        """Return the next items of the stream, and occasionally check whether they change."""
-        self._chunks += 1
-        if self._chunks <= self._next_sample:
-            return [*islice(stream, length)]
-        self._next_sample = self._chunks + min(self._chunks // 2, CHUNKS_BETWEEN_SAMPLES_MAX)
-        return read_and_watch(stream, length, self._count.label.text)
-
-
-class _ReadAhead:
-    """Iterates over a generator's items, and can advance the generator without the later steps."""
-
-    def __init__(self, items: Iterator[Any], generator: Any, count: StepCount) -> None:
-        self._items = items
-        self._generator = generator
-        self._count = count
-        self._unused: deque[Any] = deque()
-
-    def __iter__(self) -> Iterator[Any]:
-        for item in self._items:
-            yield item
-            while self._unused:
-                yield self._unused.popleft()
-
-    def finish(self, results: list[Any]) -> None:
-        """Advance the generator until it cannot change the last results that the task needs."""
-        unused = self._unused
-        while find_indices_containing(objects_in_use(results), [self._generator]):
-            length = len(unused)
-            self._count.has_moved = True
-            unused += islice(self._items, max(1, length))
-            if len(unused) == length:
-                return
-
-
-def _pull(count: StepCount, results: Any, item: Any) -> Generator[Any, None, None]:
-    """Yield a function's results one at a time, and count them."""
-    before = count.latest
-    try:
-        for result in results if type(results) is GeneratorType else iterate_results(results):
-            count.latest += 1
-            yield result
-    except GeneratorExit:
-        raise
-    except BaseException as error:
-        raise StepFailure(count.label, item, error) from error
-    finally:
-        count.items_out += count.latest - before
-        count.generator_s = None
-
-
-def _are_private_before_last(items: list[Any]) -> bool:
-    """Return True if a fast check shows that only the list refers to its items, except the last."""
-    last = items.pop()
-    are_private = compiled is not None and compiled.are_private(items, Counter)
-    items.append(last)
-    return are_private
-
-
-def _count_finished(items: list[Any], source: Any, has_limit: bool) -> int:
-    """Return the number of items before the first item that a generator can still mutate.
-
-    Args:
-        source: the generator, if the items have passed through later steps.
-        has_limit: whether holding an item back can cause calls that the task does not need.
-    """
-    # The last item is usually in use. Assuming that it is saves a search through all items.
-    checked = len(items) if has_limit else len(items) - 1
-    if not has_limit and _are_private_before_last(items):
-        return checked
-    if not has_mutable_values(items):
-        return len(items)
-    in_use = objects_in_use(islice(items, checked))
-    finished = next(iter(find_indices_containing(in_use, items)), checked)
-    if source is None:
-        return finished
-    # A later step can add a shared object to each item, which would hold them all back.
-    is_stalled = not finished and len(items) * estimate_bytes(items[-1]) > LIST_BYTES_MAX
-    if (has_limit or is_stalled) and not find_indices_containing(in_use, [source]):
-        return checked
-    return finished
 
 
 class Lookup(NamedTuple):
@@ -689,7 +377,7 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
         if (unchecked := lookup.count_unchecked()) == 0:
             return quick(join, lookup, label, count, items)
         remaining = iter(items)
-        reader = _ResultReader(count, AS_PAIRS, skips=False)
+        reader = ResultReader(count)
         checked = general(join, reader, label, count, islice(remaining, unchecked), None, [])
         return chain(chain.from_iterable(checked), quick(join, lookup, label, count, remaining))
 
@@ -729,87 +417,6 @@ def _join(
                 yield from results
     finally:
         count.items_out += passed
-
-
-def _is_frame(results: Any) -> bool:
-    if not hasattr(results, "__arrow_c_stream__"):
-        return False
-    # Imported lazily, because few pipelines use frames.
-    from map_reduce.readers.frames import is_frame
-
-    return is_frame(results)
-
-
-def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
-    """Return a function's result as ``ArrowRows``, or None if it is not a suitable frame."""
-    try:
-        if not _is_frame(results):
-            return None
-        from map_reduce.execution.operations.returned_frames import keep_in_arrow
-
-        return keep_in_arrow(results)
-    except BaseException as error:
-        raise StepFailure(label, item, error) from error
-
-
-def choose_length(items: list[Any], start_s: float) -> int:
-    """Return the length of the next chunk, given the current one and when filling it started."""
-    in_time = len(items) * LIST_S_MAX / max(time.perf_counter() - start_s, 1e-9)
-    fitting = min(int(in_time), LIST_BYTES_MAX // estimate_bytes(items[-1]))
-    return max(2, min(8 * len(items), fitting, ITEMS_AT_A_TIME))
-
-
-def estimate_bytes(item: Any) -> int:
-    """Estimate an item's size in bytes by sampling the top levels of its object graph."""
-    level = [item]
-    total = 1
-    for _ in range(3):
-        total += sum(sys.getsizeof(part, 0) for part in level)
-        containers = [part for part in level if isinstance(part, tuple | list | dict)]
-        level = gc.get_referents(*containers)[:32]
-    return total
-
-
-def iterate_results(results: Any) -> Iterator[Any]:
-    """Return an iterator over a function's results. Raises TypeError for a single item."""
-    # The checks below take longer than a short generator does.
-    if type(results) is GeneratorType:
-        return results
-    if _is_frame(results):
-        from map_reduce.readers.frames import DataFrameRows
-
-        return iter(DataFrameRows.of(results))
-    is_table = hasattr(type(results), "columns") or hasattr(results, "columns")
-    # These are iterable, but iterating over them would silently give the wrong items.
-    if isinstance(results, str | bytes | bytearray | Mapping) or is_table:
-        hint = "a list of items; for a single one, [item]"
-        if is_table:
-            parts = "columns"
-            hint = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
-        elif isinstance(results, Mapping):
-            parts = "keys"
-            hint = f"pyarrow.table(result) if it is a dict of columns. Otherwise return {hint}"
-        else:
-            parts = "characters"
-        raise TypeError(
-            f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
-            f"its {parts} would become the items. Return {hint}"
-        )
-    try:
-        return iter(results)
-    except TypeError:
-        # An error from the object's own ``__iter__`` method is more informative than ours.
-        if hasattr(results, "__iter__"):
-            raise
-    raise make_single_result_error(results)
-
-
-def make_single_result_error(result: Any, hint: str = "") -> TypeError:
-    """Return the error for a function that returned a single value instead of a list."""
-    return TypeError(
-        f"the function returned {shown(result)} instead of a list of items; for a single item "
-        f"return [item], for none []{hint}"
-    )
 
 
 def prepend_fixed_batch_step(

@@ -13,7 +13,7 @@ from inspect import getattr_static
 from types import FunctionType, MethodType
 from typing import Any
 
-from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations import result_reader
 from map_reduce.execution.pipeline import plan
 from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
@@ -29,7 +29,7 @@ def check_batch_results(
     def checked_call(batch: Any) -> Any:
         results = call(batch)
         if type(results) is int:
-            raise fusion.make_single_result_error(results, _RETRY_HINT)
+            raise result_reader.make_single_result_error(results, _RETRY_HINT)
         if results is not None or not returns_only_none(operation.function):
             return results
         if not _is_only_counted(operation.function, stages):

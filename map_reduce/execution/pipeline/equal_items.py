@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.execution.calls.function import FailedItem
-from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations import fusion, result_reader
 from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed, without_place
@@ -88,7 +88,7 @@ def pickle_call_result(
     if method == "map_batches":
         return [b"" if type(one) is FailedItem else dumps(one) for one in result]
     if method == "flat_map":
-        return dumps([*fusion.iterate_results(result)])
+        return dumps([*result_reader.iterate_results(result)])
     return dumps(bool(result) if method == "filter" else result)
 
 

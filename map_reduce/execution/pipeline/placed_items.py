@@ -10,7 +10,7 @@ from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 from map_reduce.counters import counter, counting
-from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations import result_reader
 from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.pipeline import plan
@@ -122,7 +122,7 @@ def adapt_to_seed_paths(operation: plan.PlacedOperation, function: ItemFunction)
 def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
     results = _call(function, seeder, placed)
     place = placed.place
-    items = fusion.iterate_results(results)
+    items = result_reader.iterate_results(results)
     is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
     if seeder is not None and not is_short_list:
         items = _iter_seeded_results(items, function, seeder, place)
@@ -142,7 +142,7 @@ def _iter_seeded_results(
     count = 0
     suspended = SuspendedCall()
     while True:
-        some, _ = fusion.read_immutable(results, RESULTS_PER_SEED - count % RESULTS_PER_SEED)
+        some, _ = result_reader.read_immutable(results, RESULTS_PER_SEED - count % RESULTS_PER_SEED)
         if not some:
             return
         with suspended:

@@ -13,7 +13,8 @@ from traceback import clear_frames
 from typing import Any
 
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.operations.fusion import ITEMS_AT_FIRST, ItemChain, choose_length
+from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.operations.fusion import ItemChain
 from map_reduce.execution.operations.record_steps import ItemSkipper, estimate_sibling_items
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.step_failures import StepFailure

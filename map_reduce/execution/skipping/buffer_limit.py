@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from map_reduce.execution.operations.fusion import estimate_bytes
+from map_reduce.execution.operations.chunk_size import estimate_bytes
 from map_reduce.execution.shuffle.memory import choose_memory_probe
 
 HELD_ITEMS_MAX = 1 << 16

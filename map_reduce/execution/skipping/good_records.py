@@ -26,7 +26,7 @@ from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
-from map_reduce.execution.operations.fusion import ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.operations.lazy_rows import keep_lazy
 from map_reduce.execution.operations.record_steps import (
     ItemSkipper,

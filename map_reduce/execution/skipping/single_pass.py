@@ -27,7 +27,11 @@ from map_reduce.counters import TaskFunction
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import ItemsAlreadyEmitted, RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
-from map_reduce.execution.operations.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.operations.chunk_size import (
+    ITEMS_AT_A_TIME,
+    ITEMS_AT_FIRST,
+    choose_length,
+)
 from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.checkpoints import (

@@ -6,7 +6,7 @@ import weakref
 import pytest
 
 from map_reduce.counters import Origin, origin, providing_origins
-from map_reduce.execution.operations import fusion
+from map_reduce.execution.operations import chunk_size, fusion
 from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -52,7 +52,7 @@ def test_large_items_from_generator_do_not_accumulate_in_memory(where):
     chain = fusion.expand(frames, LABEL, fusion.AS_PAIRS)
     if where == "after a batch":
         chain = fusion.prepend_fixed_batch_step(list, 1, LABEL, chain)
-    assert max(len(alive) for _ in chain.one(Placed("", 0))) <= 2 * fusion.ITEMS_AT_FIRST
+    assert max(len(alive) for _ in chain.one(Placed("", 0))) <= 2 * chunk_size.ITEMS_AT_FIRST
 
 
 def test_origin_is_unavailable_in_batch_step():
