@@ -192,7 +192,8 @@ class LazyRows:
 
 @pytest.fixture
 def lazy(monkeypatch):
-    monkeypatch.setattr(lazy_rows, "compiled", SimpleNamespace(RowIterator=LazyRows))
+    for module in (lazy_rows, fusion):
+        monkeypatch.setattr(module, "LAZY_ROW_TYPES", (LazyRows, lazy_rows._WatchedRows))
     return LazyRows
 
 

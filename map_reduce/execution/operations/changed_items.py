@@ -26,6 +26,7 @@ from itertools import chain, groupby, islice
 from types import GeneratorType
 from typing import Any, NamedTuple
 
+from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.util.user_warnings import warn
 
@@ -106,15 +107,19 @@ class _Sample:
         for _ in range(LEVELS_MAX):
             values: list[Any] = []
             for part in level[:PARTS_MAX]:
+                if type(part) in SCALARS:
+                    continue
                 if isinstance(part, tuple):
                     values += part[:PARTS_MAX]
-                elif type(part) is _GROUP or has_mutable_values([part]):
+                elif type(part) in (dict, list, _GROUP) or has_mutable_values([part]):
                     content = _take_snapshot(part)
                     _, earlier = self._seen.setdefault(id(part), (part, content))
-                    if earlier.differs_from(content):
+                    if earlier is not content and earlier.differs_from(content):
                         return part
                     # The objects behind an attribute can be private caches, which change freely.
                     values += () if content.can_grow else content.values
+            if not values:
+                break
             level = values
         return None
 
@@ -174,6 +179,9 @@ def _list_containers(item: Any) -> list[Any]:
     containers: list[Any] = []
     level = [item]
     for _ in range(LEVELS_MAX):
+        level = [part for part in level if type(part) not in SCALARS]
+        if not level:
+            break
         containers += (part for part in level if type(part) in (dict, list, set))
         parents = (
             part for part in level if type(part) in (dict, list, tuple) or is_dataclass(type(part))

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.operations.current_step import with_step_label
-from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
+from map_reduce.execution.operations.lazy_rows import LAZY_ROW_TYPES, RowNarrower, skip_by_key
 from map_reduce.execution.operations.record_steps import Batcher, ItemGate, ItemStream, StepCount
 from map_reduce.execution.operations.result_reader import (
     InterruptedCall,
@@ -173,15 +173,8 @@ def _select(
     count: StepCount,
     items: Any,
 ) -> Iterator[Any]:
-    lookup = rest.lookup
-    # Decoding only the filter's columns is faster only if few rows are needed in full. A row is
-    # needed if it passes both this filter and any following join.
-    needed = count.items_out
-    if lookup is not None:
-        needed = min(needed, rest.counts[rest.join_at].items_out)
-    get_row = items.kept_row if narrower.narrow(items, needed) else None
-    if get_row is not None and lookup is not None and not lookup.count_unchecked():
-        lookup.skip_rows(items)
+    # Keep the setup short, because it can run once for each call of an earlier ``flat_map``.
+    get_row = _narrow_rows(items, narrower, count, rest) if type(items) in LAZY_ROW_TYPES else None
     passed = 0
     skipped = 0
     try:
@@ -205,8 +198,30 @@ def _select(
         count.items_out += passed
         # Count the skipped rows for the steps before the join too. Those steps never received the
         # rows, but would have passed them on.
-        for bypassed in rest.counts[: rest.join_at]:
-            bypassed.items_out += skipped
+        if skipped:
+            for bypassed in rest.counts[: rest.join_at]:
+                bypassed.items_out += skipped
+
+
+def _narrow_rows(
+    rows: Any, narrower: RowNarrower, count: StepCount, rest: ItemChain
+) -> Callable[[], Any] | None:
+    """Restrict lazy rows to a filter's columns, if that is faster.
+
+    Returns a function that decodes the current row in full, or None if the rows are unchanged.
+    """
+    lookup = rest.lookup
+    # Decoding only the filter's columns is faster only if few rows are needed in full. A row is
+    # needed if it passes both this filter and any following join.
+    needed = count.items_out
+    if lookup is not None:
+        needed = min(needed, rest.counts[rest.join_at].items_out)
+    if not narrower.narrow(rows, needed):
+        return None
+    if lookup is not None and not lookup.count_unchecked():
+        lookup.skip_rows(rows)
+    get_row: Callable[[], Any] = rows.kept_row
+    return get_row
 
 
 def expand(

@@ -26,6 +26,9 @@ class _WatchedRows:
         return getattr(self._rows, name)
 
 
+LAZY_ROW_TYPES = () if compiled is None else (compiled.RowIterator, _WatchedRows)
+
+
 def keep_lazy(items: Iterator[Any], watcher: Iterator[Any]) -> Iterable[Any]:
     """Return an iterable that yields from ``watcher``, which is an iterator over ``items``.
 
@@ -35,7 +38,7 @@ def keep_lazy(items: Iterator[Any], watcher: Iterator[Any]) -> Iterable[Any]:
 
 
 def _is_lazy(items: Any) -> bool:
-    return compiled is not None and type(items) in (compiled.RowIterator, _WatchedRows)
+    return type(items) in LAZY_ROW_TYPES
 
 
 def skip_by_key(

@@ -260,7 +260,7 @@ class ResultReader:
         self._chunks += 1
         if self._chunks <= self._next_sample:
             return [*islice(stream, length)]
-        self._next_sample = self._chunks + min(self._chunks // 2, CHUNKS_BETWEEN_SAMPLES_MAX)
+        self._next_sample = self._chunks + min(self._chunks, CHUNKS_BETWEEN_SAMPLES_MAX)
         return read_and_watch(stream, length, self._count.label.text)
 
 
