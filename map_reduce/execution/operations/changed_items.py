@@ -11,6 +11,9 @@ But the item's content is lost in three cases:
 A step that does not hold its items, such as ``map``, has the opposite problem. It is not affected
 by these changes, but it misses anything that the generator adds later.
 
+A later step can change a shared object too, such as a cache that it adds to each item. This is not
+reported, because the step would do the same without a generator.
+
 Only a sample of the items is inspected, because that takes longer than most steps.
 """
 
@@ -22,6 +25,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import is_dataclass
+from functools import partial
 from itertools import chain, groupby, islice
 from types import GeneratorType
 from typing import Any, NamedTuple
@@ -95,39 +99,64 @@ def _take_snapshot(part: Any) -> _Content:
     return _Content([*islice(public, VALUES_MAX)], can_grow=True)
 
 
-class _Sample:
-    """The snapshots of the mutable objects in a few consecutive items."""
+class GeneratorHook:
+    """Lets a sample observe the moment between a generator's ``yield`` and the later steps.
+
+    Attributes:
+        on_yield: the reader of the generator calls this function at that moment, if it is set.
+    """
 
     def __init__(self) -> None:
+        self.on_yield: Callable[[], object] | None = None
+
+
+class _Sample:
+    """The snapshots of the mutable objects in a few consecutive items.
+
+    Args:
+        has_steps: whether the items have passed through later steps, which can also change them.
+    """
+
+    def __init__(self, has_steps: bool) -> None:
+        self._has_steps = has_steps
         self._seen: dict[int, tuple[Any, _Content]] = {}
+        # The snapshots from just before the generator was resumed.
+        self._latest: dict[int, tuple[Any, _Content]] = {}
+        self._changed_by_generator: set[int] = set()
+        self._changed_by_steps: dict[int, Any] = {}
 
     def add(self, item: Any) -> Any:
-        """Inspect an item that was just yielded. Return an object that was overwritten, or None."""
-        level = [item]
-        for _ in range(LEVELS_MAX):
-            values: list[Any] = []
-            for part in level[:PARTS_MAX]:
-                if type(part) in SCALARS:
-                    continue
-                if isinstance(part, tuple):
-                    values += part[:PARTS_MAX]
-                elif type(part) in (dict, list, _GROUP) or has_mutable_values([part]):
-                    content = _take_snapshot(part)
-                    _, earlier = self._seen.setdefault(id(part), (part, content))
-                    if earlier is not content and earlier.differs_from(content):
-                        return part
-                    # The objects behind an attribute can be private caches, which change freely.
-                    values += () if content.can_grow else content.values
-            if not values:
-                break
-            level = values
+        """Inspect the next item. Return an object that the generator has overwritten, or None."""
+        self._latest = {}
+        for part, content in _iter_snapshots(item):
+            self._latest[id(part)] = (part, content)
+            _, earlier = self._seen.setdefault(id(part), (part, content))
+            if earlier is content or not earlier.differs_from(content):
+                continue
+            if not self._has_steps or id(part) in self._changed_by_generator:
+                return part
+            self._changed_by_steps[id(part)] = part
+        # Keep watching these objects, because a generator can alternate between several buffers.
+        for key, part in self._changed_by_steps.items():
+            if key not in self._latest:
+                self._latest[key] = (part, _take_snapshot(part))
         return None
+
+    def record_generator_changes(self) -> None:
+        """Record the objects that the generator has changed since the last item was added."""
+        for key, (part, content) in self._latest.items():
+            if content.differs_from(_take_snapshot(part)):
+                self._changed_by_generator.add(key)
+        # The steps run next. If they drop the item, these snapshots are out of date.
+        self._latest = {}
 
     def find_emptied(self) -> Any:
         """Return an object that has lost all of its content since it was yielded, or None."""
-        for part, earlier in self._seen.values():
+        for key, (part, earlier) in self._seen.items():
             if type(part) is _GROUP:
                 return part
+            if key in self._changed_by_steps:
+                continue
             if (earlier.values or earlier.summary) and not earlier.can_grow:
                 content = _take_snapshot(part)
                 if not (content.values or content.summary):
@@ -135,15 +164,46 @@ class _Sample:
         return None
 
 
-def read_and_watch(items: Iterator[Any], count: int, step: str) -> list[Any]:
-    """Return the next ``count`` items, and warn if reading them destroys the first ones."""
-    sample = _Sample()
+def _iter_snapshots(item: Any) -> Iterator[tuple[Any, _Content]]:
+    """Yield each mutable object on an item's first levels, with its snapshot."""
+    level = [item]
+    for _ in range(LEVELS_MAX):
+        values: list[Any] = []
+        for part in level[:PARTS_MAX]:
+            if type(part) in SCALARS:
+                continue
+            if isinstance(part, tuple):
+                values += part[:PARTS_MAX]
+            elif type(part) in (dict, list, _GROUP) or has_mutable_values([part]):
+                content = _take_snapshot(part)
+                yield part, content
+                # The objects behind an attribute can be private caches, which change freely.
+                values += () if content.can_grow else content.values
+        if not values:
+            return
+        level = values
+
+
+def read_and_watch(
+    items: Iterator[Any], count: int, step: str, hook: GeneratorHook | None = None
+) -> list[Any]:
+    """Return the next ``count`` items, and warn if their generator destroys the first ones.
+
+    Args:
+        hook: the generator's hook, if the items have passed through later steps.
+    """
+    sample = _Sample(has_steps=hook is not None)
+    hook = hook or GeneratorHook()
     some = []
     changed = None
-    for item in islice(items, min(count, ITEMS_PER_SAMPLE)):
-        some.append(item)
-        if changed is None:
-            changed = _inspect(sample.add, item)
+    hook.on_yield = partial(_inspect, sample.record_generator_changes)
+    try:
+        for item in islice(items, min(count, ITEMS_PER_SAMPLE)):
+            some.append(item)
+            if changed is None:
+                changed = _inspect(sample.add, item)
+    finally:
+        hook.on_yield = None
     some += islice(items, count - len(some))
     if changed is None:
         changed = _inspect(sample.find_emptied)

@@ -21,6 +21,7 @@ from map_reduce.errors import shown, with_article
 from map_reduce.execution.operations.changed_items import (
     CHUNKS_BETWEEN_SAMPLES_MAX,
     ITEMS_PER_SAMPLE,
+    GeneratorHook,
     read_and_watch,
     watch_completion,
 )
@@ -121,6 +122,7 @@ class ResultReader:
         # The number of results that the task still needs. Later steps must not run for any others.
         self._needed = None if limit is None else limit.pairs
         self._limit = limit
+        self._hook = GeneratorHook()
         self._calls_to_watch = ITEMS_PER_SAMPLE
         self._chunks = 0
         self._next_sample = 0 if self._is_held else sys.maxsize
@@ -182,7 +184,7 @@ class ResultReader:
         These steps finish each of the function's results before the next one is produced.
         """
         assert self._steps is not None
-        generator = self._pull(self._count, results, item)
+        generator = self._pull(self._count, self._hook, results, item)
         pulled: Iterator[Any] = generator
         if self._limit is not None and self._limit.is_direct:
             if self._limit.skips:
@@ -261,7 +263,8 @@ class ResultReader:
         if self._chunks <= self._next_sample:
             return [*islice(stream, length)]
         self._next_sample = self._chunks + min(self._chunks, CHUNKS_BETWEEN_SAMPLES_MAX)
-        return read_and_watch(stream, length, self._count.label.text)
+        hook = None if self._steps is None else self._hook
+        return read_and_watch(stream, length, self._count.label.text, hook)
 
 
 class _ReadAhead:
@@ -290,12 +293,16 @@ class _ReadAhead:
                 return
 
 
-def _pull(count: StepCount, results: Any, item: Any) -> Generator[Any, None, None]:
+def _pull(
+    count: StepCount, hook: GeneratorHook, results: Any, item: Any
+) -> Generator[Any, None, None]:
     """Yield a function's results one at a time, and count them."""
     before = count.latest
     try:
         for result in results if type(results) is GeneratorType else iterate_results(results):
             count.latest += 1
+            if hook.on_yield is not None:
+                hook.on_yield()
             yield result
     except GeneratorExit:
         raise

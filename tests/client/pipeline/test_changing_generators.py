@@ -137,6 +137,68 @@ def test_shared_object_that_does_not_change_causes_no_warning(read):
     assert len(read(SIZES).flat_map(share).collect()) == sum(SIZES)
 
 
+@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("count", [2, 100])
+def test_object_that_a_later_step_owns_and_changes_causes_no_warning(read, count, options):
+    totals = [[], []]
+
+    def add_group(row):
+        row["group"] = totals[row["n"] // 2 % 2]
+        row["group"].append(row["n"])
+        return row
+
+    rows = read([count], options=OPTIONS[options]).flat_map(keep_rows).map(add_group)
+    assert len(rows.collect()) == count
+    assert len(rows.take(2)) == 2
+    assert len(rows.filter(lambda row: row["n"] % 2).collect()) == count // 2
+
+
+def test_object_of_a_later_step_does_not_hide_a_reused_row(read):
+    seen = []
+
+    def add_history(row):
+        seen.append(row["n"])
+        return seen, row
+
+    with pytest.warns(MapReduceWarning, match="an object of type dict"):
+        read([2]).flat_map(reuse_row).map(add_history).collect()
+
+
+def test_later_step_that_changes_a_repeated_row_causes_no_warning(read):
+    def increment(row):
+        row["n"] += 1
+        return row
+
+    rows = read([3]).flat_map(lambda count: itertools.repeat({"n": 0}, count)).map(increment)
+    assert rows.collect() == [{"n": 3}] * 3
+
+
+def alternate_rows(count):
+    rows = [{}, {}]
+    for number in range(count):
+        rows[number % 2]["n"] = number
+        yield rows[number % 2]
+
+
+@pytest.mark.parametrize("generate", [reuse_row, alternate_rows])
+def test_reused_row_that_a_later_step_also_changes_causes_warning(read, generate):
+    def add_square(row):
+        row["square"] = row["n"] ** 2
+        return row
+
+    with pytest.warns(MapReduceWarning, match="Yield a copy"):
+        read([5]).flat_map(generate).map(add_square).collect()
+
+
+@pytest.mark.parametrize("change", [dict.clear, lambda row: row.update(n=[])])
+def test_later_step_that_changes_each_new_row_causes_no_warning(read, change):
+    def apply(row):
+        change(row)
+        return row
+
+    assert len(read(SIZES).flat_map(keep_rows).map(apply).collect()) == sum(SIZES)
+
+
 def test_later_step_does_not_change_the_random_numbers_of_a_generator(read):
     def draw(count):
         return ([random.random()] for _ in range(count))
