@@ -345,7 +345,7 @@ def _expand_lazily(
     items: Iterator[Any],
 ) -> Iterator[Iterable[Any]]:
     """Finish the interrupted call, expand the other items, and yield the later steps' results."""
-    yield from reader.read_through_steps(*interrupted)
+    yield reader.read_through_steps(*interrupted)
     del interrupted
     for item in items:
         count.has_moved = True
@@ -357,7 +357,7 @@ def _expand_lazily(
             raise StepFailure(label, item, error) from error
         count.latest = 0
         count.generator_s = 0.0
-        yield from reader.read_through_steps(results, item)
+        yield reader.read_through_steps(results, item)
 
 
 class Lookup(NamedTuple):

@@ -178,35 +178,50 @@ class ResultReader:
         self._needed -= 1
         return result
 
-    def read_through_steps(self, results: Any, item: Any) -> Iterable[Iterable[Any]]:
+    def read_through_steps(self, results: Any, item: Any) -> Iterable[Any]:
         """Return the later steps' results for one item.
 
         These steps finish each of the function's results before the next one is produced.
         """
-        assert self._steps is not None
-        generator = self._pull(self._count, self._hook, results, item)
-        pulled: Iterator[Any] = generator
-        if self._limit is not None and self._limit.is_direct:
-            if self._limit.skips:
-                self._needed = self._limit.pairs
-            ahead = _ReadAhead(pulled, results, self._count)
-            return self._read_rest([], self._steps(ahead), results, ahead)
+        # Call through local variables, because Python 3.11 does not optimize calls of attributes.
+        steps = self._steps
+        pull = self._pull
+        assert steps is not None
+        generator = pull(self._count, self._hook, results, item)
         # Watching keeps references to items, which would delay the end of a task with a limit.
-        if self._calls_to_watch and self._limit is None:
+        if self._limit is not None:
+            return self._read_with_limit(generator, results, self._limit)
+        if self._calls_to_watch:
             self._calls_to_watch -= 1
-            pulled = chain(watch_completion(generator, self._count.label.text), generator)
-        stream = self._steps(pulled)
+            stream = steps(chain(watch_completion(generator, self._count.label.text), generator))
+        else:
+            stream = steps(generator)
         if not self._is_held:
-            return (stream,)
-        if self._needed is not None:
-            return self._read_rest([], stream, results)
+            return stream
         # This repeats the usual case of ``_take``, because most generators are short.
         if self._chunks < self._next_sample:
             self._chunks += 1
             held = [*islice(stream, ITEMS_AT_FIRST)]
         else:
             held = self._take(stream, ITEMS_AT_FIRST)
-        return (held,) if len(held) < ITEMS_AT_FIRST else self._read_rest(held, stream, results)
+        if len(held) < ITEMS_AT_FIRST:
+            return held
+        return chain.from_iterable(self._read_rest(held, stream, results))
+
+    def _read_with_limit(
+        self, generator: Iterator[Any], results: Any, limit: PairLimit
+    ) -> Iterable[Any]:
+        """Return the later steps' results for one item, but run no step for unneeded results."""
+        assert self._steps is not None
+        if limit.is_direct:
+            if limit.skips:
+                self._needed = limit.pairs
+            ahead = _ReadAhead(generator, results, self._count)
+            return chain.from_iterable(self._read_rest([], self._steps(ahead), results, ahead))
+        stream = self._steps(generator)
+        if not self._is_held:
+            return stream
+        return chain.from_iterable(self._read_rest([], stream, results))
 
     def _read_rest(
         self, held: list[Any], stream: Iterator[Any], source: Any, ahead: _ReadAhead | None = None
