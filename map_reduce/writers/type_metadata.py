@@ -26,13 +26,19 @@ from map_reduce.writers.arrow_arrays import (
     exact_cast,
     prefer_decimals,
 )
-from map_reduce.writers.arrow_types import is_list, to_portable_type
+from map_reduce.writers.arrow_types import is_list
 from map_reduce.writers.column_types import (
     is_convertible,
     to_utc_type,
     type_for_null_column,
 )
 from map_reduce.writers.empty_dicts import insert_placeholders, remove_placeholders
+from map_reduce.writers.portable_zones import (
+    change_zones,
+    has_recorded_offsets,
+    to_portable_field,
+    with_recorded_offsets,
+)
 
 ORIGINAL_TYPE_KEY = b"map_reduce.own_type"
 """The field metadata key under which a column's original type is stored.
@@ -69,11 +75,35 @@ def restored_type(field: Any) -> Any:
 
 def to_stored_field(field: Any) -> Any:
     """Return a field that Parquet can store (see ``empty_dicts.py``), and Polars can read."""
-    kind = to_portable_type(insert_placeholders(field.type))
+    stored = to_portable_field(field.with_type(insert_placeholders(field.type)))
     own = _read_original_type(field)
-    if kind == field.type:
+    if stored.type == field.type:
+        return stored
+    # Releases up to 0.9.0 can restore a replaced offset only from the original type.
+    return with_original_type(stored, field.type if own is None else own)
+
+
+def restore_schema_offsets(schema: Any) -> Any:
+    """Return a saved file's schema with its original UTC offsets (``portable_zones.py``)."""
+    if not any(map(has_recorded_offsets, schema)):
+        return schema
+    return pa.schema(map(_restore_field_offsets, schema), schema.metadata)
+
+
+def restore_offsets(batch: Any) -> Any:
+    """Return a saved record batch with its original UTC offsets."""
+    schema = restore_schema_offsets(batch.schema)
+    columns = [*map(change_zones, batch.columns, schema.types)]
+    return pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def _restore_field_offsets(field: Any) -> Any:
+    if not has_recorded_offsets(field):
         return field
-    return with_original_type(field.with_type(kind), field.type if own is None else own)
+    restored = with_recorded_offsets(field)
+    own = _read_original_type(restored)
+    # This removes the original type if it was recorded only because of the offsets.
+    return restored if own is None else with_original_type(restored, own)
 
 
 def restore_batch(batch: Any) -> Any:

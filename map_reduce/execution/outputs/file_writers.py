@@ -209,6 +209,7 @@ class ParquetWriter(ResultWriter):
         # Imported lazily, because few jobs write Parquet.
         from map_reduce.writers.key_growth import JOB_KEY_GROWTH
         from map_reduce.writers.parquet import write_parquet, write_parquet_with_metadata
+        from map_reduce.writers.portable_zones import warn_if_shown_in_utc
 
         path = self._path.with_name(f".{self._path.name}.parquet.unfinished")
         pickles = super().finish()
@@ -228,6 +229,8 @@ class ParquetWriter(ResultWriter):
             raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
         self.bytes = path.stat().st_size
         replace_file(path, self._path)
+        if self.records:
+            warn_if_shown_in_utc(schema, "other programs read its saved times in UTC")
         columns = _columns_to_report(name_columns(self._union.columns, self._rule))
         part = OutputPart(
             self.records, b"", None, "parquet", columns=columns, is_as_job=self._rule.has_keys

@@ -13,6 +13,7 @@ This module is imported only if a pipeline uses frames.
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
@@ -29,14 +30,18 @@ from map_reduce.readers.tables.arrow_values import simplify
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.arrow_rows import ArrowRows
 from map_reduce.writers.arrow_table import TableTypes
-from map_reduce.writers.arrow_types import with_portable_zones
 from map_reduce.writers.items import items_to_table
 from map_reduce.writers.pandas_frames import to_pandas
+from map_reduce.writers.portable_zones import warn_if_shown_in_utc, with_portable_zones
 
 
 def _to_polars(table: Any) -> Any:
     import polars
 
+    # With this setting, Polars accepts any offset.
+    if os.environ.get("POLARS_IGNORE_TIMEZONE_PARSE_ERROR") == "1":
+        return polars.from_arrow(table)
+    warn_if_shown_in_utc(table.schema, "the Polars frames of map_batches have its times in UTC")
     return polars.from_arrow(with_portable_zones(table))
 
 

@@ -126,11 +126,20 @@ class TableFile:
     metadata: Mapping[bytes, bytes] | None = None
     _index: tuple[str, range] | None = None
     _first_bytes = 0
+    _has_offsets = False
 
     def __init__(self, file_size: int, sizes: list[int]) -> None:
         sizes = [max(1, size) for size in sizes]
         total = sum(sizes) or 1
         self.places = [file_size * before // total for before in accumulate(sizes, initial=0)]
+
+    def _set_schema(self, stored: Any) -> None:
+        """Set :attr:`schema`, restoring any UTC offsets that ``save`` replaced."""
+        # Imported lazily, because the module needs pyarrow.
+        from map_reduce.writers.type_metadata import restore_schema_offsets
+
+        self.schema = restore_schema_offsets(stored)
+        self._has_offsets = self.schema is not stored
 
     def row_count(self, group: int) -> int:
         raise NotImplementedError
@@ -227,7 +236,11 @@ class TableFile:
         Columns that ``save`` wrote are restored to their original value types.
         """
         # Imported lazily, because the module needs pyarrow.
-        from map_reduce.writers.type_metadata import has_original_type, restore_batch
+        from map_reduce.writers.type_metadata import (
+            has_original_type,
+            restore_batch,
+            restore_offsets,
+        )
 
         has_type_metadata = any(map(has_original_type, self.schema))
         for group, group_start, group_end in self._list_groups(start, end):
@@ -242,6 +255,7 @@ class TableFile:
                 wanted = batch.slice(skipped, max(0, to_row - row - skipped))
                 row += batch.num_rows
                 if wanted.num_rows:
+                    wanted = restore_offsets(wanted) if self._has_offsets else wanted
                     wanted = restore_batch(wanted) if has_type_metadata else wanted
                     yield wanted, group_start + (group_end - group_start) * min(row, to_row) // rows
                 if row >= to_row:
@@ -280,7 +294,8 @@ class _ParquetTable(TableFile):
 
             can_overflow = overflowing_columns(self._file, self._coarse)
             self._int96 = [name for name in can_overflow if not columns or name in columns]
-        self.schema = schema = self._file.schema_arrow
+        schema = self._file.schema_arrow
+        self._set_schema(schema)
         self.metadata = schema.metadata
         self.add_range_index(schema, columns)
 
@@ -360,7 +375,7 @@ class _ArrowTable(TableFile):
     def __init__(self, source: _PyarrowSource, file_size: int, columns: tuple[str, ...]) -> None:
         pa = import_pyarrow()
         whole = pa.ipc.open_file(source)
-        self.schema = whole.schema
+        self._set_schema(whole.schema)
         self.names = whole.schema.names
         self._order = [name for name in columns if name in self.names] if columns else None
         wanted = sorted(self.names.index(name) for name in self._order or ())
