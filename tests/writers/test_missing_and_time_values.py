@@ -14,9 +14,9 @@ from map_reduce.cli.tables import Layout, format_table
 from map_reduce.errors import OutputError
 from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 from map_reduce.writers.arrow_table import build_table, cells_to_array
-from map_reduce.writers.portable_zones import to_portable_type
 from map_reduce.writers.csv_results import csv_item_encoder, csv_result_encoder
 from map_reduce.writers.items import items_to_table
+from map_reduce.writers.portable_zones import to_portable_type
 from map_reduce.writers.values import json_encoder
 
 SECOND = np.datetime64(1, "s")
