@@ -80,6 +80,7 @@ JSON_FORMS = {
 
 
 @pytest.mark.parametrize("group", JSON_FORMS)
+@pytest.mark.filterwarnings("ignore:a NumPy record is converted")
 def test_value_has_exact_json_form(group):
     for value, text in JSON_FORMS[group]:
         assert json_encoder()(value) == text
