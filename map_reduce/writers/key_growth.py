@@ -1,8 +1,9 @@
-"""Rejects a table whose rows keep bringing new dict keys, as they do if ids are used as keys.
+"""Warns if a table's rows keep bringing new dict keys, as they do if ids are used as keys.
 
 Each key becomes a column or a struct field, which has a cell in every row. So time and memory grow
 with the square of the number of such rows. The limit counts rows instead of keys, so that it does
-not affect a wide table whose rows have the same keys.
+not affect a wide table whose rows have the same keys. Exceeding it is not an error, because the
+table is still correct, and whether it fits in memory depends on the machine.
 """
 
 from __future__ import annotations
@@ -11,12 +12,11 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
-from map_reduce.errors import OutputError
-from map_reduce.util.job_local import JobLocal
 from map_reduce.util.native import kinds_of
+from map_reduce.util.user_warnings import warn
 
 ROWS_WITH_NEW_KEYS_MAX = 15_000
-"""Maximum number of rows that bring a new key. At this limit, a table has 225 million cells."""
+"""Number of rows that can bring a new key without a warning. Such a table has 225 million cells."""
 
 _DEPTH_MAX = 8
 """Maximum depth to which cells are searched, because a cell can contain itself."""
@@ -27,10 +27,11 @@ _KeyPath = tuple[str, ...]
 
 
 class KeyGrowth:
-    """Counts the rows of a table that bring new keys. Raises OutputError above the limit."""
+    """Counts the rows of a table that bring new keys, and warns once above the limit."""
 
     def __init__(self) -> None:
         self._rows = 0
+        self._has_warned = False
         self._keys: set[_KeyPath] = set()
         self._first_rows = 0
         self._last_schema: Any = None
@@ -59,25 +60,20 @@ class KeyGrowth:
 
     def _count(self, rows: int, key: Any) -> None:
         self._rows += rows
-        if self._rows > ROWS_WITH_NEW_KEYS_MAX:
-            raise OutputError(
+        if self._rows > ROWS_WITH_NEW_KEYS_MAX and not self._has_warned:
+            self._has_warned = True
+            warn(
                 f"more than {ROWS_WITH_NEW_KEYS_MAX:,} rows each bring a new dict key, such as "
-                f"{key!r}. A table has a cell for every key in every row, so it would be too "
-                'large. Turn such keys into values with map(), as in [{"key": key, "value": '
-                'value} for key, value in cells.items()], or save the items as "jsonl"'
+                f"{key!r}. A table has a cell for every key in every row, so it is slow to build "
+                'and can exhaust the memory. Turn such keys into values with map(), as in [{"key": '
+                'key, "value": value} for key, value in cells.items()], or save the items as '
+                '"jsonl"',
+                subject="rows with new dict keys",
             )
 
 
-JOB_KEY_GROWTH = JobLocal(KeyGrowth)
-"""Counts the files that this process has written for a job.
-
-Slow tasks are divided, so each can stay below the limit. Without this count, the script would
-reject the files only after all of them had been written.
-"""
-
-
 def check_key_growth(cells: Sequence[Any]) -> None:
-    """Raise OutputError if too many of a column's dicts, at any depth, bring a new key."""
+    """Warn if too many of a column's dicts, at any depth, bring a new key."""
     if len(cells) <= ROWS_WITH_NEW_KEYS_MAX:
         return
     if not isinstance(next((cell for cell in cells if cell is not None), None), _CONTAINERS):

@@ -16,7 +16,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.errors import MapReduceError, OutputError, ReduceError
+from map_reduce.errors import MapReduceError, ReduceError
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.outputs.result_writer import (
     INLINE_BYTES_MAX,
@@ -28,10 +28,8 @@ from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load_lists
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
-from map_reduce.pickling import PROCESS
 from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.system.files import delete_file, replace_file, write_file
-from map_reduce.util.job_local import is_in_script
 from map_reduce.util.schema import UNKNOWN, Schema, SchemaWithMetadata
 from map_reduce.writers.columns import (
     EMPTY_COLUMN,
@@ -192,14 +190,6 @@ class ParquetWriter(ResultWriter):
             keys, values = [], [add_to_union(self._union, rows) for rows in filter(None, values)]
         return super()._encode(keys, values)
 
-    def _explain_unpicklable(
-        self, keys: list[Any], values: list[Any], error: Exception
-    ) -> UserCodeFailure:
-        # Too many columns are not a failure of the user's function.
-        if isinstance(error, OutputError):
-            raise error
-        return super()._explain_unpicklable(keys, values, error)
-
     def finish(self) -> OutputPart:
         """Write the Parquet file, and return its part. See :meth:`ResultWriter.finish`.
 
@@ -207,7 +197,6 @@ class ParquetWriter(ResultWriter):
         reported as a failure of reduce.
         """
         # Imported lazily, because few jobs write Parquet.
-        from map_reduce.writers.key_growth import JOB_KEY_GROWTH
         from map_reduce.writers.parquet import write_parquet, write_parquet_with_metadata
         from map_reduce.writers.portable_zones import warn_if_shown_in_utc
 
@@ -220,9 +209,6 @@ class ParquetWriter(ResultWriter):
                 schema = write_parquet_with_metadata(path, tables, self._metadata, kept)
             else:
                 schema = write_parquet(path, tables, self._metadata)
-            # Outside an attempt, this process can save the files of many jobs.
-            if PROCESS.is_worker or is_in_script():
-                JOB_KEY_GROWTH.get().add_table(schema, self.records)
         except MapReduceError as error:
             if not self._rule.has_keys:
                 raise

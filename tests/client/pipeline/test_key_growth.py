@@ -1,4 +1,4 @@
-"""A table whose rows keep bringing new dict keys is built, or is rejected with a remedy."""
+"""A table whose rows keep bringing new dict keys is built, and causes a warning with a remedy."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from functools import reduce
 import pytest
 
 from map_reduce import Parquet
-from map_reduce.errors import OutputError
+from map_reduce.errors import MapReduceWarning
 from map_reduce.writers import key_growth
 
 pa = pytest.importorskip("pyarrow")
+
+pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
 ROWS = {
     "top": lambda n: {"id": n, f"k{n}": n},
@@ -25,23 +27,25 @@ def low_limit(monkeypatch):
 
 
 @pytest.mark.parametrize("shape", ROWS)
-def test_too_many_rows_with_new_keys_are_rejected(server, tmp_path, shape):
+def test_too_many_rows_with_new_keys_cause_a_warning(server, tmp_path, shape):
     rows = server.read(range(40)).map(ROWS[shape])
-    for action in (rows.to_arrow, lambda: rows.save(tmp_path / "out", "parquet")):
-        with pytest.raises(OutputError, match="more than 20 rows each bring a new dict key"):
-            action()
+    with pytest.warns(MapReduceWarning, match="more than 20 rows each bring a new dict key"):
+        assert len(rows.to_arrow()) == 40
+    with pytest.warns(MapReduceWarning, match="more than 20 rows each bring a new dict key"):
+        rows.save(tmp_path / "out", "parquet")
+    assert server.read(Parquet(tmp_path / "out")).count() == 40
 
 
 def test_new_keys_are_counted_across_files(server, tmp_path):
     rows = server.read(range(24)).map(ROWS["nested"])
-    with pytest.raises(OutputError, match=r"new dict key, such as 'cells\.k"):
+    with pytest.warns(MapReduceWarning, match=r"new dict key, such as 'cells\.k"):
         rows.save(tmp_path / "out", "parquet", rows_per_file=6)
 
 
-def test_new_keys_are_counted_across_the_tasks_of_a_process(server, tmp_path):
+def test_new_keys_are_counted_across_tasks(server, tmp_path):
     parts = [server.read(range(start, start + 8)) for start in range(0, 40, 8)]
     rows = reduce(lambda one, other: one.concat(other), parts).map(ROWS["top"])
-    with pytest.raises(OutputError, match=r"(?s)new dict key.*map task"):
+    with pytest.warns(MapReduceWarning, match="new dict key"):
         rows.save(tmp_path / "out", "parquet")
 
 
