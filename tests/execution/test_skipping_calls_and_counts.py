@@ -152,7 +152,7 @@ def test_failed_batch_is_searched_and_its_items_are_counted_once(tmp_path):
 def test_search_of_a_group_omits_its_successful_batches(tmp_path):
     letters = Letters(tmp_path, 2)
     assert text_of(letters.run(["123", "X", "456", "7"])) == "1234567"
-    assert letters.batches == ["12", "3X", "3", "X", "45", "6", "7"]
+    assert letters.batches == ["12", "3X", "3", "X", "X", "45", "6", "7"]
 
 
 def test_job_wide_error_in_a_batch_is_not_searched(tmp_path):

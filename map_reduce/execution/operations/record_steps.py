@@ -130,7 +130,7 @@ class Batcher(NamedTuple):
 
 
 class ItemGate:
-    """Omits some of a record's items before the first ``map_batches``, during a search.
+    """Omits a record's first items before the first ``map_batches``, during a search.
 
     Attributes:
         later_counts: the item counts of the steps after the gate.
@@ -138,27 +138,21 @@ class ItemGate:
 
     def __init__(self) -> None:
         self.later_counts: tuple[StepCount, ...] = ()
-        self._omitted = range(0)
-        self._index = 0
+        self._left_to_omit = 0
 
     @contextmanager
-    def omitting(self, indexes: range) -> Iterator[None]:
-        """Omit the items with these indexes, counted from the start of the ``with`` block."""
-        self._omitted = indexes
-        self._index = 0
+    def omitting(self, length: int) -> Iterator[None]:
+        """Omit the first ``length`` items of the ``with`` block."""
+        self._left_to_omit = length
         try:
             yield
         finally:
-            self._omitted = range(0)
-
-    def has_reached_omitted(self) -> bool:
-        """Return whether all items before the omitted ones have passed and finished."""
-        return self._index > self._omitted.start
+            self._left_to_omit = 0
 
     def admits(self, _: Any) -> bool:
         """Return whether the next item passes."""
-        self._index += 1
-        return self._index - 1 not in self._omitted
+        self._left_to_omit -= 1
+        return self._left_to_omit < 0
 
 
 class MapSections(NamedTuple):

@@ -11,7 +11,8 @@ the records before R are known to be good. R is mapped again without its finishe
 stored results are kept or discarded with it.
 
 The batch that ends at ``first`` mixes R with earlier records, and its results cannot be traced to
-them. If it has results, it must therefore run again too.
+them. They are stored with R's results. If R is bad, the earlier records' items of that batch must
+therefore run again.
 """
 
 from __future__ import annotations
@@ -20,8 +21,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from map_reduce.execution.inputs.cursor import SplitCursor
-from map_reduce.execution.operations.record_steps import ItemGate, MapSections
+from map_reduce.execution.operations.record_steps import MapSections
 
 
 class Checkpoint(NamedTuple):
@@ -49,14 +49,11 @@ class Checkpoint(NamedTuple):
 
 
 class FinishedItems(NamedTuple):
-    """The indexes of a record's items whose batches have succeeded, and these batches' output."""
+    """The number of a record's first items whose batches have succeeded, and their output."""
 
-    indexes: range
+    length: int
     results: list[Any]
     counters: Counter[str]
-
-
-_NOTHING = FinishedItems(range(0), [], Counter())
 
 
 class Checkpoints:
@@ -71,32 +68,26 @@ class Checkpoints:
             self.first = checkpoint
         self.last = checkpoint._replace(head_counters=self.first.head_counters)
 
-    def plan_search(self, results: list[Any]) -> tuple[Checkpoint, dict[int, FinishedItems]]:
-        """Return the checkpoint up to which the output is final, and the finished items by record.
+    @property
+    def _is_mixed(self) -> bool:
+        """Whether the batches that end at ``first`` hold items of earlier records."""
+        return self.first.items_in - self.previous.items_in > self.first.items
 
-        The search starts at that checkpoint's record.
-        """
-        first = self.first
-        last = self.last
-        if last is self.start:
-            return last, {}
-        finished = {}
-        indexes = range(last.items)
-        if first.items_in == first.items:
-            # All batches so far belong to one record.
-            final = since = self.start
-        elif first.results == self.previous.results:
-            final = since = first
-        else:
-            final = self.previous
-            since = first
-            indexes = range(first.items, last.items)
-            if final is not self.start:
-                finished[final.record] = FinishedItems(range(final.items), [], Counter())
-        counters = subtract(last.batch_counters, since.batch_counters)
-        own_results = results[since.results : last.results]
-        finished[last.record] = FinishedItems(indexes, own_results, counters)
-        return final, finished
+    @property
+    def has_shared_results(self) -> bool:
+        """Whether some results can belong to either the last record or earlier records."""
+        return self._is_mixed and self.first.results > self.previous.results
+
+    @property
+    def final(self) -> Checkpoint:
+        """The checkpoint up to which the batches' output stays, even if the last record is bad."""
+        return self.first if self._is_mixed and not self.has_shared_results else self.previous
+
+    def get_finished_items(self, results: list[Any]) -> FinishedItems:
+        """Return the last record's finished items, with the output that depends on that record."""
+        counters = subtract(self.last.batch_counters, self.final.batch_counters)
+        own_results = results[self.final.results : self.last.results]
+        return FinishedItems(self.last.items, own_results, counters)
 
 
 def subtract(counters: dict[str, int], earlier: dict[str, int]) -> Counter[str]:
@@ -105,54 +96,26 @@ def subtract(counters: dict[str, int], earlier: dict[str, int]) -> Counter[str]:
     return Counter({name: counters[name] - earlier.get(name, 0) for name in changed})
 
 
-class ResumingHead:
-    """Wraps the head of unbatched steps, and omits the items whose batches have succeeded.
-
-    Attributes:
-        completed: the numbers of the records that were mapped without an error.
-    """
-
-    def __init__(
-        self,
-        steps: MapSections,
-        cursor: SplitCursor,
-        finished: dict[int, FinishedItems],
-        counters: dict[str, int],
-    ) -> None:
-        self.completed: set[int] = set()
-        self._steps = steps
-        self._cursor = cursor
-        self._finished = finished
-        self._counters = counters
-
-    def __call__(self, inputs: Iterable[Any]) -> Iterator[Any]:
-        steps = self._steps
-        assert steps.gate is not None
-        for given in inputs:
-            number = self._cursor.number
-            finished = self._finished.get(number, _NOTHING)
-            # A skip boundary delays results, so stored ones cannot be inserted among them in order.
-            if finished.indexes.start and steps.skipper is not None:
-                finished = _NOTHING
-            for name, amount in finished.counters.items():
-                self._counters[name] = self._counters.get(name, 0) + amount
-            # The first pass has already counted the items that the record sends to the batches.
-            counts = [count for count in steps.counts if count not in steps.gate.later_counts]
-            counted = [(count, count.items_out) for count in counts]
-            try:
-                with steps.gate.omitting(finished.indexes):
-                    yield from _insert(finished.results, steps.head([given]), steps.gate)
-            finally:
-                for count, items_out in counted:
-                    count.items_out = items_out
-            self.completed.add(number)
+def add_counters(counters: dict[str, int], amounts: dict[str, int]) -> None:
+    """Add amounts to the user's counters."""
+    for name, amount in amounts.items():
+        counters[name] = counters.get(name, 0) + amount
 
 
-def _insert(stored: list[Any], results: Iterable[Any], gate: ItemGate) -> Iterator[Any]:
-    """Yield a record's results, with the stored ones at the position of the omitted items."""
-    for result in results:
-        if stored and gate.has_reached_omitted():
-            yield from stored
-            stored = []
-        yield result
-    yield from stored
+def resume_record(
+    steps: MapSections, finished: FinishedItems, counters: dict[str, int], inputs: Iterable[Any]
+) -> Iterator[Any]:
+    """Map one record with unbatched steps, and use the stored output of its finished items."""
+    assert steps.gate is not None
+    for given in inputs:
+        add_counters(counters, finished.counters)
+        yield from finished.results
+        # The first pass has already counted the items that the record sends to the batches.
+        counts = [count for count in steps.counts if count not in steps.gate.later_counts]
+        counted = [(count, count.items_out) for count in counts]
+        try:
+            with steps.gate.omitting(finished.length):
+                yield from steps.head([given])
+        finally:
+            for count, items_out in counted:
+                count.items_out = items_out

@@ -62,6 +62,8 @@ class SkipContext(NamedTuple):
         limit: the maximum number of pairs that the task needs, or None if it needs all of them.
         note: traces each record and batch for crash reports. None if tracing is off, or if the head
             does its own tracing.
+        deliver: runs a report when its turn has come. A search can defer it further.
+        failed_records: receives the numbers of the records that a search skips as a whole.
     """
 
     bad_records: BadRecordFilter
@@ -71,6 +73,8 @@ class SkipContext(NamedTuple):
     is_narrow: bool
     limit: int | None
     note: TraceRecord | None
+    deliver: Callable[[SkipReport], None] = lambda report: report()
+    failed_records: set[int] | None = None
 
 
 class ItemsPosition(NamedTuple):
@@ -403,6 +407,8 @@ class GoodRecords:
             "map", record, failure, cursor.number
         )
         bad_records.expect(failure)
+        if self._context.failed_records is not None and not failure.is_separated:
+            self._context.failed_records.add(number)
         self._report(
             partial(bad_records.failed, "map", record, failure, given, is_confirmed, cursor.number)
         )

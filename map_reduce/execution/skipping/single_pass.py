@@ -5,7 +5,8 @@ an error in or after a batched step does not identify a record. So the results o
 are buffered until no batcher holds an item. The records since the last such moment form a *group*,
 which is usually one batch. If a batched step raises, the results and counts since the group's last
 checkpoint are discarded (``checkpoints.py``). The records from there on are then reread and
-searched: batch by batch if there are several, and then one by one.
+searched. A task's first search tries *units* of records, which end with the record that fills a
+batch, and maps only the failed units one item at a time. After that, each group is a single unit.
 
 If a group crashes the process, the node restarts the attempt (``workers/crashes.py``). From that
 group on, the records are mapped one by one, so that the next crash identifies the bad record.
@@ -38,7 +39,8 @@ from map_reduce.execution.skipping.checkpoints import (
     Checkpoint,
     Checkpoints,
     FinishedItems,
-    ResumingHead,
+    add_counters,
+    resume_record,
     subtract,
 )
 from map_reduce.execution.skipping.good_records import (
@@ -80,8 +82,13 @@ class _UnbatchedMapper:
     """Produces the results of the good records, for a map function that has no batched steps."""
 
     def __init__(self, steps: MapSections, context: SkipContext) -> None:
+        self._steps = steps
         self._context = context
         self._good = GoodRecords(steps, context, self._report)
+
+    @cached_property
+    def _rereader(self) -> Rereader:
+        return self._context.new_rereader()
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         """Map the cursor's batch of records, and yield the results known to be good."""
@@ -96,6 +103,29 @@ class _UnbatchedMapper:
         """Yield the results that are still buffered after the last record."""
         yield from ()
 
+    def remap(self, records: range) -> ItemLists:
+        """Reread records, and yield the results of the good ones."""
+        if records:
+            yield from self._map_all(*self._rereader.read(records.start, records.stop))
+
+    def resume(self, records: range, finished: FinishedItems) -> ItemLists:
+        """Remap records without the first record's finished items.
+
+        Without batches, ``records`` must be a single record.
+        """
+        head = partial(resume_record, self._steps, finished, self._context.bad_records.counters)
+        source = _UnbatchedMapper(self._steps._replace(head=head), self._context)
+        yield from source._map_all(*self._rereader.read(records.start, records.stop))
+
+    def _map_all(
+        self, cursor: SplitCursor, batches: Iterator[tuple[Iterator[Any], Iterator[Any]]]
+    ) -> ItemLists:
+        for keys, records in batches:
+            yield from self.map(cursor, keys, records)
+            # Exhaust the keys, or the cursor would assume that mapping has stopped early.
+            deque(keys, maxlen=0)
+        yield from self.finish(cursor)
+
     def _must_stop(self, cursor: SplitCursor) -> bool:
         return False
 
@@ -107,7 +137,7 @@ class _UnbatchedMapper:
         return self._good.take(cursor, inputs, None)
 
     def _report(self, report: SkipReport) -> None:
-        report()
+        self._context.deliver(report)
 
 
 class _BatchedMapper(_UnbatchedMapper):
@@ -120,24 +150,31 @@ class _BatchedMapper(_UnbatchedMapper):
 
     def __init__(self, steps: MapSections, context: SkipContext, ends_groups: bool = False) -> None:
         super().__init__(steps, context)
-        self._steps = steps
         self._bad_records = context.bad_records
         self._ends_groups = ends_groups or context.bad_records.caution > CheckLevel.NONE
         self._reports: list[SkipReport] = []
         # The numbers of the records in the current group.
         self._group: range | None = None
+        # The finished items of the record that is being resumed, until its first item is received.
+        self._resumed: FinishedItems | None = None
+        self._left_to_omit = 0
+        # A search's reports, while they have to wait for the reports of earlier records.
+        self._deferred: list[SkipReport] | None = None
+        self._failed_records = set() if context.failed_records is None else context.failed_records
 
     @cached_property
-    def _create_rereader(self) -> Rereader:
-        return self._context.new_rereader()
-
-    @cached_property
-    def _unbatched_steps(self) -> MapSections:
-        return self._context.begin_unbatched()
+    def _search_context(self) -> SkipContext:
+        return self._context._replace(
+            is_narrow=False, deliver=self._deliver_or_defer, failed_records=self._failed_records
+        )
 
     @cached_property
     def _unbatched_mapper(self) -> _UnbatchedMapper:
-        return _UnbatchedMapper(self._unbatched_steps, self._context._replace(is_narrow=False))
+        return _UnbatchedMapper(self._context.begin_unbatched(), self._search_context)
+
+    @cached_property
+    def _unit_mapper(self) -> _BatchedMapper:
+        return _BatchedMapper(self._steps, self._search_context, ends_groups=True)
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         if self._group is None:
@@ -155,9 +192,26 @@ class _BatchedMapper(_UnbatchedMapper):
         if self._group is not None:
             yield from self._end_group((yield from self._collect(cursor, self._steps.flush)))
 
+    def remap(self, records: range) -> ItemLists:
+        self._start_group(records.start)
+        yield from super().remap(records)
+
+    def resume(self, records: range, finished: FinishedItems) -> ItemLists:
+        self._resumed = finished
+        self._left_to_omit = finished.length
+        yield from self.remap(records)
+        self._resumed = None
+        self._left_to_omit = 0
+
     def _start_group(self, first: int) -> None:
         self._group = range(first, first)
         self._items_in = 0
+        # The number of items from the head, including those that follow a failed batch.
+        self._items_taken = 0
+        # The value of ``_items_taken`` at the start of the current unit.
+        self._unit_start = 0
+        # The first record of the first unit that starts after the last checkpoint.
+        self._next_unit: int | None = None
         self._results: list[Any] = []
         self._limit = BufferLimit(self._context.limit)
         # Whether any of the group's results or reports have already been emitted.
@@ -190,7 +244,13 @@ class _BatchedMapper(_UnbatchedMapper):
         reports = self._reports
         self._reports = []
         for report in reports:
-            report()
+            self._context.deliver(report)
+
+    def _deliver_or_defer(self, report: SkipReport) -> None:
+        if self._deferred is None:
+            self._context.deliver(report)
+        else:
+            self._deferred.append(report)
 
     def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
         """Consume enough records to fill the next batch, and run that batch."""
@@ -198,12 +258,19 @@ class _BatchedMapper(_UnbatchedMapper):
         first = self._steps.batchers[0]
         is_good = True
         assert self._group is not None
-        with closing(self._good.take(cursor, inputs, first.size - len(first.get_held()))) as lists:
+        enough = first.size - len(first.get_held())
+        if not self._ends_groups:
+            # Stop at the end of the unit too, so that a search knows its boundary.
+            enough = min(enough, self._unit_start + first.size - self._items_taken)
+        with closing(self._good.take(cursor, inputs, enough)) as lists:
             for items in lists:
                 is_good = yield from self._run_batches(cursor, items)
                 if not is_good:
                     break
         self._group = range(self._group.start, cursor.number + 1)
+        if self._items_taken >= self._unit_start + first.size:
+            self._unit_start = self._items_taken
+            self._next_unit = self._next_unit or self._group.stop
         if is_good and self._ends_groups and self._items_in >= first.size:
             is_good = yield from self._collect(cursor, steps.flush)
         if not is_good or not self._holds_items():
@@ -220,8 +287,10 @@ class _BatchedMapper(_UnbatchedMapper):
         batcher = self._steps.batchers[0]
         counters = self._bad_records.counters
         position = self._good.position
-        earlier_batch_counters = self._batch_counters
-        end = 0
+        if position.first <= 0:
+            self._head_counters = subtract(position.counters, self._batch_counters)
+        end = self._omit_finished(items)
+        self._items_taken += len(items) - end
         while end < len(items):
             some = items[end : end + batcher.size - len(batcher.get_held())]
             end += len(some)
@@ -234,11 +303,28 @@ class _BatchedMapper(_UnbatchedMapper):
                 added.update(self._batch_counters)
                 self._batch_counters = added
             if position.first + end > 0 and not self._holds_items():
-                head_counters = subtract(position.counters, earlier_batch_counters)
                 self._checkpoints.add(
-                    self._take_checkpoint(cursor.number, position.first + end, head_counters)
+                    self._take_checkpoint(cursor.number, position.first + end, self._head_counters)
                 )
+                self._next_unit = None
         return True
+
+    def _omit_finished(self, items: list[Any]) -> int:
+        """Return how many of the items have finished already, and restore their batches' output."""
+        if items and (finished := self._resumed) is not None:
+            self._resumed = None
+            self._results += finished.results
+            self._batch_counters = finished.counters
+            add_counters(self._bad_records.counters, finished.counters)
+            start = self._checkpoints.start
+            # The first pass has already counted the items that the record sends to the batches.
+            for count, items_out in zip(self._steps.counts, start.items_out, strict=True):
+                count.items_out = items_out
+            checkpoint = self._take_checkpoint(start.record, finished.length, start.head_counters)
+            self._checkpoints.add(checkpoint)
+        omitted = min(self._left_to_omit, len(items))
+        self._left_to_omit -= omitted
+        return omitted
 
     def _collect(
         self, cursor: SplitCursor, run: Callable[[], Iterable[Any]]
@@ -307,66 +393,101 @@ class _BatchedMapper(_UnbatchedMapper):
             yield from self._search(self._group)
         self._start_group(self._group.stop)
 
-    def _roll_back(self, final: Checkpoint) -> None:
-        """Discard the group's results, reports and counters since a checkpoint."""
-        del self._results[final.results :]
-        del self._reports[final.reports :]
-        counters = final.head_counters.copy()
-        counters.update(final.batch_counters)
-        self._bad_records.restore_counters(counters)
+    def _roll_back(self) -> None:
+        """Discard the batched steps' state since the last checkpoint."""
         for batcher in self._steps.batchers:
             batcher.get_held().clear()
-        counted = self._checkpoints.last.items_out
-        for count, items_out in zip(self._steps.counts, counted, strict=True):
-            count.items_out = items_out
+        self._restore_item_counts(self._checkpoints.last.items_out)
+        self._restore_counters(self._checkpoints.first, self._checkpoints.final)
         if self._steps.written is not None:
             self._steps.written.roll_back()
 
+    def _restore_item_counts(self, counted: list[int]) -> None:
+        for count, items_out in zip(self._steps.counts, counted, strict=True):
+            count.items_out = items_out
+
+    def _restore_counters(self, of_head: Checkpoint, of_batches: Checkpoint) -> None:
+        counters = of_head.head_counters.copy()
+        counters.update(of_batches.batch_counters)
+        self._bad_records.restore_counters(counters)
+
+    def _emit_reports_up_to(self, checkpoint: Checkpoint) -> None:
+        del self._reports[checkpoint.reports :]
+        self._flush_reports()
+
     def _search(self, group: range) -> ItemLists:
-        """Remap a failed group in smaller units, and yield the results of its good records."""
+        """Remap a failed group in smaller parts, and yield the results of its good records."""
         # Another worker maps released records from their first item, so their results must go.
         if self._bad_records.released_from <= self._checkpoints.last.record:
             self._checkpoints = Checkpoints(self._checkpoints.start)
-        unfinished = self._items_in - self._checkpoints.last.items_in
-        has_several = not self._ends_groups and unfinished > self._steps.batchers[0].size
+        checkpoints = self._checkpoints
+        has_several = not self._ends_groups and self._items_taken > self._steps.batchers[0].size
+        source = self._unit_mapper if has_several else self._unbatched_mapper
         self._ends_groups = True
-        final, finished = self._checkpoints.plan_search(self._results)
-        self._roll_back(final)
-        self._flush_reports()
-        yield self._results
-        resumed = range(final.record, max(finished, default=final.record - 1) + 1)
-        source = self._unbatched_mapper
-        if has_several:
-            context = self._context._replace(is_narrow=False)
-            source = _BatchedMapper(self._steps, context, ends_groups=True)
+        self._roll_back()
+        if not checkpoints.has_shared_results:
+            self._emit_reports_up_to(checkpoints.first)
+        yield self._results[: checkpoints.final.results]
         with self._bad_records.remapping_earlier_records():
-            if resumed:
-                yield from self._resume(resumed, finished)
-            stop = int(min(group.stop, self._bad_records.released_from))
-            if resumed.stop < stop:
-                yield from _remap(source, *self._create_rereader.read(resumed.stop, stop))
-        if self._steps.written is not None and not self._bad_records.is_looking_back:
-            self._steps.written.end_search()
+            start = group.start
+            if checkpoints.last is not checkpoints.start:
+                yield from self._resume_last_record(source)
+                start = checkpoints.last.record + 1
+            # Keep the boundaries of the units, so that as few items as possible are mapped singly.
+            for end in (self._next_unit or start, group.stop):
+                stop = int(min(end, self._bad_records.released_from))
+                yield from source.remap(range(start, stop))
+                start = end
+        if not self._bad_records.is_looking_back:
+            self._failed_records.clear()
+            if self._steps.written is not None:
+                self._steps.written.end_search()
 
-    def _resume(self, records: range, finished: dict[int, FinishedItems]) -> ItemLists:
-        """Remap records one by one, without the items whose batches have succeeded."""
-        cursor, batches = self._create_rereader.read(records.start, records.stop)
-        head = ResumingHead(self._unbatched_steps, cursor, finished, self._bad_records.counters)
-        steps = self._unbatched_steps._replace(head=head)
-        source = _UnbatchedMapper(steps, self._context._replace(is_narrow=False))
-        yield from _remap(source, cursor, batches)
-        # Only the last record can still be discarded, because the others have final results.
-        if finished.keys() - head.completed - {records[-1]}:
-            raise ItemsAlreadyEmitted(self._failure)
+    def _resume_last_record(self, source: _UnbatchedMapper) -> ItemLists:
+        """Map the unfinished items of the last checkpoint's record, and yield its results."""
+        checkpoints = self._checkpoints
+        number = checkpoints.last.record
+        finished = checkpoints.get_finished_items(self._results)
+        lists = source.resume(range(number, number + 1), finished)
+        if not checkpoints.has_shared_results:
+            yield from lists
+            return
+        # If the record is bad, its report and its defaults must follow the earlier records.
+        reports: list[SkipReport] = []
+        defaults: list[Any] = []
+        self._deferred = reports
+        is_kept = False
+        for results in lists:
+            if number in self._failed_records:
+                defaults += results
+            elif results:
+                is_kept = True
+                yield results
+        self._deferred = None
+        if is_kept:
+            self._emit_reports_up_to(checkpoints.first)
+        else:
+            yield from self._recompute_shared_results()
+        self._reports = reports
+        self._flush_reports()
+        yield defaults
 
-
-def _remap(
-    source: _UnbatchedMapper,
-    cursor: SplitCursor,
-    batches: Iterator[tuple[Iterator[Any], Iterator[Any]]],
-) -> ItemLists:
-    for keys, records in batches:
-        yield from source.map(cursor, keys, records)
-        # Exhaust the keys, or the cursor would assume that mapping has stopped early.
-        deque(keys, maxlen=0)
-    yield from source.finish(cursor)
+    def _recompute_shared_results(self) -> ItemLists:
+        """Remap the items that have shared their batches with the first items of a bad record."""
+        checkpoints = self._checkpoints
+        previous = checkpoints.previous
+        records = range(previous.record, checkpoints.last.record)
+        self._restore_counters(previous, previous)
+        self._emit_reports_up_to(previous)
+        counted = [count.items_out for count in self._steps.counts]
+        if previous is checkpoints.start:
+            yield from self._unit_mapper.remap(records)
+        else:
+            finished = FinishedItems(previous.items, [], Counter())
+            yield from self._unit_mapper.resume(records, finished)
+            # The results of this record's earlier batches can no longer be discarded.
+            is_released = self._bad_records.released_from <= previous.record
+            if is_released or previous.record in self._failed_records:
+                raise ItemsAlreadyEmitted(self._failure)
+        # The first pass has already counted these items.
+        self._restore_item_counts(counted)
