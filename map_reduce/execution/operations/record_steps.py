@@ -21,6 +21,7 @@ from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLab
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
+    from map_reduce.execution.operations.batch_history import BatchHistory
     from map_reduce.execution.operations.written_items import WrittenItems
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
@@ -168,6 +169,7 @@ class MapSections(NamedTuple):
         defaults: replaces the head for a bad record, if the step has ``default=``.
         gate: precedes the first ``map_batches``, if that step is part of the head.
         written: the items that the last of several batched steps has written.
+        history: counts the successful batches, if there is a ``map_batches`` step.
     """
 
     head: ItemStream
@@ -182,6 +184,7 @@ class MapSections(NamedTuple):
     defaults: ItemStream | None = None
     gate: ItemGate | None = None
     written: WrittenItems | None = None
+    history: BatchHistory | None = None
 
     def flush(self) -> Iterator[Any]:
         """Run all incomplete batches, and return an iterator over their results."""

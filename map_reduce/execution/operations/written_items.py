@@ -13,7 +13,9 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce.counters import counter, counting
+from map_reduce.execution.operations.batch_history import warn_of_repeats
 from map_reduce.execution.shuffle.serialization import dumps_without_consuming
+from map_reduce.execution.step_failures import StepLabel
 
 _NO_DIGEST = -1
 """Stands for an item that cannot be pickled. ``hash`` never returns this value."""
@@ -22,11 +24,13 @@ _NO_DIGEST = -1
 class WrittenItems:
     """The digests of the items that a step has processed in batches without results."""
 
-    def __init__(self) -> None:
+    def __init__(self, label: StepLabel) -> None:
+        self._label = label
         self._only_writes = True
         self._recent = array("q")
         self._recent_counters: Counter[str] = Counter()
         self._expected: Counter[int] = Counter()
+        self._has_omitted = False
 
     def call(self, function: Callable[[Any], Any], batch: list[Any]) -> Any:
         """Call the step's function with those items of the batch that it has not written yet."""
@@ -52,8 +56,13 @@ class WrittenItems:
         if digest == _NO_DIGEST or not self._expected[digest]:
             return False
         self._expected[digest] -= 1
+        self._has_omitted = True
         self._recent.append(digest)
         return True
+
+    def can_omit(self, label: StepLabel) -> bool:
+        """Return whether this is the tracked step, and its recent items can be recognized."""
+        return label == self._label and self._only_writes and _NO_DIGEST not in self._recent
 
     def commit(self) -> None:
         """Forget the recently written items, because their records will not be mapped again."""
@@ -68,7 +77,12 @@ class WrittenItems:
 
     def end_search(self) -> None:
         """Stop omitting items, because equal items of later records are new."""
+        # A bad record's items need not be received again. But if no item was recognized, the
+        # earlier steps produce different items each time.
+        if self._expected.total() and not (self._has_omitted and self._only_writes):
+            warn_of_repeats([self._label])
         self._expected.clear()
+        self._has_omitted = False
 
 
 def _add_to_counters(amounts: dict[str, int]) -> None:

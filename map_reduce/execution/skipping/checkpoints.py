@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.execution.operations.record_steps import MapSections
+from map_reduce.execution.step_failures import StepLabel
 
 
 class Checkpoint(NamedTuple):
@@ -36,6 +37,7 @@ class Checkpoint(NamedTuple):
         head_counters: the user's counters before the record, without ``batch_counters``.
         batch_counters: the amounts that the group's batched steps have added to the counters.
         items_out: the item counts of all steps.
+        batches: the number of successful batches of each step.
     """
 
     record: int
@@ -46,6 +48,7 @@ class Checkpoint(NamedTuple):
     head_counters: Counter[str]
     batch_counters: Counter[str]
     items_out: list[int]
+    batches: Counter[StepLabel]
 
 
 class FinishedItems(NamedTuple):

@@ -158,6 +158,8 @@ class GoodRecords:
         self._bad_records = context.bad_records
         self._report = report
         self._length = 1
+        # The history matters here only if the map_batches steps are part of the head.
+        self._history = steps.history if steps.batched is None else None
         # The run that is currently consuming the inputs.
         self._run = _Run(0)
 
@@ -253,7 +255,10 @@ class GoodRecords:
             skipper.skip = partial(self._skip_item, skipper, cursor, run)
             skipper.counters = bad_records.counters
             skipper.limit = self._context.limit
-        stream = head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
+        fed = run.feed(inputs, bad_records.counters)
+        if self._history is not None:
+            fed = self._history.track_records(fed)
+        stream = head(keep_lazy(inputs, fed))
         length = run.wanted + ITEMS_AT_FIRST
         limit = BufferLimit(self._context.limit)
         while True:
@@ -298,6 +303,8 @@ class GoodRecords:
         Return None if the record is handed over to a new worker.
         """
         failure = map_failure(cursor, error)
+        if self._history is not None:
+            self._history.record_failure(error)
         if isinstance(error, StepFailure):
             failure.items_lost = estimate_sibling_items(error, self._steps.counts)
             # Clearing the frames closes the earlier steps' generators, which then update their item
@@ -338,7 +345,10 @@ class GoodRecords:
         failure.items_lost = items_lost
         if self._needs_rerun(cursor, run, failure):
             return False
-        return add_bad_item(skipper, run.bad_items, failure)
+        is_skipped = add_bad_item(skipper, run.bad_items, failure)
+        if is_skipped and self._history is not None:
+            self._history.record_failure(failed)
+        return is_skipped
 
     def _needs_rerun(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
         """Return whether a failed record must be mapped again.
@@ -358,6 +368,8 @@ class GoodRecords:
         self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
     ) -> ItemLists:
         """Map the current record again, rereading it if it is incomplete or mutable."""
+        if self._history is not None:
+            self._history.repeat_record()
         inputs = iter([given])
         run = _Run(1, is_repeat=True)
         if self._context.is_narrow or has_mutable_values([given]):

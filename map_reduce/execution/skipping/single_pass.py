@@ -28,6 +28,7 @@ from map_reduce.counters import TaskFunction
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import ItemsAlreadyEmitted, RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
+from map_reduce.execution.operations.batch_history import BatchHistory, warn_of_repeats
 from map_reduce.execution.operations.chunk_size import (
     ITEMS_AT_A_TIME,
     ITEMS_AT_FIRST,
@@ -64,6 +65,8 @@ def skip_bad_records(steps: MapSections, cursor: SplitCursor, context: SkipConte
 
     Callers should pass records to the result's ``stream``, instead of mapping them one by one.
     """
+    if steps.history is not None:
+        steps.history.start_pass(context.bad_records.caution)
     kind = _UnbatchedMapper if steps.batched is None else _BatchedMapper
     source = kind(steps, context)
     rest = steps.rest or iter
@@ -152,6 +155,7 @@ class _BatchedMapper(_UnbatchedMapper):
         super().__init__(steps, context)
         self._bad_records = context.bad_records
         self._ends_groups = ends_groups or context.bad_records.caution > CheckLevel.NONE
+        self._history = steps.history or BatchHistory()
         self._reports: list[SkipReport] = []
         # The numbers of the records in the current group.
         self._group: range | None = None
@@ -232,6 +236,7 @@ class _BatchedMapper(_UnbatchedMapper):
             head_counters,
             self._batch_counters.copy(),
             [count.items_out for count in self._steps.counts],
+            self._history.snapshot(),
         )
 
     def _report(self, report: SkipReport) -> None:
@@ -350,6 +355,7 @@ class _BatchedMapper(_UnbatchedMapper):
                 results += islice(stream, length)
             except StepFailure as error:
                 failure = self._failure = map_failure(cursor, error)
+                self._history.record_failure(error)
                 # Close the steps' generators now, so that they do not update their counts after the
                 # rollback.
                 clear_frames(error.__traceback__)
@@ -399,8 +405,11 @@ class _BatchedMapper(_UnbatchedMapper):
             batcher.get_held().clear()
         self._restore_item_counts(self._checkpoints.last.items_out)
         self._restore_counters(self._checkpoints.first, self._checkpoints.final)
-        if self._steps.written is not None:
-            self._steps.written.roll_back()
+        repeated = self._history.list_steps_since(self._checkpoints.last.batches)
+        if (written := self._steps.written) is not None:
+            repeated = [label for label in repeated if not written.can_omit(label)]
+            written.roll_back()
+        warn_of_repeats(repeated)
 
     def _restore_item_counts(self, counted: list[int]) -> None:
         for count, items_out in zip(self._steps.counts, counted, strict=True):
@@ -477,6 +486,7 @@ class _BatchedMapper(_UnbatchedMapper):
         checkpoints = self._checkpoints
         previous = checkpoints.previous
         records = range(previous.record, checkpoints.last.record)
+        warn_of_repeats(checkpoints.first.batches - previous.batches)
         self._restore_counters(previous, previous)
         self._emit_reports_up_to(previous)
         counted = [count.items_out for count in self._steps.counts]
