@@ -60,6 +60,11 @@ class WrittenItems:
         self._recent.append(digest)
         return True
 
+    @property
+    def has_written(self) -> bool:
+        """Whether the step returns nothing, and has written items since the last commit."""
+        return self._only_writes and bool(self._recent)
+
     def can_omit(self, label: StepLabel) -> bool:
         """Return whether this is the tracked step, and its recent items can be recognized."""
         return label == self._label and self._only_writes and _NO_DIGEST not in self._recent

@@ -194,7 +194,8 @@ class _BatchedMapper(_UnbatchedMapper):
 
     def finish(self, cursor: SplitCursor) -> ItemLists:
         if self._group is not None:
-            yield from self._end_group((yield from self._collect(cursor, self._steps.flush)))
+            is_good = yield from self._collect(cursor, self._steps.flush)
+            yield from self._end_group(cursor, is_good)
 
     def remap(self, records: range) -> ItemLists:
         self._start_group(records.start)
@@ -212,10 +213,12 @@ class _BatchedMapper(_UnbatchedMapper):
         self._items_in = 0
         # The number of items from the head, including those that follow a failed batch.
         self._items_taken = 0
-        # The value of ``_items_taken`` at the start of the current unit.
-        self._unit_start = 0
-        # The first record of the first unit that starts after the last checkpoint.
-        self._next_unit: int | None = None
+        # The value of ``_items_taken`` at which the current unit is full.
+        self._unit_limit = self._steps.batchers[0].size
+        # For each finished unit, the number of the record that follows it.
+        self._unit_stops: list[int] = []
+        # The state after the first step's last batch, and the number of items in each later step.
+        self._provisional: tuple[Checkpoint, list[int]] | None = None
         self._results: list[Any] = []
         self._limit = BufferLimit(self._context.limit)
         # Whether any of the group's results or reports have already been emitted.
@@ -223,10 +226,13 @@ class _BatchedMapper(_UnbatchedMapper):
         self._batch_counters: Counter[str] = Counter()
         counters = Counter(self._bad_records.counters)
         self._checkpoints = Checkpoints(self._take_checkpoint(first, 0, counters))
+        self._commit_written_items()
 
-    def _take_checkpoint(self, record: int, items: int, head_counters: Counter[str]) -> Checkpoint:
+    def _commit_written_items(self) -> None:
         if self._steps.written is not None:
             self._steps.written.commit()
+
+    def _take_checkpoint(self, record: int, items: int, head_counters: Counter[str]) -> Checkpoint:
         return Checkpoint(
             record,
             items,
@@ -266,20 +272,20 @@ class _BatchedMapper(_UnbatchedMapper):
         enough = first.size - len(first.get_held())
         if not self._ends_groups:
             # Stop at the end of the unit too, so that a search knows its boundary.
-            enough = min(enough, self._unit_start + first.size - self._items_taken)
+            enough = min(enough, self._unit_limit - self._items_taken)
         with closing(self._good.take(cursor, inputs, enough)) as lists:
             for items in lists:
                 is_good = yield from self._run_batches(cursor, items)
                 if not is_good:
                     break
         self._group = range(self._group.start, cursor.number + 1)
-        if self._items_taken >= self._unit_start + first.size:
-            self._unit_start = self._items_taken
-            self._next_unit = self._next_unit or self._group.stop
+        if self._items_taken >= self._unit_limit:
+            self._unit_limit = self._items_taken + first.size
+            self._unit_stops.append(self._group.stop)
         if is_good and self._ends_groups and self._items_in >= first.size:
             is_good = yield from self._collect(cursor, steps.flush)
         if not is_good or not self._holds_items():
-            yield from self._end_group(is_good)
+            yield from self._end_group(cursor, is_good)
 
     def _holds_items(self) -> bool:
         return any(batcher.get_held() for batcher in self._steps.batchers)
@@ -307,12 +313,24 @@ class _BatchedMapper(_UnbatchedMapper):
                 added = subtract(counters, before)
                 added.update(self._batch_counters)
                 self._batch_counters = added
-            if position.first + end > 0 and not self._holds_items():
-                self._checkpoints.add(
-                    self._take_checkpoint(cursor.number, position.first + end, self._head_counters)
-                )
-                self._next_unit = None
+            if not batcher.get_held():
+                self._record_progress(cursor.number, position.first + end)
         return True
+
+    def _record_progress(self, record: int, items: int) -> None:
+        """Take a checkpoint after a batch. It is provisional if later steps still hold items."""
+        self._provisional = None
+        if items <= 0:
+            return
+        checkpoint = self._take_checkpoint(record, items, self._head_counters)
+        if self._holds_items():
+            self._provisional = checkpoint, self._count_later_items()
+        else:
+            self._checkpoints.add(checkpoint)
+            self._commit_written_items()
+
+    def _count_later_items(self) -> list[int]:
+        return [len(batcher.get_held()) for batcher in self._steps.batchers[1:]]
 
     def _omit_finished(self, items: list[Any]) -> int:
         """Return how many of the items have finished already, and restore their batches' output."""
@@ -388,7 +406,7 @@ class _BatchedMapper(_UnbatchedMapper):
         if self._has_escaped:
             raise ItemsAlreadyEmitted(failure)
 
-    def _end_group(self, is_good: bool) -> ItemLists:
+    def _end_group(self, cursor: SplitCursor, is_good: bool) -> ItemLists:
         assert self._group is not None
         if is_good:
             if self._items_in:
@@ -396,8 +414,45 @@ class _BatchedMapper(_UnbatchedMapper):
             self._flush_reports()
             yield self._results
         else:
+            yield from self._flush_later_steps(cursor)
             yield from self._search(self._group)
         self._start_group(self._group.stop)
+
+    def _flush_later_steps(self, cursor: SplitCursor) -> ItemLists:
+        """After a failure of the first step, finish its successful batches in the later steps.
+
+        This makes the provisional checkpoint final. If the flush fails too, it has cost an extra
+        call, so it is tried only in a stage that writes, where a repeat is worse than a call.
+        """
+        written = self._steps.written
+        if self._provisional is None or written is None or not written.has_written:
+            return
+        provisional, held = self._provisional
+        is_unchanged = (
+            self._history.snapshot() == provisional.batches
+            and self._count_later_items() == held
+            and len(self._results) == provisional.results
+        )
+        if not is_unchanged or self._bad_records.released_from < math.inf:
+            return
+        self._steps.batchers[0].get_held().clear()
+        counters = self._bad_records.snapshot_counters()
+        before = [count.items_out for count in self._steps.counts]
+        if not (yield from self._collect(cursor, self._steps.flush)):
+            return
+        if self._has_escaped:
+            raise ItemsAlreadyEmitted(self._failure)
+        batch_counters = subtract(self._bad_records.counters, counters)
+        batch_counters.update(provisional.batch_counters)
+        counts = zip(provisional.items_out, self._steps.counts, before, strict=True)
+        checkpoint = provisional._replace(
+            results=len(self._results),
+            batch_counters=batch_counters,
+            items_out=[earlier + count.items_out - start for earlier, count, start in counts],
+            batches=self._history.snapshot(),
+        )
+        self._checkpoints.add(checkpoint)
+        written.commit()
 
     def _roll_back(self) -> None:
         """Discard the batched steps' state since the last checkpoint."""
@@ -443,7 +498,8 @@ class _BatchedMapper(_UnbatchedMapper):
                 yield from self._resume_last_record(source)
                 start = checkpoints.last.record + 1
             # Keep the boundaries of the units, so that as few items as possible are mapped singly.
-            for end in (self._next_unit or start, group.stop):
+            next_unit = next((stop for stop in self._unit_stops if stop >= start), start)
+            for end in (next_unit, group.stop):
                 stop = int(min(end, self._bad_records.released_from))
                 yield from source.remap(range(start, stop))
                 start = end
