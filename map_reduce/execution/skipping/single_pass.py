@@ -513,29 +513,39 @@ class _BatchedMapper(_UnbatchedMapper):
         checkpoints = self._checkpoints
         number = checkpoints.last.record
         finished = checkpoints.get_finished_items(self._results)
-        lists = source.resume(range(number, number + 1), finished)
+        record = range(number, number + 1)
         if not checkpoints.has_shared_results:
-            yield from lists
+            yield from source.resume(record, finished)
             return
+        # Results of other records must not make this record's buffer overflow. But a skip boundary
+        # has to see the stored results, to decide whether the record keeps its good items.
+        withheld: list[Any] = []
+        if self._unbatched_mapper._steps.skipper is None:
+            withheld = finished.results
+            finished = finished._replace(results=[])
         # If the record is bad, its report and its defaults must follow the earlier records.
         reports: list[SkipReport] = []
         defaults: list[Any] = []
         self._deferred = reports
-        is_kept = False
-        for results in lists:
+        for results in source.resume(record, finished):
             if number in self._failed_records:
                 defaults += results
             elif results:
-                is_kept = True
-                yield results
+                yield withheld + results
+                withheld = []
         self._deferred = None
-        if is_kept:
+        if self._is_kept(number):
+            yield withheld
             self._emit_reports_up_to(checkpoints.first)
         else:
             yield from self._recompute_shared_results()
         self._reports = reports
         self._flush_reports()
         yield defaults
+
+    def _is_kept(self, number: int) -> bool:
+        """Return whether a record that the search has mapped was neither skipped nor released."""
+        return number not in self._failed_records and number < self._bad_records.released_from
 
     def _recompute_shared_results(self) -> ItemLists:
         """Remap the items that have shared their batches with the first items of a bad record."""
@@ -552,8 +562,7 @@ class _BatchedMapper(_UnbatchedMapper):
             finished = FinishedItems(previous.items, [], Counter())
             yield from self._unit_mapper.resume(records, finished)
             # The results of this record's earlier batches can no longer be discarded.
-            is_released = self._bad_records.released_from <= previous.record
-            if is_released or previous.record in self._failed_records:
+            if not self._is_kept(previous.record):
                 raise ItemsAlreadyEmitted(self._failure)
         # The first pass has already counted these items.
         self._restore_item_counts(counted)

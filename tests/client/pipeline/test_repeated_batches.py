@@ -143,7 +143,7 @@ def test_confirming_an_error_warns_if_it_repeats_items(server, tmp_path):
     step = Step(tmp_path / "log", [(1, 2)], returns=False, error=OSError)
     pipeline = read_pages(server, [2, 4, 2]).map_batches(step, size=10)
     assert collect_with_warned_steps(pipeline) == ([], [2])
-    assert step.list_repeats() == [(1, 0), (1, 1)]
+    assert set(step.list_repeats()) == {(1, 0), (1, 1)}
 
 
 @pytest.mark.parametrize("failing", range(3))
