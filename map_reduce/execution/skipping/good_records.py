@@ -419,6 +419,9 @@ class GoodRecords:
             "map", record, failure, cursor.number
         )
         bad_records.expect(failure)
+        is_probed = not is_confirmed and bad_records.doubts.needs_other_process(failure.fault)
+        if is_probed and self._history is not None:
+            self._history.repeat_record()
         if self._context.failed_records is not None and not failure.is_separated:
             self._context.failed_records.add(number)
         self._report(

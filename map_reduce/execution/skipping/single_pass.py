@@ -302,13 +302,16 @@ class _BatchedMapper(_UnbatchedMapper):
             self._head_counters = subtract(position.counters, self._batch_counters)
         end = self._omit_finished(items)
         self._items_taken += len(items) - end
+        continues = False
         while end < len(items):
             some = items[end : end + batcher.size - len(batcher.get_held())]
             end += len(some)
             self._items_in += len(some)
             before = counters.copy()
-            if not (yield from self._collect(cursor, partial(self._steps.batched, some))):
+            run = partial(self._steps.batched, some)
+            if not (yield from self._collect(cursor, run, continues)):
                 return False
+            continues = True
             if counters != before:
                 added = subtract(counters, before)
                 added.update(self._batch_counters)
@@ -350,27 +353,27 @@ class _BatchedMapper(_UnbatchedMapper):
         return omitted
 
     def _collect(
-        self, cursor: SplitCursor, run: Callable[[], Iterable[Any]]
+        self, cursor: SplitCursor, run: Callable[[], Iterable[Any]], continues: bool = False
     ) -> Generator[list[Any], None, bool]:
         """Buffer the results of the batched steps, yielding them early if the buffer overflows.
 
         Returns False if a step has failed.
+
+        Args:
+            continues: whether to continue the last chunk of results. The buffer's limit is checked
+                only between chunks, because a failure after an overflow restarts the task.
         """
         assert self._group is not None
         if (note := self._context.note) is not None:
             note(BATCH_PHASE, self._group.start, "a batch", "")
         results = self._results
         stream = iter(run())
-        length = min(self._steps.batchers[0].size, ITEMS_AT_A_TIME) + ITEMS_AT_FIRST
+        if not continues:
+            size = self._steps.batchers[0].size
+            yield from self._start_chunk(min(size, ITEMS_AT_A_TIME) + ITEMS_AT_FIRST)
         while True:
-            if results and (self._has_escaped or self._limit.is_reached(len(results), results[-1])):
-                self._has_escaped = True
-                yield results[:]
-                results.clear()
-            start_s = time.perf_counter()
-            count = len(results)
             try:
-                results += islice(stream, length)
+                results += islice(stream, self._chunk.stop - len(results))
             except StepFailure as error:
                 failure = self._failure = map_failure(cursor, error)
                 self._history.record_failure(error)
@@ -383,9 +386,20 @@ class _BatchedMapper(_UnbatchedMapper):
                     self._raise_if_final(failure)
                     HEALTH.record_failure(failure.original)
                 return False
-            if len(results) < count + length:
+            if len(results) < self._chunk.stop:
                 return True
-            length = choose_length(results[count:], start_s)
+            length = choose_length(results[self._chunk.start :], self._chunk_start_s)
+            yield from self._start_chunk(length)
+
+    def _start_chunk(self, length: int) -> ItemLists:
+        """Yield the buffered results if they overflow, and make room for the next ``length``."""
+        results = self._results
+        if results and (self._has_escaped or self._limit.is_reached(len(results), results[-1])):
+            self._has_escaped = True
+            yield results[:]
+            results.clear()
+        self._chunk = range(len(results), len(results) + length)
+        self._chunk_start_s = time.perf_counter()
 
     def _hand_over_group(self, failure: UserCodeFailure) -> None:
         """Release the group whose batch has declared the worker broken, or raise its failure."""
