@@ -28,11 +28,9 @@ from map_reduce.execution.operations.lazy_rows import LAZY_ROW_TYPES, RowNarrowe
 from map_reduce.execution.operations.record_steps import Batcher, ItemGate, ItemStream, StepCount
 from map_reduce.execution.operations.result_reader import (
     InterruptedCall,
+    PairLimit,
     ResultReader,
     to_arrow_rows,
-)
-from map_reduce.execution.operations.result_reader import (
-    PairLimit as PairLimit,
 )
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.util.running_task import running_task
