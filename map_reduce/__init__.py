@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     )
     from map_reduce.job import Cache, Job, Options, Skip
     from map_reduce.pickling.skipped_records import SkippedRecord
+    from map_reduce.source import Source
     from map_reduce.workers.per_worker import per_worker
 
 __all__ = [
@@ -64,6 +65,7 @@ __all__ = [
     "ServerInterface",
     "Skip",
     "SkippedRecord",
+    "Source",
     "TextRecords",
     "WholeFiles",
     "__version__",
@@ -87,6 +89,7 @@ _NAMES_BY_MODULE = {
     "pickling.skipped_records": ("SkippedRecord",),
     "client.pipeline.pipeline": ("Pipeline",),
     "client.pipeline.handle": ("PipelineHandle",),
+    "source": ("Source",),
     "workers.per_worker": ("per_worker",),
 }
 """The public names that each module defines. All others come from :mod:`map_reduce.files`."""

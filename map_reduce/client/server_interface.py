@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from map_reduce.files import Files
     from map_reduce.job import MapFunction, Options, ReduceFunction
     from map_reduce.session.cluster import Session
+    from map_reduce.source import Source
 
 DATASET_TTL_S = 86_400.0
 
@@ -347,7 +348,10 @@ class ServerInterface:
     @overload
     def read(
         self,
-        data: Files[Any, InValue] | Sequence[Files[Any, InValue]] | Sequence[Pipeline[InValue]],
+        data: Files[Any, InValue]
+        | Source[InValue]
+        | Sequence[Files[Any, InValue] | Source[InValue]]
+        | Sequence[Pipeline[InValue]],
         *,
         options: Options | None = None,
     ) -> Pipeline[InValue]: ...
@@ -386,7 +390,8 @@ class ServerInterface:
                 ``"logs/*.gz"``, or a list of ``pathlib.Path`` gives lines. A table, such as
                 :class:`map_reduce.Csv`, ``"a.parquet"`` or a data frame, gives rows. A mapping or a
                 job gives (key, value) pairs, and a list of pipelines gives the items of all of
-                them. Any other input accepted by :meth:`startup` works too.
+                them. A :class:`map_reduce.Source` gives the records of your own format. Any other
+                input accepted by :meth:`startup` works too.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
         from map_reduce.client.pipeline import pipeline

@@ -16,6 +16,7 @@ from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.files import Files
 from map_reduce.job import Options, ReduceFunction
+from map_reduce.source import Source
 
 InKey = TypeVar("InKey")
 InValue = TypeVar("InValue")
@@ -64,7 +65,9 @@ Paths: TypeAlias = str | os.PathLike[str] | Sequence[os.PathLike[str]]
 Keyed: TypeAlias = Files[InKey, InValue] | JobHandle[InKey, InValue] | Mapping[InKey, InValue]
 """Inputs whose type parameters determine the types of both arguments of map."""
 
-Untyped: TypeAlias = Dataset | FrameLike | ArrowStream | Sequence[StoredInput | Files]
+Untyped: TypeAlias = (
+    Dataset | FrameLike | ArrowStream | Source[Any] | Sequence[StoredInput | Files | Source[Any]]
+)
 """Inputs whose record types cannot be inferred statically."""
 
 Mixed: TypeAlias = list[StoredInput | Files | Paths | Mapping[Any, Any] | list[Any]]

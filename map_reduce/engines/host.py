@@ -49,7 +49,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput, LocalSource
+from map_reduce.messages.local_files import BAD_RECORDS_FILE, SPOOL_FILE, LocalInput, LocalSource
 from map_reduce.pickling.working_folder import current_folder
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
@@ -118,7 +118,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         result: the output of a reduce task, if it is too large to be included in the outcome.
         site: the site on which the attempt ran.
-        bad_records: the contents of the file of skipped records.
+        files: the contents of the attempt's skipped records and spool, by file name.
         checksums: the checksums of the map output or stage part that is stored in the engine
             (``stored_objects.py``).
         part_bytes: the size of that stage part.
@@ -129,7 +129,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     lines: tuple[WrittenLine, ...]
     result: bytes | None
     site: str = ""
-    bad_records: bytes = b""
+    files: tuple[tuple[str, bytes], ...] = ()
     checksums: tuple[int, ...] = ()
     part_bytes: int = 0
     missing: tuple[str, ...] = ()
@@ -197,7 +197,7 @@ class AttemptHost:
                     local,
                     ended=lambda outcome, produced: future.set_result((outcome, produced)),
                     wrote=lines.extend,
-                    made_entry=partial(_keep_bad_records, files),
+                    made_entry=partial(_keep_side_file, files),
                 )
             )
             # Ray cancels a call with an interrupt, which cannot wake a blocked thread.
@@ -205,7 +205,7 @@ class AttemptHost:
                 wait([future], HOLD_S)
             outcome, produced = future.result()
             output = _consume_output(produced)
-            bad_records = _consume_output(files.get(BAD_RECORDS_FILE))
+            contents = tuple((name, _consume_output(path)) for name, path in files.items())
         except BaseException:  # For example, the attempt was cancelled by stop() or by the engine.
             workers.pool.stop(*msgspec.structs.astuple(hosted.order.attempt))
             raise
@@ -213,7 +213,7 @@ class AttemptHost:
             with self._changed:
                 del self._attempts[future]
                 self._idle_since_s = time.monotonic()
-        reply = HostedOutcome(outcome, tuple(lines), None, site(), bad_records)
+        reply = HostedOutcome(outcome, tuple(lines), None, site(), contents)
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             return replace(reply, checksums=running_checksums(output, outcome.sizes)), output
         if hosted.keeps_part and output and not isinstance(outcome, Failed):
@@ -285,8 +285,8 @@ def _configured_slot_limit() -> int:
     return NodeConfig.from_environment().slots if os.environ.get("MR_SLOTS") else 0
 
 
-def _keep_bad_records(files: dict[str, Path], name: str, path: Path) -> None:
-    if name == BAD_RECORDS_FILE:
+def _keep_side_file(files: dict[str, Path], name: str, path: Path) -> None:
+    if name in (BAD_RECORDS_FILE, SPOOL_FILE):
         files[name] = path
     else:
         path.unlink()

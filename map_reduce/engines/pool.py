@@ -64,7 +64,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.messages.local_files import BAD_RECORDS_FILE
 from map_reduce.messages.splits import BlockText, get_largest_block_name, get_split_chunks
 from map_reduce.util.scratch import remove_abandoned
 from map_reduce.workers.interface import Assignment, entry_path, matches
@@ -532,15 +531,15 @@ class EnginePool:
             self._deliver(task, replace(hosted, outcome=with_part_name(hosted.outcome, name)))
 
     def _deliver(self, task: Assignment, hosted: host.HostedOutcome) -> None:
-        """Pass an attempt's output, skipped records, printed lines and outcome to the node."""
+        """Pass an attempt's output, other files, printed lines and outcome to the node."""
         output = None
         if hosted.result is not None:
             output = task.delivery_path(self._scratch)
             output.write_bytes(hosted.result)
-        if hosted.bad_records:
-            path = entry_path(self._scratch, task.number, BAD_RECORDS_FILE)
-            path.write_bytes(hosted.bad_records)
-            task.made_entry(BAD_RECORDS_FILE, path)
+        for name, data in hosted.files:
+            path = entry_path(self._scratch, task.number, name)
+            path.write_bytes(data)
+            task.made_entry(name, path)
         if hosted.lines:
             task.wrote(hosted.lines)
         self._report(task, hosted.outcome, output)

@@ -46,6 +46,11 @@ class Batch(NamedTuple):
     unit: str = "line"
     """Unit of the record numbers in a file, such as "line". Empty if the file is one record."""
 
+    @property
+    def is_live(self) -> bool:
+        """Whether each record is read only when it is mapped (``sources/live_records.py``)."""
+        return hasattr(self.values, "is_live")
+
 
 ALL_RECORDS = range(sys.maxsize)
 """The numbers of all records within a split, whatever its length."""
@@ -118,7 +123,8 @@ def describe_record(
         if not batch.unit:
             return path
         first = 1 if batch.unit == "line" else 0
-        if type(batch.values) is list and type(batch.values[index]) is UnreadableInput:
+        has_objects = type(batch.values) is list or batch.is_live
+        if has_objects and type(batch.values[index]) is UnreadableInput:
             return f"{path}, from {batch.unit} {first + key} on" if key else path
         if without_reading or is_numbered(split) or _lines_before(split) is None:
             return f"{batch.unit} {first + key} of {describe_line_reference(split, path)}"

@@ -72,6 +72,9 @@ OPEN_JOURNAL_FILE = "open-journal"
 BAD_RECORDS_FILE = "bad-records"
 """Name under which an attempt passes its skipped records to its node, like a cache entry."""
 
+SPOOL_FILE = "spool"
+"""Name under which an attempt passes the records of a ``Source`` that it has not mapped."""
+
 PARTIAL_OUTPUT_FILE, PARTIAL_RESULTS_FILE = "piece", "results"
 """Name prefixes for a partial output's description, and for its results if they are large.
 

@@ -117,6 +117,11 @@ def input_block(job_id: str, number: int, choice: int = 0) -> str:
     return _add_choice_suffix(f"{job_id}/input/{number}", choice)
 
 
+def spool(attempt: AttemptId) -> str:
+    """Return the name of the block with the records that an attempt has read for other tasks."""
+    return f"{attempt.job_id}/input/spool.{attempt_suffix(attempt)}"
+
+
 def loop_data(job_id: str, name: str) -> str:
     """Return the name by which attempts refer to data that a loop has sent to their node."""
     return f"{job_id}/input/{name}"

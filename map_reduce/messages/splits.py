@@ -83,6 +83,7 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
         has_origins: whether the keys are the items' origins.
         pieces: if not empty, the data consists of these byte strings and blocks, which a node
             concatenates into one file.
+        absent: the number of leading items that the data omits. They are included in ``count``.
     """
 
     inline: bytes
@@ -91,6 +92,24 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     first_index: int | None = None
     has_origins: bool = False
     pieces: tuple[bytes | BlockRef, ...] = ()
+    absent: Count = 0
+
+
+class SourcePart(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """A split whose records the user's function reads from one part of a ``Source``.
+
+    Attributes:
+        name: identifies the part in errors and origins.
+        function: the index of the user's function among the job's converters.
+        data: a pickled list that contains the part, or b"" if that is stored in the block ``ref``.
+        size_bytes: the size of the file that the part names, or 0.
+    """
+
+    name: str
+    function: int
+    data: bytes
+    ref: BlockRef | None = None
+    size_bytes: Count = 0
 
 
 STATEFUL = "stateful"
@@ -389,7 +408,16 @@ class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):
     files: tuple[UnreadFile, ...]
 
 
-SingleSplit = InlineItems | BlockItems | FileText | FileTexts | BlockText | PartItems | UnreadFiles
+SingleSplit = (
+    InlineItems
+    | BlockItems
+    | FileText
+    | FileTexts
+    | BlockText
+    | PartItems
+    | UnreadFiles
+    | SourcePart
+)
 
 
 class SplitGroup(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -407,7 +435,7 @@ Split = SingleSplit | SplitGroup
 
 def get_split_block(split: Split) -> BlockRef | None:
     """Return the block that contains a split, or None if the split is inline or in files."""
-    return split.ref if isinstance(split, BlockItems | BlockText | PartItems) else None
+    return split.ref if isinstance(split, BlockItems | BlockText | PartItems | SourcePart) else None
 
 
 def get_split_chunks(split: Split) -> tuple[bytes | BlockRef, ...]:
@@ -457,6 +485,8 @@ def get_split_bytes(split: Split) -> int:
         return sum(file.size for file in split.files)
     if isinstance(split, UnreadFiles):
         return 0
+    if isinstance(split, SourcePart):
+        return split.size_bytes
     if chunks := get_split_chunks(split):
         return sum(
             len(chunk) if isinstance(chunk, bytes) else chunk.content_bytes for chunk in chunks

@@ -723,6 +723,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
         has_succeeded: whether any call of an attempt with call limits has succeeded.
         has_reconnected: whether a call has succeeded for a record that moved from another node.
         error_round: as in ``CallStatus``.
+        spool: the records of ``rest``, if they come from a ``Source``.
     """
 
     name: str
@@ -737,6 +738,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     has_succeeded: bool = False
     has_reconnected: bool = False
     error_round: Count = 0
+    spool: PartItems | None = None
 
 
 def get_partial_output_span(output: MapOutput) -> PartSpan:

@@ -42,7 +42,7 @@ def pickle_functions(
             can contain all environment variables, including secrets.
         chained: whether the input is already in the cluster, as a job's results or as a dataset.
         used: collects the modules that the job uses.
-        converters: the functions from the ``types=`` argument of the job's inputs.
+        converters: the functions of the job's inputs, as in :class:`JobFunctions`.
         separate: collects the out-of-band buffers, which are then omitted from the result.
 
     Raises:
@@ -107,7 +107,7 @@ def _pickle_with_diagnostics(functions: JobFunctions, dumps: Callable[[Any], byt
             explanation = find_unpicklable(function, dumps)
             if explanation is not None:
                 advice = hint_for_function(explanation)
-                what = "a function in types=" if role == "converters" else role
+                what = "a function in types= or Source()" if role == "converters" else role
                 raise FunctionError(
                     f"{what} cannot be sent to workers: {explanation} {advice}"
                 ) from error

@@ -15,12 +15,14 @@ from map_reduce.client.inputs.inference import recognise_inputs
 from map_reduce.client.inputs.inference.table_warnings import warn_of_non_data_rows
 from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.items.snapshots import restore
-from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput, SourceInput
 from map_reduce.counters import Origin
 from map_reduce.execution.batches import record_origin
 from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.operations.result_reader import iterate_results
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockRef, BlockText, Split
+from map_reduce.messages.splits import SourcePart
 from map_reduce.readers.csv.typed_rows import CONVERTERS
 from map_reduce.shipping.items import pickle_items, unpickle
 
@@ -58,6 +60,8 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
                 yield from _read_items(source, keep)
             elif isinstance(source, FileInput):
                 yield from _with_converters(_read_files(source), source.converters)
+            elif isinstance(source, SourceInput):
+                yield from _read_source(source, keep)
             else:
                 yield from _with_converters(_read_ring(source, part.fetch_block), source.converters)
 
@@ -90,6 +94,15 @@ def _read_items(source: ItemInput, keep: bool) -> Iterator[InputRecord]:
     for index, item in enumerate(items):
         key, value = item if source.keyed else (index, item)
         yield InputRecord(key, value, Origin("", index))
+
+
+def _read_source(source: SourceInput, keep: bool) -> Iterator[InputRecord]:
+    [read] = source.converters.values()
+    for split, part in zip(source.splits, source.parts, strict=True):
+        assert isinstance(split, SourcePart)
+        records = ItemInput(iterate_results(read(part)), keyed=False, length=None)
+        for number, record, _ in _read_items(records, keep):
+            yield InputRecord(number, record, Origin(split.name, number))
 
 
 def _read_files(files: FileInput) -> Iterator[InputRecord]:

@@ -6,7 +6,7 @@ The user's functions are fingerprinted as in any job. The rest of a plan is plai
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -50,11 +50,13 @@ def describe_stages(
     pipeline: plan.PipelinePlan,
     unread: Mapping[int, tuple[str, ...]],
     lookup: CacheLookup,
+    custom: Container[int] = (),
 ) -> list[StageCode]:
     """Return the fingerprints of each stage. Raises ConfigError for a missing dependency.
 
     Args:
         unread: for each source number, the columns that are omitted from the source's rows.
+        custom: the numbers of the sources that the user's own functions read.
     """
     fingerprint = Fingerprinter(lookup).take
 
@@ -73,7 +75,7 @@ def describe_stages(
             FeedCode(
                 describe_feed(feed, output),
                 combining,
-                _is_worth_caching(feed, output),
+                _is_worth_caching(feed, output, custom),
                 (*(operation.label.number for operation in feed.operations), output.label.number),
             )
             for feed in stage.feeds
@@ -233,7 +235,7 @@ def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> Combin
     return CombinerSettings()
 
 
-def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:
+def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput, custom: Container[int]) -> bool:
     """Return whether restoring a feed's pairs from the cache can be faster than recomputing them.
 
     An earlier stage's items are read as fast as a cache entry, so a feed that reads them is only
@@ -245,7 +247,8 @@ def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:
         # The results of managed calls are cached individually (``call_keys.py``).
         return False
     if not feed.input.stage:
-        return bool(feed.operations) or isinstance(output, plan.Shuffle | plan.CountItems)
+        has_work = bool(feed.operations) or feed.input.source in custom
+        return has_work or isinstance(output, plan.Shuffle | plan.CountItems)
     combines = isinstance(output, plan.ReduceGroups) and output.combine is not None
     values = (value for operation in feed.operations for value in asdict(operation).values())
     return combines or any(map(callable, values))

@@ -18,6 +18,7 @@ from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.execution.pipeline import plan
 from map_reduce.fingerprints.items import explain_unknown_items
 from map_reduce.messages import BlockItems, FileText, FileTexts, PartItems, Split, UnreadFiles
+from map_reduce.messages.splits import SourcePart
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.user_warnings import warn
 
@@ -36,6 +37,10 @@ _UNLOADABLE_ITEMS = (
 _UNVERSIONED_FILE = (
     "its server reports no strong ETag or hash for a file. Download the file, and read the copy. "
     f"{_CALL_LIMIT_HINT}"
+)
+_UNVERSIONED_PART = (
+    "a part of it has no version, so its records may have changed. If you can determine that, pass "
+    f"version= to Source(). {_CALL_LIMIT_HINT}"
 )
 _UNREADABLE_FILE = f"a file cannot be read. Repair that file, or omit it. {_CALL_LIMIT_HINT}"
 
@@ -79,6 +84,8 @@ def _explain_split(split: Split, content: SplitContent | None) -> str:
         return ""
     if isinstance(split, FileText | FileTexts):
         return _UNVERSIONED_FILE
+    if isinstance(split, SourcePart):
+        return _UNVERSIONED_PART
     is_in_dataset = isinstance(split, BlockItems) and split.lasting
     return _STORED_OBJECTS if is_in_dataset or isinstance(split, PartItems) else _UNLOADABLE_ITEMS
 

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
-from map_reduce.client.inputs.kinds import Converters
+from map_reduce.client.inputs.kinds import Converters, new_converter_id
 from map_reduce.files import Csv
 from map_reduce.messages.splits import STATEFUL, CellRules, ColumnType
 from map_reduce.util.harmless import is_stateless
 
 _TYPES = (int, float, Decimal, bool, date, datetime, str)
-
-_function_numbers = itertools.count(1)
-"""Source of process-wide unique converter ids, so that a job can mix any inputs and datasets."""
 
 
 def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
@@ -31,7 +27,7 @@ def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
         if any(kind is known for known in _TYPES):
             types.append(ColumnType(name, kind.__name__))
         else:
-            converters[number := next(_function_numbers)] = kind
+            converters[number := new_converter_id()] = kind
             form = "" if is_stateless(kind) else STATEFUL
             types.append(ColumnType(name, "function", form, number))
     columns = tuple(name for name in files.columns if name not in dict(files.partitions or ()))

@@ -11,6 +11,7 @@ a list or tuple of Paths               these files
 :class:`map_reduce.Parquet`            Parquet and Arrow files: ``map(row_number, row)``
 :class:`map_reduce.TextRecords`        longer records: ``map(line_number, record)``
 :class:`map_reduce.WholeFiles`         files as records: ``map(path, text)``
+:class:`map_reduce.Source`             your own format: ``map(record_number, record)``
 a data frame or an Arrow stream        ``map(row_number, row)``
 a mapping                              ``map(key, value)``
 a job's handle                         ``map(key, result)`` of its results
@@ -35,7 +36,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.items.chunking import find_length
-from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput
+from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput, SourceInput
 from map_reduce.errors import (
     InputEncodingError,
     InputMissingError,
@@ -45,6 +46,7 @@ from map_reduce.errors import (
 from map_reduce.files import Csv, Files
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method, open_if_stream
+from map_reduce.source import Source
 from map_reduce.util.user_warnings import warn
 
 
@@ -56,7 +58,7 @@ def list_inputs(data: Any) -> Sequence[Any]:
     Anything else is a single input.
     """
     if isinstance(data, list | tuple) and any(
-        issubclass(kind, StoredInput | Files) for kind in set(map(type, data))
+        issubclass(kind, StoredInput | Files | Source) for kind in set(map(type, data))
     ):
         return data
     return (data,)
@@ -101,7 +103,7 @@ def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInpu
 
 def describe_input(
     data: Any, skip_unreadable: bool = False, names: dict[str, str] | None = None
-) -> ItemInput | FileInput:
+) -> ItemInput | FileInput | SourceInput:
     """Return the description of a single input.
 
     This looks up URLs, but does not open files or consume iterators.
@@ -119,6 +121,11 @@ def describe_input(
     names = {} if names is None else names
     if isinstance(data, ItemInput):
         return data
+    if isinstance(data, Source):
+        # Imported lazily, because few jobs need it.
+        from map_reduce.client.inputs.source_parts import describe_source
+
+        return describe_source(data)
     if isinstance(data, Files):
         if not data.paths:
             raise InputTypeError("Files() names no file; pass paths, as in Files('a.txt', 'b.txt')")

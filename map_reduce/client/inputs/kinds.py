@@ -1,10 +1,12 @@
 """The types that describe a job's input before it is divided into splits.
 
-An input consists of items in this process, of files, or of splits that are already in the DHT.
+An input consists of items in this process, of files, of splits that are already in the DHT, or of
+the parts of a ``Source``.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -29,8 +31,11 @@ if TYPE_CHECKING:
 
     from map_reduce.client.inputs.stable.contents import SplitContent
 
-Converters = Mapping[int, Callable[[str], Any]]
-"""The user's functions from ``Csv(types=…)``, keyed by the ids that the file format refers to."""
+Converters = Mapping[int, Callable[[Any], Any]]
+"""The user's functions in ``Csv(types=…)`` and ``Source(…)``, by the ids that splits refer to."""
+
+new_converter_id = itertools.count(1).__next__
+"""Returns an id that is unique in this process, so that a job can mix any inputs and datasets."""
 
 
 class ItemInput(msgspec.Struct, frozen=True):
@@ -122,6 +127,17 @@ class RingInput(msgspec.Struct, frozen=True):
     contents: tuple[SplitContent | None, ...] = ()
     fetch_block: Callable[[BlockRef, Path], Path] | None = None
     converters: Converters = MappingProxyType({})
+
+
+class SourceInput(RingInput, frozen=True):
+    """An input whose splits are the parts of a ``Source``. They are complete, like stored splits.
+
+    Attributes:
+        parts, version: as in ``Source``.
+    """
+
+    parts: tuple[Any, ...] = ()
+    version: Callable[[Any], object] | None = None
 
 
 AnyInput = ItemInput | FileInput | RingInput

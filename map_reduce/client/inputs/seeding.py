@@ -16,7 +16,7 @@ from map_reduce.execution.places import InputPlaces
 from map_reduce.execution.seeding import SeededMap, SeededReduce, Seeder, WatchedFunction
 from map_reduce.job import Job
 from map_reduce.messages import BlockText
-from map_reduce.messages.splits import is_keyed
+from map_reduce.messages.splits import SourcePart, is_keyed
 from map_reduce.shipping.functions import recognise_sum
 from map_reduce.util.user_warnings import warn
 
@@ -83,5 +83,6 @@ def find_folder(source: Any) -> str:
     else:
         splits = source.splits if isinstance(source, RingInput) else ()
         paths = [split.path for split in splits if isinstance(split, BlockText)]
+        paths += (split.name for split in splits if isinstance(split, SourcePart))
     common = os.path.commonprefix(paths)  # noqa: RUF071  the paths can be URLs
     return common[: common.rfind("/") + 1]

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from map_reduce.client.inputs.inference.notices import (
     KINDS_WITH_PARTS,
     describe_detected_settings,
@@ -22,6 +24,7 @@ from map_reduce.client.inputs.kinds import (
     FileInput,
     ItemInput,
     RingInput,
+    SourceInput,
     collect_converters,
 )
 from map_reduce.dht.transport.threads import map_concurrently
@@ -42,6 +45,7 @@ from map_reduce.messages import (
     get_split_bytes,
 )
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.splits import SourcePart
 from map_reduce.session.cluster import Session
 
 if TYPE_CHECKING:
@@ -53,6 +57,9 @@ if TYPE_CHECKING:
 
 SPEC_INLINE_BYTES_MAX = 64 << 10
 """Maximum size of the data that is inlined in a job's specification. Larger data goes in blocks."""
+
+PART_INLINE_BYTES_MAX = 4 << 10
+"""Maximum size of a pickled part of a ``Source`` that is inlined. A job can have many parts."""
 
 STAMPS_PER_MESSAGE_MAX = 500
 """Maximum number of files per ``CheckFiles`` request.
@@ -212,7 +219,7 @@ class InputSplitter:
         return RingInput(splits, tuple(contents))
 
     def _with_converters(self, split: SplitInput, source: AnyInput | SampleInput) -> SplitInput:
-        """Include the user's CSV converter functions in the splits' content descriptions."""
+        """Include the functions of the input in the splits' content descriptions."""
         if not (self._stable and (converters := collect_converters([source]))):
             return split
         from map_reduce.client.inputs.stable.contents import with_converters
@@ -223,7 +230,13 @@ class InputSplitter:
         if isinstance(source, FileInput):
             return self._split_files(source)
         contents: list[SplitContent | None] = []
-        if isinstance(source, RingInput):
+        if isinstance(source, SourceInput):
+            splits = tuple(map(self._store_large_part, source.splits))
+            if self._stable:
+                from map_reduce.client.inputs.stable import part_contents
+
+                contents += part_contents.describe_parts(source)
+        elif isinstance(source, RingInput):
             splits = source.splits
             if self._stable:
                 from map_reduce.client.inputs.stable import stored_contents
@@ -300,7 +313,13 @@ class InputSplitter:
                     b"", self._put(piece.inline), piece.count, piece.first_index, piece.has_origins
                 )
             else:
-                yield piece
+                yield self._store_large_part(piece)
+
+    def _store_large_part(self, split: Split) -> Split:
+        """Move a large part of a ``Source`` to a block. Return any other split unchanged."""
+        if not isinstance(split, SourcePart) or len(split.data) <= PART_INLINE_BYTES_MAX:
+            return split
+        return replace(split, data=b"", ref=self._put(split.data))
 
     def _store_files(self, files: FileInput, *, lasting: bool = False) -> RingInput:
         from map_reduce.client.inputs.files import text_splits

@@ -30,10 +30,11 @@ from map_reduce.client.inputs.inference import (
     with_columns,
     with_types,
 )
-from map_reduce.client.inputs.kinds import AnyInput, collect_converters
+from map_reduce.client.inputs.kinds import AnyInput, SourceInput, collect_converters
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.submission import SubmittedJob, submit_dataset
 from map_reduce.client.reporting.idle_slots import find_job_reason, watch_idle_slots
+from map_reduce.errors import InputTypeError
 from map_reduce.files import Parquet
 from map_reduce.job import Job, Options
 from map_reduce.maps import column_names
@@ -132,6 +133,11 @@ def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> D
     slots, loads = session.capacity()
     with explain_missing_local_files(has_cluster=not session.is_embedded):
         source = with_types(session, describe_input(data))
+    if isinstance(source, SourceInput):
+        raise InputTypeError(
+            f"dataset() stores what the script reads, but workers read {data!r}; write "
+            "server.read(source).persist() instead"
+        )
     submitted, stored = submit_dataset(session, job, source, slots, loads)
     handle = JobHandle(session, submitted, job.name, show_progress=False, keeper=keeper)
     converters = collect_converters([source])

@@ -23,6 +23,7 @@ from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.files import Csv, Files, Parquet
 from map_reduce.messages import PartItems, Split
 from map_reduce.readers.frames import open_if_stream
+from map_reduce.source import Source
 from map_reduce.util.redaction import redact_links
 from map_reduce.util.schema import Schema
 
@@ -72,9 +73,7 @@ class PipelineSource:
         self._rest = stable_items(data) if isinstance(data, Iterator) else None
         self._is_lost = False
 
-    def _find(
-        self, skip_unreadable: bool, names: dict[str, str] | None = None
-    ) -> ItemInput | FileInput:
+    def _find(self, skip_unreadable: bool, names: dict[str, str] | None = None) -> AnyInput:
         with explain_missing_local_files(has_cluster=self._has_cluster):
             return describe_input(self._data, skip_unreadable, names)
 
@@ -85,6 +84,11 @@ class PipelineSource:
             return data.size_bytes
         if isinstance(data, StoredInput | Iterator):
             return math.inf
+        if isinstance(data, Source):
+            from map_reduce.client.inputs.source_parts import measure_source
+
+            size_bytes = measure_source(data)
+            return math.inf if size_bytes is None else size_bytes
         if isinstance(data, Files | str | os.PathLike) or _are_paths(data):
             files = self._find(skip_unreadable=True)
             assert isinstance(files, FileInput)
@@ -211,6 +215,8 @@ def _describe(data: Any) -> str:
         return ", ".join(map(os.fsdecode, paths[:3]))
     if isinstance(data, StoredInput):
         return "a dataset" if data.is_dataset else "the results of a job"
+    if isinstance(data, Source):
+        return repr(data)
     if isinstance(data, ItemInput):
         return "items" if data.length is None else f"{data.length:,} items"
     length = find_length(data)

@@ -35,7 +35,11 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
             error_type, replace_cell_file_names(_describe(failure, cause)), cause
         )
         return error.with_traceback(getattr(cause, "__traceback__", None))
-    return error_type(failure.message)
+    plain = error_type(failure.message)
+    # The read function of a Source is user code, although its errors are reported as bad input.
+    if failure.exception:
+        plain.__cause__ = _unpickle_cause(failure)
+    return plain
 
 
 def check_picklable(function: Callable[..., Any], name: str) -> None:

@@ -26,6 +26,7 @@ from map_reduce.messages.splits import (
     FileTexts,
     InlineItems,
     PartItems,
+    SourcePart,
     Split,
     SplitGroup,
     UnreadFiles,
@@ -35,7 +36,7 @@ from map_reduce.system.files import DELETABLE
 from map_reduce.util.job_local import JobLocal
 from map_reduce.util.native import compiled
 
-_PICKLE_OFFSETS = JobLocal(lambda: lru_cache(maxsize=4)(lambda split: {0: 0}))
+_PICKLE_OFFSETS = JobLocal(lambda: lru_cache(maxsize=4)(lambda split: {split.absent: 0}))
 """Holds a function that returns the known byte offsets of a part's pickles, by first record.
 
 The items are not kept for later tasks, because they can share objects that a task mutates.
@@ -78,6 +79,7 @@ def read_batches(
     if isinstance(split, PartItems):
         return _read_result_parts(split, block, needed, forwards)
     assert not isinstance(split, SplitGroup), "a cached attempt reads its splits one by one"
+    assert not isinstance(split, SourcePart), "only execution/sources can read a part"
     data = split.data if isinstance(split, InlineItems) else require_block(block).read_bytes()
     return _read_items(split, data, keep_bad)
 
@@ -114,9 +116,9 @@ def _read_result_parts(
         else open(require_block(block), "rb", opener=DELETABLE) as file
     ):
         end = file.seek(0, io.SEEK_END)
-        offsets = {0: 0} if needed == ALL_RECORDS else _PICKLE_OFFSETS.get()(split)
+        offsets = {split.absent: 0} if needed == ALL_RECORDS else _PICKLE_OFFSETS.get()(split)
         # The keys are copied, because another thread can be reading the same part.
-        position = max(first for first in [*offsets] if first <= needed.start)
+        position = max(first for first in [*offsets] if first <= max(needed.start, split.absent))
         file.seek(offsets[position])
         if position:
             skipped = range(position)

@@ -37,7 +37,7 @@ from map_reduce.execution.tracking.progress import (
     TraceRecord,
 )
 from map_reduce.execution.tracking.work_stealing import RemainingRecords
-from map_reduce.messages.splits import Split, is_keyed
+from map_reduce.messages.splits import Split, get_split_bytes, is_keyed
 from map_reduce.readers.columns.cells import ScannedRows
 
 _NO_BATCH = Batch([], [], [], 0)
@@ -112,7 +112,11 @@ class SplitCursor:
             )
             yield keys, values
             self._clear_trace()
-            released, self.bytes_in = window.leave()
+            # The length of a part is unknown until its records end (``sources/live_records.py``).
+            if has_ended := getattr(values, "has_ended", False):
+                window.end_early()
+            released, bytes_in = window.leave()
+            self.bytes_in = get_split_bytes(self._split) if has_ended else bytes_in
             self.records += len(batch.values) - released
             if len(batch.values) > released:
                 self._last = batch, len(batch.values) - released - 1

@@ -22,11 +22,12 @@ from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.skipping.good_records import identify_record
 from map_reduce.execution.skipping.map_wrappers import start_steps
+from map_reduce.execution.sources.part_reader import read_for_probe
 from map_reduce.execution.tracking.progress import ProgressTracker, return_none
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.execution.user_code.map_errors import map_failure
-from map_reduce.messages.splits import Split
+from map_reduce.messages.splits import SourcePart, Split
 from map_reduce.messages.work import Probed
 from map_reduce.readers.text.lines import Undecodable
 
@@ -48,7 +49,10 @@ def probe_records(
         InputError: the split cannot be read.
     """
     tracker.window = RecordWindow(min(numbers), max(numbers) + 1)
-    batches = read_batches(split, block, keep_bad=True)
+    if isinstance(split, SourcePart):
+        batches = read_for_probe(split, block, functions, tracker)
+    else:
+        batches = read_batches(split, block, keep_bad=True)
     cursor = SplitCursor(split, batches, tracker, None, functions.step)
     steps = start_steps(functions.map, has_batches=False)
     sizer = BatchSizer(gauge, BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)

@@ -218,6 +218,41 @@ def read_and_watch(
     return some
 
 
+class HeldItemWatch:
+    """Warns if an item of a ``Source`` changes while a step or the result holds it.
+
+    ``sources/reuse.py`` prevents that for most readers. The watch does not read ahead, because the
+    holder needs the origin of each item.
+    """
+
+    def __init__(self) -> None:
+        self._streams = 0
+
+    def __call__(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Return the same items. The first ones are inspected, at growing intervals."""
+        remaining = iter(items)
+        self._streams += 1
+        is_due = self._streams.bit_count() == 1
+        return chain(self._inspect_first(remaining), remaining) if is_due else remaining
+
+    def _inspect_first(self, items: Iterator[Any]) -> Iterator[Any]:
+        sample = _Sample(has_steps=False)
+        changed = None
+        for item in islice(items, ITEMS_PER_SAMPLE):
+            if changed is None:
+                changed = _inspect(sample.add, item)
+            if changed is None:
+                changed = _inspect(sample.find_emptied)
+            yield item
+        if changed is not None:
+            warn(
+                f"an object of type {type(changed).__name__} changes while a later step or the "
+                "result holds it, which then gets its last state. If the Source's read() reuses or "
+                "clears its records, yield copies, or convert them in the first map",
+                subject="changed items of a Source",
+            )
+
+
 def watch_completion(items: Generator[Any, None, None], step: str) -> Iterator[Any]:
     """Yield the first few items, and warn if one is filled after the later steps have read it."""
     lengths: list[tuple[Any, int]] = []

@@ -75,6 +75,14 @@ class ItemChain(NamedTuple):
         """Return the same chain, marked as one whose first operation keeps its items."""
         return self._replace(steps=None, holder=None, drops_items=False)
 
+    def with_watch(self, watch: ItemStream) -> ItemStream:
+        """Return a variant of ``many`` that passes the holder's items through ``watch``."""
+        if self.drops_items:
+            return self.many
+        steps = self.steps or iter
+        holder = self.get_holder()
+        return lambda items: holder(watch(steps(items)))
+
     def one(self, item: Any) -> Iterator[Any]:
         """Return the pairs for a single item."""
         return self.many((item,))

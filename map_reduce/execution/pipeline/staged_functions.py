@@ -31,6 +31,7 @@ class StageTask(NamedTuple):
         side_ends: the names of the blocks that describe the finished stages behind the side inputs.
             The names change if these stages run again.
         has_idle_slots: returns whether other slots could take over part of the task's work.
+        reads_source: whether the records come straight from the function of a ``Source``.
     """
 
     stage: int
@@ -45,6 +46,7 @@ class StageTask(NamedTuple):
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()
     has_idle_slots: Callable[[], bool] = lambda: False
+    reads_source: bool = False
 
 
 class StagedFunctions:

@@ -174,7 +174,7 @@ class GoodRecords:
         values = cursor.batch.values
         inputs = zip(keys, records, strict=False) if self._steps.is_keyed else records
         has_unreadable = isinstance(values, list) and not _UNREADABLE.isdisjoint(kinds_of(values))
-        if has_unreadable or self._bad_records.has_known:
+        if has_unreadable or cursor.batch.is_live or self._bad_records.has_known:
             return filter(partial(self._admit, cursor), inputs)
         return inputs
 

@@ -310,6 +310,11 @@ class BadRecordFilter:
         self.doubts.has_bad_file |= fault is not Fault.RECORD
         return self.doubts.is_bad(("file", path), fault, error)
 
+    def is_bad_part(self, name: str, failure: UserCodeFailure) -> bool:
+        """Return whether the rest of a ``Source``'s part is a bad record after this failure."""
+        self.doubts.has_bad_file |= failure.fault is not Fault.RECORD
+        return self.doubts.is_bad(("file", name), failure.fault, failure)
+
     def snapshot_counters(self) -> dict[str, int]:
         """Return a copy of the user's counters, for :meth:`restore_counters`."""
         return dict(self.counters)

@@ -203,7 +203,7 @@ class RecordWindow:
         # Records before this number are never released.
         self._kept_before: float = 0
         self._first = first
-        self._last = last
+        self._last = self._initial_last = last
         self._slow_record_s = patience_s
         self._size_bytes = size_bytes
         self.paused_until_s = -math.inf
@@ -236,6 +236,11 @@ class RecordWindow:
     def last(self) -> int | None:
         """The window's current exclusive end, or None if it extends to the end of the split."""
         return self._last
+
+    @property
+    def patience_s(self) -> float:
+        """The time per record above which records are slow. Infinite if none may be released."""
+        return self._slow_record_s
 
     def limit_to_partial_output(self, limit_s: float, rest: Rest | None, bytes_before: int) -> None:
         """Limit this window to one partial output, with a time limit of ``limit_s`` seconds.
@@ -567,6 +572,18 @@ class RecordWindow:
                 number, number, kept_bytes, record_s=0.0, read_s=0.0, handover=handover
             )
             return True
+
+    def release_unread(self, rest: Rest) -> None:
+        """Release the records that the reader has diverted from the mapping thread."""
+        with self._lock:
+            self._last = rest.first
+            self.rest = rest
+
+    def take_back_unread(self) -> None:
+        """Undo :meth:`release_unread`, which no other process knows of until the attempt ends."""
+        with self._lock:
+            self._last = self._initial_last
+            self.rest = None
 
     def _estimate_unread(self, read: _BatchPosition) -> float:
         """Estimate the number of records in the window that have not been read yet."""

@@ -197,6 +197,7 @@ def collect_map_commits(ledger: Ledger, tasks: list[MapTask]) -> list[MapWin]:
             last=task.last,
             kept=task.output.kept,
             stored_sizes=task.output.stored_sizes(),
+            spool=task.output.spool,
         )
         for task in tasks
         if task.winner is not None and task.output is not None

@@ -39,7 +39,7 @@ from map_reduce.messages import (
     get_split_path,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.splits import get_largest_block_name
+from map_reduce.messages.splits import SourcePart, get_largest_block_name
 from map_reduce.scheduling.jobs.attempt_counts import AttemptCounts
 from map_reduce.scheduling.jobs.cache_work import StageCache
 from map_reduce.scheduling.jobs.partitioning import (
@@ -173,6 +173,24 @@ class Ledger:
         self.maps_total += 1
         return rest
 
+    def reads_source(self, task: Task) -> bool:
+        """Return whether a task calls the function of a ``Source``. See ``spools.py``."""
+        is_first = isinstance(task, MapTask) and not task.first
+        return is_first and isinstance(self.splits[task.index], SourcePart)
+
+    def rejoin(self, head: MapTask) -> None:
+        """Remove all tasks of a split but the first, which must have lost its output."""
+        for task in [*self.map_tasks(head.index, head.index + 1)][1:]:
+            if task.output is not None:
+                self.lose_output(task)
+            del self._parts[task.place]
+            self._parts_in_shard[self._shard_of(task)] -= 1
+            self.maps_missing -= 1
+            self.maps_total -= 1
+            head.size_bytes += task.size_bytes
+        # The lost output must not be reclaimed, because it covers only the first records.
+        head.lost = head.following = head.last = head.records = None
+
     def task_for_range(self, split: int, first: int, last: int | None) -> MapTask | None:
         """Return the task for exactly this range of a split, dividing a larger task if necessary.
 
@@ -281,6 +299,9 @@ class Ledger:
             )
         assert isinstance(task, MapTask)
         split = self.splits[task.index]
+        head_output = self.maps[task.index].output
+        if head_output is not None and head_output.spool is not None:
+            split = head_output.spool
         input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
         if self.is_single_task:
             return WholeWork(split, patience_s, self.partitions, input_)
@@ -343,6 +364,8 @@ class Ledger:
         """Return whether an outcome has the right type and shape for a task."""
         if isinstance(task, MapTask) and isinstance(outcome, MapOutput):
             if (outcome.kept is not None) != self.stage.is_map_only:
+                return False
+            if self.reads_source(task) and (outcome.rest is None) != (outcome.spool is None):
                 return False
             if len(outcome.stored_sizes) not in (0, self.partitions):
                 return False

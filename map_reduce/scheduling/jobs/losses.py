@@ -88,7 +88,8 @@ class LossTracker:
     def abandon_outputs(self, node: NodeState, tasks: Iterable[MapTask]) -> Iterator[MapTask]:
         """Mark outputs as lost if a reduce task still needs them, and yield the tasks to rerun."""
         for task in tasks:
-            if self._ledger.needs(task):
+            # A task has no output if it was discarded along with its spool.
+            if task.output is not None and self._ledger.needs(task):
                 output = self._ledger.lose_output(task)
                 self._commits.remove_lost_task(task)
                 del node.outputs[task]
@@ -96,6 +97,16 @@ class LossTracker:
                 if self._nodes.get(node.member):
                     task.avoid |= {node.member}
                 yield task
+
+    def discard_spooled_tasks(self, head: MapTask) -> None:
+        """Remove the tasks that read the spool of a lost output. They must have no attempts."""
+        for task in self._ledger.map_tasks(head.index, head.index + 1):
+            if task.output is not None:
+                self._commits.remove_lost_task(task)
+                self._progress.subtract(task.output.counts)
+                if (node := self._nodes.get(task.output.node)) is not None:
+                    node.outputs.pop(task, None)
+        self._ledger.rejoin(head)
 
     def find_recovered_outputs(self) -> list[tuple[MapTask, NodeState]]:
         """Return a (task, node) pair for each lost output that a restarted node has recovered."""

@@ -36,6 +36,8 @@ def restore(
     stage = ledger.stage.number
     ledger.create_map_tasks(spec)
     for win in written.maps:
+        if win.spool is not None:
+            ledger.maps[win.task].records = win.spool.count
         task = ledger.task_for_range(win.task, win.first, win.last)
         if task is None:
             # This entry overlaps another one, which should never happen. Rerunning the task is
@@ -43,7 +45,13 @@ def restore(
             continue
         task.step(TaskStep.STARTED)
         output = MapOutput(
-            win.name, win.sizes, win.counts, win.tally, kept=win.kept, stored_sizes=win.stored_sizes
+            win.name,
+            win.sizes,
+            win.counts,
+            win.tally,
+            kept=win.kept,
+            stored_sizes=win.stored_sizes,
+            spool=win.spool,
         )
         ledger.commit(task, win.attempt(spec.job_id, stage), win.node, output)
     if written.cuts is not None:
@@ -86,7 +94,8 @@ def _find_outputs(ledger: Ledger, nodes: NodeTable, event: TakenOver) -> None:
         node = nodes.get(task.output.node)
         gone = node is None or (node.member, *task.place) in lost
         if gone and ledger.needs(task):
-            ledger.lose_output(task)
+            if ledger.lose_output(task).spool is not None:
+                ledger.rejoin(task)
         elif node is not None:
             node.outputs[task] = None
 
@@ -110,6 +119,10 @@ def adopt(
 def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask | None:
     """Return a running attempt's current task, skipping its committed partial outputs."""
     first = id_.first
+    head = ledger.task_at(id_.phase, id_.task)
+    # See spools.py.
+    if head is not None and ledger.reads_source(head) and (first or end is not None):
+        return None
     task = ledger.task_of(id_)
     while (
         ledger.stage.has_partial_outputs and isinstance(task, MapTask) and task.winner is not None

@@ -40,7 +40,8 @@ The rules:
     ledger entries never overlap. If keys are slow and slots are free, the reduce phase restarts
     with more tasks, provided that none of its tasks has finished. If backups are disabled (rule 8),
     there are several reduce tasks per slot from the outset. If such a job starts small, a long
-    reduce attempt instead releases its unprocessed partitions, which become these tasks.
+    reduce attempt instead releases its unprocessed partitions, which become these tasks. A
+    part of a ``Source`` has its own rules (``spools.py``).
 4.  **Commit.** Only a task's first successful attempt counts. Reports about attempts that are not
     in flight (duplicate, late or abandoned) are ignored. Committed results are written to the job's
     ledger in the ring in batches (``commits.py``), before other nodes can observe anything that
@@ -164,6 +165,7 @@ from map_reduce.scheduling.jobs.progress import ProgressCounter
 from map_reduce.scheduling.jobs.retries import RetryPolicy, count_records_to_keep
 from map_reduce.scheduling.jobs.running import RunningAttempts
 from map_reduce.scheduling.jobs.speculation import BackupPolicy, IdleNodes, choose_new_node
+from map_reduce.scheduling.jobs.spools import queue_spooled_records
 from map_reduce.scheduling.jobs.stages import check_partial_broadcast
 from map_reduce.scheduling.jobs.stall_timeout import StallTimeout
 from map_reduce.scheduling.jobs.states import (
@@ -884,6 +886,9 @@ class JobScheduler:
             self._abandon_lost_attempt(attempt, "a piece of its output is missing", stop=False)
             return
         rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
+        # A part of a Source is divided only when its output is committed.
+        if self.ledger.reads_source(task):
+            rest = None
         if rest is not None and not self._divide(attempt, rest):
             return
         last = outcome.last_partition if isinstance(outcome, ReduceOutput) else 0
@@ -1002,6 +1007,10 @@ class JobScheduler:
     def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
         """Commit an attempt's output as the result of a task (rule 4)."""
         self.connectivity.record_output(attempt, task, output, self._now_s)
+        if isinstance(task, MapTask) and isinstance(output, MapOutput) and output.spool:
+            queue_spooled_records(
+                task, output, self.divider, self.map_queue, self.nodes.slots_total
+            )
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):
@@ -1138,6 +1147,14 @@ class JobScheduler:
             self._count_loss(task, f"its output on {node.member} is lost")
             # Queue the task last, since its node may come back with the output.
             self.map_queue.add(task)
+            if task.lost is not None and task.lost.output.spool is not None:
+                self._discard_spooled_tasks(task)
+
+    def _discard_spooled_tasks(self, head: MapTask) -> None:
+        for task in self.ledger.map_tasks(head.index, head.index + 1):
+            self._stop_attempts(task)
+        self._losses.discard_spooled_tasks(head)
+        self._fill_queues()
 
     def _abandon_lost_attempt(self, attempt: Attempt, why: str, stop: bool) -> None:
         """Abandon an attempt that was lost for an external reason, and requeue its task."""

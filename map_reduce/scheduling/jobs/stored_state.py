@@ -28,6 +28,7 @@ from map_reduce.messages import (
     Figures,
     KeptOutput,
     OutputPart,
+    PartItems,
     Progress,
     StageProgress,
     Suspect,
@@ -75,7 +76,8 @@ class MapWin(msgspec.Struct, frozen=True, array_like=True):
 
     ``task``, ``number`` and ``epoch`` identify the winning attempt, where ``task`` is the split's
     index. The attempt covers the input records in ``range(first, last)``, or up to the end of the
-    split if ``last`` is None. Its output is stored on ``node`` under ``name``.
+    split if ``last`` is None. Its output is stored on ``node`` under ``name``. ``spool`` has the
+    records of the split's other tasks, if it is a part of a ``Source`` (``spools.py``).
     """
 
     task: int
@@ -91,6 +93,7 @@ class MapWin(msgspec.Struct, frozen=True, array_like=True):
     last: int | None = None
     kept: KeptOutput | None = None
     stored_sizes: tuple[int, ...] = ()
+    spool: PartItems | None = None
 
     def attempt(self, job_id: str, stage: int = 0) -> AttemptId:
         return AttemptId(job_id, "map", self.task, self.number, self.epoch, self.first, stage)

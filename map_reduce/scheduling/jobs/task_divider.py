@@ -110,7 +110,7 @@ class TaskDivider:
 
     def shorten_retry(self, task: Task, records: int, queue: TaskQueue) -> None:
         """Shorten a failed task to ``records`` records if possible. 0 means no change."""
-        if not isinstance(task, MapTask) or task.attempts:
+        if not isinstance(task, MapTask) or task.attempts or self._ledger.reads_source(task):
             return
         if self.cut_off(task, task.first + records):
             assert task.following is not None

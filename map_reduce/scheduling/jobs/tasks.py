@@ -394,11 +394,12 @@ def filter_pending_tasks(tasks: Iterable[Task]) -> list[Task]:
 class StoredOutput:
     """The location of a map task's output, and the offset of each partition within it."""
 
-    __slots__ = ("_plain_sizes", "counts", "kept", "name", "node", "offsets", "tally")
+    __slots__ = ("_plain_sizes", "counts", "kept", "name", "node", "offsets", "spool", "tally")
 
     def __init__(self, node: Member, output: MapOutput, tally: Tally) -> None:
         # A kept output is stored in the ring, so it is never lost.
         self.kept = output.kept
+        self.spool = output.spool
         self.node = node
         self.name = output.name
         self.counts = output.counts

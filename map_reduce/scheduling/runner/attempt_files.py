@@ -12,6 +12,7 @@ from map_reduce.messages.local_files import (
     BAD_RECORDS_FILE,
     PARTIAL_OUTPUT_FILE,
     PARTIAL_RESULTS_FILE,
+    SPOOL_FILE,
 )
 from map_reduce.system.files import discard_file
 
@@ -38,17 +39,21 @@ class AttemptFiles:
             (``execution/calls/partial_outputs.py``).
         take_entry: receives journals and cache entries.
         bad_records: the file with the records that were skipped since the last partial output.
+        spool: the file with the records of a ``Source`` that the attempt has left to other tasks.
     """
 
     def __init__(self) -> None:
         self.take_partial_output: Callable[[PartialOutputFiles], None] = lambda piece: None
         self.take_entry: Callable[[str, Path], None] = lambda name, path: discard_file(path)
         self.bad_records: Path | None = None
+        self.spool: Path | None = None
         self._results: Path | None = None
 
     def add(self, name: str, path: Path) -> None:
         if name.startswith(BAD_RECORDS_FILE):
             self.bad_records = path
+        elif name == SPOOL_FILE:
+            self.spool = path
         elif name.startswith(PARTIAL_RESULTS_FILE):
             self._results = path
         elif name.startswith(PARTIAL_OUTPUT_FILE):

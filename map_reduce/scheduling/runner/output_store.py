@@ -116,11 +116,23 @@ class OutputStore:
             return outcome
         kept = outcome.kept if isinstance(outcome, MapOutput) else None
         end = 0 if kept is None else _partial_output_end(kept.part)
-        digest = digest_of_file(path) if self.digests else UNCHECKED
-        ref = BlockRef(names.bad_records(attempt, end), path.stat().st_size, digest)
-        yield PutFile(ref, str(path))
+        ref = yield from self._put_side_file(names.bad_records(attempt, end), path)
         tally = msgspec.structs.replace(outcome.tally, bad_blocks=(ref,))
         return msgspec.structs.replace(outcome, tally=tally)
+
+    def put_spool(self, attempt: AttemptId, outcome: Outcome, path: Path) -> Steps[Outcome]:
+        """Store an attempt's spool as a block, and add that block to the outcome."""
+        if not isinstance(outcome, MapOutput) or outcome.spool is None:
+            return outcome
+        ref = yield from self._put_side_file(names.spool(attempt), path)
+        spool = msgspec.structs.replace(outcome.spool, ref=ref)
+        return msgspec.structs.replace(outcome, spool=spool)
+
+    def _put_side_file(self, name: str, path: Path) -> Steps[BlockRef]:
+        digest = digest_of_file(path) if self.digests else UNCHECKED
+        ref = BlockRef(name, path.stat().st_size, digest)
+        yield PutFile(ref, str(path))
+        return ref
 
     def _put_kept_output(
         self, order: StartAttempt, kept: KeptOutput, output: OutputData
@@ -167,6 +179,8 @@ class OutputStore:
         else:
             return
         refs = [part.ref for part in parts if part is not None]
+        if isinstance(outcome, MapOutput) and outcome.spool is not None:
+            refs.append(outcome.spool.ref)
         for ref in filter(None, (*refs, *outcome.tally.bad_blocks)):
             self._store.discard(ref.name)
 

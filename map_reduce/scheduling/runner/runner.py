@@ -63,6 +63,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.splits import SourcePart
 from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.scheduling.master.context import LocalPeer
 from map_reduce.scheduling.runner.checks import FunctionChecker
@@ -390,9 +391,10 @@ class TaskRunner:
 
         def ended(outcome: Outcome, output: OutputData) -> None:
             bad_records = None if files is None else files.bad_records
+            spool = None if files is None else files.spool
             is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
-            if bad_records is not None:
-                steps = self._finish(order, outcome, output, bad_records)
+            if bad_records is not None or spool is not None:
+                steps = self._finish(order, outcome, output, bad_records, spool)
                 self._driver.start(ThreadGroup.STORERS, steps)
             elif isinstance(output, bytes) or (output is None and (is_small or self._alone)):
                 # No file and no other node is involved, so a thread would cost more than the work.
@@ -416,7 +418,8 @@ class TaskRunner:
                     ThreadGroup.FETCHERS, as_steps(partial(look_up, request))
                 )
             put = self._make_store_callback(order, answers)
-            if put is not None or order.skipping is not None:
+            can_spool = isinstance(getattr(order.work, "split", None), SourcePart)
+            if put is not None or order.skipping is not None or can_spool:
                 from map_reduce.scheduling.runner import attempt_files
 
                 files = attempt_files.AttemptFiles()
@@ -506,7 +509,12 @@ class TaskRunner:
         self._reporter.report_partial_outputs([order.attempt])
 
     def _store(
-        self, order: StartAttempt, outcome: Outcome, output: OutputData, bad_records: Path | None
+        self,
+        order: StartAttempt,
+        outcome: Outcome,
+        output: OutputData,
+        bad_records: Path | None,
+        spool: Path | None = None,
     ) -> Steps[Outcome]:
         """Store an attempt's output, and return the outcome with the block names added.
 
@@ -518,6 +526,8 @@ class TaskRunner:
                 outcome = yield from self._outputs.put_bad_records(
                     order.attempt, outcome, bad_records
                 )
+            if spool is not None:
+                outcome = yield from self._outputs.put_spool(order.attempt, outcome, spool)
         except Exception as error:
             # Whether the cause is a full disk or a bug, the master must receive an outcome.
             if not isinstance(error, MapReduceError | OSError):
@@ -536,14 +546,15 @@ class TaskRunner:
         outcome: Outcome,
         output: OutputData,
         bad_records: Path | None = None,
+        spool: Path | None = None,
     ) -> Steps[None]:
         """Store the output of a finished attempt, and report its outcome."""
         self._fetcher.forget(order.attempt)
         if not self._is_wanted(order):
-            _delete_files(output, bad_records)
+            _delete_files(output, bad_records, spool)
             return
-        outcome = yield from self._store(order, outcome, output, bad_records)
-        _delete_files(bad_records)
+        outcome = yield from self._store(order, outcome, output, bad_records, spool)
+        _delete_files(bad_records, spool)
         if isinstance(outcome, MapOutput | ReduceOutput) and self._printed.has_unseen_lines(
             order.attempt.job_id
         ):

@@ -24,7 +24,14 @@ from map_reduce.client.inputs.items.chunking import (
     stable_items,
 )
 from map_reduce.client.inputs.items.snapshots import restore
-from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.kinds import (
+    AnyInput,
+    Converters,
+    FileInput,
+    ItemInput,
+    RingInput,
+    SourceInput,
+)
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
 from map_reduce.readers import kinds
@@ -108,6 +115,10 @@ def _sample_ring(source: RingInput, share: float) -> SampleInput:
     taken_bytes = sum(sizes[number] for number in numbers)
     scale = sum(sizes) / taken_bytes if taken_bytes else 1.0
     text = f"{taken_bytes:,} bytes of blocks in the ring, {len(numbers)} of {len(splits)}"
+    if isinstance(source, SourceInput):
+        # Only files have a known size, so assume that any other parts are equally large.
+        scale = scale if taken_bytes else len(splits) / max(1, len(numbers))
+        text = f"{len(numbers)} of {len(splits)} parts"
     return SampleInput(tuple(splits[number] for number in numbers), sizes, scale, text)
 
 

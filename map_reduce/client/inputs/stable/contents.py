@@ -85,14 +85,17 @@ def get_format_key_fields(format: TextFormat) -> tuple[object, ...]:
 def with_converters(
     contents: Sequence[SplitContent | None], converters: Iterable[object]
 ) -> list[SplitContent | None]:
-    """Return the split contents with digests that also depend on the CSV converters' code."""
+    """Return the split contents with digests that also depend on the input's functions."""
     # Imported lazily, because only a job with a cache needs it.
-    from map_reduce.fingerprints import fingerprint_items
+    from map_reduce.fingerprints import describe_unknown, fingerprint_items
 
     code = fingerprint_items([*converters])
+    unknown = describe_unknown(code.parts)
     return [
         content
-        and content.with_dependencies(code.digest)._replace(tokens=content.tokens + code.tokens)
+        and content.with_dependencies(code.digest)._replace(
+            tokens=content.tokens + code.tokens, unknown=content.unknown or unknown
+        )
         for content in contents
     ]
 

@@ -1,0 +1,49 @@
+"""Protects the steps from a reader that overwrites or clears a record after yielding it.
+
+A batch, a shuffle or a file holds its items while the reader continues. Copying every record would
+take as long as parsing it, so only the first records are copied. If the reader changes any of their
+originals, all later records are copied too. ``operations/changed_items.py`` warns about the cases
+that this misses.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from map_reduce.execution.sources.copies import RecordPickler
+
+WATCHED_RECORDS = 8
+
+RECORD_BYTES_MAX = 4 << 20
+"""Maximum size of a copied record. A larger one probably refers to its whole document."""
+
+
+def copy_reused_records(records: Iterator[Any]) -> Iterator[Any]:
+    """Return the records, or copies of them if their reader changes them."""
+    return chain.from_iterable(_iter_runs(records))
+
+
+def _iter_runs(records: Iterator[Any]) -> Iterator[Iterable[Any]]:
+    pickler = RecordPickler()
+    watched: list[tuple[Any, bytes]] = []
+
+    def copy(record: Any) -> Any:
+        data = pickler.dump(record)
+        if data is None or len(data) > RECORD_BYTES_MAX:
+            return record
+        if len(watched) < WATCHED_RECORDS:
+            watched.append((record, data))
+        return pickle.loads(data)
+
+    yield map(copy, islice(records, WATCHED_RECORDS))
+    # The checks become rarer, because a reader that reuses a buffer usually does so early.
+    length = WATCHED_RECORDS
+    for record in records:
+        if any(pickler.dump(original) != data for original, data in watched):
+            yield map(copy, chain([record], records))
+            return
+        yield chain([record], islice(records, length))
+        length *= 2

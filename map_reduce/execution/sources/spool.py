@@ -1,0 +1,214 @@
+"""Stores the remaining records of a part, so that other workers can run slow steps on them.
+
+The attempt measures how long the steps take for each record. If they are slow and slots are idle,
+it reads the rest of the part into a file, the *spool*, and ends. Its node stores the spool as a
+block, and the master divides it like any stored input (``scheduling/jobs/spools.py``)::
+
+    attempt       │ mapped │ read and spooled                          │
+    new tasks              │ mapped  │ mapped  │ mapped  │ mapped      │
+"""
+
+from __future__ import annotations
+
+import math
+import pickle
+import time
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from typing import Any
+
+from map_reduce.execution.shuffle.serialization import dump_lists, load
+from map_reduce.execution.sources.copies import RecordPickler
+from map_reduce.execution.sources.live_records import UNIT
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.work_stealing import REST_S_MIN
+from map_reduce.messages.local_files import SPOOL_FILE
+from map_reduce.messages.splits import PartItems
+from map_reduce.messages.work import HEAVY_S, Rest
+from map_reduce.system.files import delete_file
+from map_reduce.util.user_warnings import warn
+
+PERIOD_S = 0.05
+"""Minimum time over which the speed of the steps is measured."""
+
+CONCLUSIVE_S = 2.0
+"""Length from which a single slow period is enough. A shorter one can be an import or a pause."""
+
+RECORD_S_MIN = 30e-6
+"""Minimum time of the steps per record for which copying the record pays off."""
+
+BYTE_S = 10e-9
+"""Approximate time to copy, store and load one byte of a record."""
+
+CHUNK_BYTES = 256 << 10
+
+
+class Spooler:
+    """Decides whether an attempt spools the rest of its part, and writes the spool.
+
+    Args:
+        name: the part's name.
+        is_urgent: whether to spool as soon as possible, however fast the steps are.
+    """
+
+    def __init__(self, name: str, path: Path, tracker: ProgressTracker, *, is_urgent: bool) -> None:
+        self._name = name
+        self._path = path
+        self._tracker = tracker
+        self._is_urgent = is_urgent
+        self._spooled: PartItems | None = None
+
+    def watch(self, records: Iterator[Any], first: int) -> Iterator[Any]:
+        """Yield the records, which start at number ``first``, until the rest is spooled."""
+        slow = yield from self._yield_until_slow(records, first)
+        if slow is not None:
+            yield from self._spool(records, *slow)
+            yield from records
+
+    def hand_over(self) -> PartItems | None:
+        """Pass the spool to the node, and return its description. Return None if there is none."""
+        if self._spooled is not None:
+            self._tracker.on_entry(SPOOL_FILE, self._path)
+        return self._spooled
+
+    def discard(self) -> None:
+        """Delete the spool, unless the node has taken it."""
+        self._spooled = None
+        delete_file(self._path)
+
+    def take_back(self) -> None:
+        """Undo the spooling, because the attempt starts over with another read of the part."""
+        if self._spooled is not None:
+            self._tracker.window.take_back_unread()
+            self.discard()
+
+    def _yield_until_slow(
+        self, records: Iterator[Any], first: int
+    ) -> Generator[Any, None, tuple[int, float] | None]:
+        """Return the next record's number and the steps' time per record, or None at the end."""
+        now = time.perf_counter
+        tracker = self._tracker
+        period_first = first
+        period_start_s = now()
+        period_end_s = 0.0 if self._is_urgent else period_start_s + PERIOD_S
+        steps_s = 0.0
+        was_slow = False
+        for number, record in enumerate(records, first + 1):
+            start_s = now()
+            yield record
+            end_s = now()
+            steps_s += end_s - start_s
+            if end_s < period_end_s or (number - first) % tracker.window.batch_records:
+                continue
+            record_s = steps_s / (number - period_first)
+            # If reading takes most of the time, other workers would gain little.
+            is_slow = record_s > self._find_threshold() and 2 * steps_s > end_s - period_start_s
+            is_due = is_slow and (was_slow or steps_s > CONCLUSIVE_S)
+            is_wanted = tracker.has_idle_slots or tracker.is_preempted
+            is_allowed = math.isfinite(tracker.window.patience_s)
+            if is_allowed and (self._is_urgent or (is_due and is_wanted)):
+                return number, record_s
+            was_slow = is_slow
+            period_first = number
+            period_start_s = end_s
+            period_end_s = end_s + PERIOD_S
+            steps_s = 0.0
+        return None
+
+    def _find_threshold(self) -> float:
+        """Return the time per record above which the steps count as slow."""
+        # As for files, idle slots alone never justify a division that could change the results.
+        return HEAVY_S if self._tracker.window.shows_borders else RECORD_S_MIN
+
+    def _spool(self, records: Iterator[Any], first: int, record_s: float) -> Iterator[Any]:
+        """Spool and release the records, or else yield those that were read for the spool."""
+        writer = _SpoolWriter(self._path, self._name, first)
+        pickler = RecordPickler()
+        kept = []
+        for record in records:
+            self._tracker.is_alive = True
+            data = pickler.dump(record)
+            if data is None:
+                self._warn_of_idle_slots(pickler.problem)
+            if data is None or not writer.add(data):
+                kept.append(record)
+                break
+            if not self._is_urgent and writer.size_bytes * BYTE_S > writer.count * record_s:
+                break
+        else:
+            is_long = self._is_urgent or writer.count * record_s >= REST_S_MIN
+            if writer.count and is_long and writer.flush():
+                self._release(first, first + writer.count, record_s)
+                return
+        yield from writer.read_back()
+        yield from kept
+
+    def _release(self, first: int, end: int, record_s: float) -> None:
+        self._spooled = PartItems(b"", None, end, first_index=0, has_origins=True, absent=first)
+        rest = Rest(
+            first=first,
+            known=end,
+            kept_bytes=0,
+            record_s=record_s,
+            read_s=0.0,
+            expected=end,
+            is_for_idle_slots=record_s < HEAVY_S,
+        )
+        self._tracker.window.release_unread(rest)
+
+    def _warn_of_idle_slots(self, problem: str) -> None:
+        if not self._is_urgent:
+            warn(
+                f"one worker runs the slow steps for all records of {self._name}, because they "
+                f"cannot be sent to other workers: {problem}. Yield dicts, tuples or dataclasses, "
+                "or add rebalance() after a map that creates them",
+                subject="records of a Source",
+            )
+
+
+class _SpoolWriter:
+    """Writes records with their origins, in the format of a stage's output."""
+
+    def __init__(self, path: Path, name: str, first: int) -> None:
+        self.count = 0
+        self.size_bytes = 0
+        self._path = path
+        self._name = name
+        self._next = first
+        self._chunk: list[Any] = []
+        self._chunk_bytes = 0
+        path.write_bytes(b"")
+
+    def add(self, data: bytes) -> bool:
+        """Add a pickled record. Return False if it is rejected, because :meth:`flush` failed."""
+        if self._chunk_bytes > CHUNK_BYTES and not self.flush():
+            return False
+        self._chunk.append(pickle.loads(data))
+        self._chunk_bytes += len(data)
+        self.count += 1
+        self.size_bytes += len(data)
+        return True
+
+    def flush(self) -> bool:
+        """Write the buffered records. Return False if other processes could not load them."""
+        numbers = range(self._next, self._next + len(self._chunk))
+        try:
+            data = dump_lists([(self._name, UNIT, number) for number in numbers], self._chunk)
+        except MemoryError:
+            raise
+        except Exception:  # noqa: BLE001  a record's class can refer to anything, such as a lock
+            return False
+        with self._path.open("ab") as file:
+            file.write(data)
+        self._next = numbers.stop
+        self._chunk = []
+        self._chunk_bytes = 0
+        return True
+
+    def read_back(self) -> Iterator[Any]:
+        """Yield all added records."""
+        size_bytes = self._path.stat().st_size
+        with self._path.open("rb") as file:
+            while file.tell() < size_bytes:
+                yield from load(file, "the records of the Source")[1]
+        yield from self._chunk
