@@ -240,6 +240,7 @@ class WrittenLedger:
     def __init__(self) -> None:
         self.numbers: set[int] = set()
         self.maps: dict[tuple[int, int], MapWin] = {}  # (split, first record) -> committed output
+        self._maps_in_shard: dict[str, tuple[MapWin, ...]] = {}
         self.finals: dict[int, FinalWin] = {}
         self.troubles: dict[str, tuple[FailureHistory, ...]] = {}  # shard label -> failures
         self.cuts: tuple[int, ...] | None = None
@@ -251,6 +252,9 @@ class WrittenLedger:
         self.numbers.add(batch.number)
         for label, shard in batch.shards:
             self.troubles[label] = shard.troubles
+            for win in self._maps_in_shard.get(label, ()):
+                del self.maps[win.task, win.first]
+            self._maps_in_shard[label] = shard.maps
             self.maps.update(((win.task, win.first), win) for win in shard.maps)
             self.finals.update((won.task, won) for won in shard.finals)
         if batch.cuts is not None:

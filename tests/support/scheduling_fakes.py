@@ -8,7 +8,7 @@ duplicated or reordered segments. The invariants are checked after every event.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import chain
 
@@ -47,6 +47,7 @@ from map_reduce.messages import (
     Work,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.splits import PartItems, SourcePart
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
 from map_reduce.messages.work import Cause
 from map_reduce.scheduling.jobs.effects import Commit, SchedulerEffect, Share, Start, Stop, Withdraw
@@ -83,6 +84,10 @@ def items(index: int) -> Split:
 
 def lines(index: int, path: str = "/data/big.txt") -> Split:
     return FileText(path, index * 100, index * 100 + 100, index, 10**6, 0, TextFormat())
+
+
+def source_part(index: int) -> Split:
+    return SourcePart(f"part {index}", 1, b"")
 
 
 def small_files(*names: str) -> Split:
@@ -180,6 +185,8 @@ class FakeCluster:
         self.useless: set[str] = set()
         # The range of records that each map output covers, by output name.
         self.records: dict[str, range] = {}
+        # For each map output of a Source, the output of the attempt that has read its records.
+        self.reads: dict[str, str] = {}
         # The commits that have not been written yet.
         self.batches: list[Commit] = []
         self.all_batches: list[Commit] = []
@@ -315,6 +322,11 @@ class FakeCluster:
         node.ends[attempt], node.rests[attempt] = rest.first, rest
         return RecordsReturned(attempt, attempt.epoch, at, rest)
 
+    def spool(self, at: Member, attempt: AttemptId, rest_at: int) -> AttemptEnded:
+        """Finish an attempt at a part, which spools its records from ``rest_at`` on."""
+        self.nodes[at].rests[attempt] = Rest(rest_at, RECORDS, 0, 0.05, 0.0, RECORDS)
+        return self.end(at, attempt)
+
     def report_slow_keys(self, at: Member, attempt: AttemptId) -> RecordsReturned:
         """Return the event by which a slow attempt offers to release some of its keys."""
         return RecordsReturned(attempt, attempt.epoch, at, Rest(0, 0, 0, 0.05, 0.0))
@@ -341,7 +353,8 @@ class FakeCluster:
 
     def records_of(self, at: Member, attempt: AttemptId) -> range:
         """Return the range of records assigned to a map attempt."""
-        end = self.nodes[at].ends.get(attempt)
+        node = self.nodes[at]
+        end = node.rests[attempt].first if attempt in node.rests else node.ends.get(attempt)
         return range(attempt.first, RECORDS if end is None else min(end, RECORDS))
 
     def end(self, at: Member, attempt: AttemptId, outcome: Outcome | None = None) -> AttemptEnded:
@@ -367,11 +380,12 @@ class FakeCluster:
             if self.mixed and not work.again and attempt.task % 3 > 0:
                 self.useless.add(name)
             counts = Counts(len(records), 10 * len(records), wall_s=0.05 * len(records))
+            spool = self._track_read(name, work, rest)
             if self.scheduler.ledger.stage.is_map_only:
-                made = json.dumps([name, work.split.first_index, *records]).encode()
+                made = json.dumps([name, attempt.task, *records]).encode()
                 kept = KeptOutput(OutputPart(len(records), made, None))
-                return MapOutput(name, (0,) * work.partitions, counts, tally, rest, kept=kept)
-            return MapOutput(name, sizes, counts, tally, rest)
+                return MapOutput(name, (0,) * work.partitions, counts, tally, rest, kept, spool=spool)
+            return MapOutput(name, sizes, counts, tally, rest, spool=spool)
         assert isinstance(work, ReduceWork | WholeWork)
         sizes = enumerate(sizes_of(0, work.partitions))
         pieces = [(0, 0, RECORDS, partition) for partition, size in sizes if size]
@@ -381,6 +395,7 @@ class FakeCluster:
             if useless and len(useless) < len(work.sources):
                 return Failed(Failure("ClusterError", "useless"), True, useless)
             pieces = []
+            self.check_reads(source.name for source in work.sources)
             for source in work.sources:
                 holders = [n for m, n in self.nodes.items() if m.address == source.node]
                 if not holders or source.name not in holders[0].outputs:
@@ -394,6 +409,20 @@ class FakeCluster:
         part = OutputPart(len(pieces), json.dumps(pieces).encode(), None)
         tally = tally_of(attempt, node.skipping[attempt])
         return ReduceOutput(part, Counts(10, 100), tally, last_partition=last)
+
+    def _track_read(self, name: str, work: MapWork, rest: Rest | None) -> PartItems | None:
+        """Record which read of a part an output comes from. Return the attempt's spool, if any."""
+        if isinstance(work.split, PartItems):
+            self.reads[name] = work.split.inline.decode()
+        if not isinstance(work.split, SourcePart):
+            return None
+        self.reads[name] = name
+        return rest and PartItems(name.encode(), None, RECORDS, 0, absent=rest.first)
+
+    def check_reads(self, names: Iterable[str]) -> None:
+        """Assert that these map outputs do not mix two reads of a part, whose orders can differ."""
+        reads = {self.reads[name] for name in names if name in self.reads}
+        assert len(reads) == len({read.partition("-")[0] for read in reads}), reads
 
     @staticmethod
     def _cut(

@@ -79,6 +79,10 @@ class ProgressCounter:
             finals = 0
             reduced = 0
         shown = self._shown
+        # Tasks that were discarded with their spool (``spools.py``) count as done.
+        discarded = max(0, shown.map_tasks_total - maps)
+        maps += discarded
+        mapped += discarded
         total = self._input_bytes_total
         input_bytes = self._bytes_done
         if 0 < mapped == maps:

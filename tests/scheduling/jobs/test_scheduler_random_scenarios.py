@@ -24,6 +24,7 @@ from scheduling_fakes import (
     member,
     raised,
     scheduler_of,
+    source_part,
 )
 
 from map_reduce.messages import (
@@ -40,6 +41,7 @@ from map_reduce.messages import (
     TaskRules,
     WholeWork,
 )
+from map_reduce.messages.splits import SourcePart
 from map_reduce.scheduling.jobs.events import AttemptRefused, AttemptTaken, Cancel
 from map_reduce.scheduling.jobs.tasks import StageTasks
 
@@ -162,7 +164,10 @@ class AnyStory(RuleBasedStateMachine):
         records = self.cluster.records_of(at, attempt)
         rest = self.one(records[1:], kept)
         known = self.one(range(rest, records.stop + 1), known)
-        self.send(self.cluster.give_back(at, attempt, rest, known))
+        if isinstance(self.cluster.nodes[at].running[attempt].split, SourcePart):
+            self.send(self.cluster.spool(at, attempt, rest))
+        else:
+            self.send(self.cluster.give_back(at, attempt, rest, known))
 
     def reducing(self):
         """Return the running reduce attempts, including those of single-task jobs."""
@@ -305,6 +310,22 @@ class AnyStoryOfASmallStart(AnyStory):
         self.send(self.cluster.give_back_partitions(at, attempt, kept))
 
 
+class AnyStoryOfASource(AnyStory):
+    """Random scenarios for a job whose first part has just spooled its records."""
+
+    @initialize(parts=st.integers(1, 3), slots=st.integers(1, 3), kept=pick, finished=pick)
+    def begin(self, parts, slots, kept, finished):
+        self.cluster = FakeCluster(scheduler_of(job(*map(source_part, range(parts)))))
+        self.lives = 1
+        self.events = []
+        self.cluster.join(member(0), member(1), slots=slots)
+        self.cluster.take_all()
+        self.an_attempt_gives_records_back(0, kept, 0)
+        if finished % 3:
+            self.an_event_arrives(0, repeat=False)
+            self.all_goes_well_for_a_while(finished % 12)
+
+
 class AnyStoryOfAStream(AnyStory):
     """Random scenarios for a job with a single streaming stage."""
 
@@ -338,6 +359,8 @@ TestAnyStory.settings = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
 )
+TestAnyStoryOfASource = AnyStoryOfASource.TestCase
+TestAnyStoryOfASource.settings = settings(TestAnyStory.settings, max_examples=80)
 TestAnyStoryOfAStream = AnyStoryOfAStream.TestCase
 TestAnyStoryOfAStream.settings = settings(TestAnyStory.settings, max_examples=60)
 TestAnyStoryOfASmallStart = AnyStoryOfASmallStart.TestCase
