@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import time
 
 import psutil
 import pytest
@@ -15,7 +16,7 @@ from hypothesis import strategies as st
 from random_pipelines import draw_case
 from waiting import eventually, hang
 
-from map_reduce import Options, ServerInterface, counter, reducers
+from map_reduce import Options, ServerInterface, Source, counter, reducers
 from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedError
 from map_reduce.testing import sequential
 from map_reduce.util.scratch import remove_abandoned
@@ -256,3 +257,17 @@ def test_bad_records_returns_all_skipped_records(engine):
     with warns_of_skipped("200 bad records"):
         job.result(WAIT_S)
     assert [bad.record for bad in job.bad_records()] == [*range(0, 600, 3)]
+
+
+def test_slow_steps_share_one_read_of_a_source(engine, tmp_path):
+    def read(count):
+        (tmp_path / f"read-{os.urandom(4).hex()}").touch()
+        yield from range(count)
+
+    def step(number):
+        time.sleep(0.005)
+        return number
+
+    handle = engine.read(Source([400], read)).map(step).start()
+    assert handle.result(WAIT_S) == [*range(400)]
+    assert (len([*tmp_path.iterdir()]), handle.progress.map_tasks_total > 1) == (1, True)

@@ -1,0 +1,221 @@
+"""The copies, the history and the spool of a part's records, without a process or a real clock."""
+
+import collections
+import dataclasses
+import datetime
+import decimal
+import enum
+import math
+import pickle
+import threading
+import types
+import xml.etree.ElementTree as ET
+
+import pytest
+from msgspec.structs import replace
+
+from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.batches import record_origin
+from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.sources import history, spool
+from map_reduce.execution.sources.copies import RecordPickler
+from map_reduce.execution.sources.reuse import copy_reused_records
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.work_stealing import RecordWindow
+from map_reduce.messages import BlockRef
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Point:
+    x: int
+
+
+class Colour(enum.Enum):
+    RED = 1
+
+
+class Lossy:
+    def __getstate__(self):
+        return {}
+
+
+class Closing:
+    def __del__(self):
+        pass
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        {"at": datetime.datetime(2026, 1, 1), "sum": decimal.Decimal("1.5"), "tags": {"a"}},
+        [Point(1), Colour.RED, Point, len],
+        collections.namedtuple("Local", "a")(1),
+        types.SimpleNamespace(a=bytearray(b"x")),
+    ],
+    ids=["values", "definitions", "local class", "object"],
+)
+def test_copy_equals_its_record(record):
+    copy = pickle.loads(RecordPickler().dump(record))
+    assert (copy, type(copy), copy is record) == (record, type(record), False)
+
+
+@pytest.mark.parametrize("make", [Lossy, Closing, object, threading.Lock, lambda: iter([1])])
+def test_record_that_a_copy_could_change_is_rejected(make):
+    pickler = RecordPickler()
+    assert pickler.dump({"value": make()}) is None
+    assert pickle.loads(pickler.dump(["next"])) == ["next"]
+
+
+def test_records_of_an_ordinary_reader_are_not_copied_after_the_first():
+    records = [[number] for number in range(100)]
+    passed = [*copy_reused_records(iter(records))]
+    assert passed == records
+    assert all(own is record for own, record in zip(passed[8:], records[8:], strict=True))
+
+
+def test_changes_of_a_step_do_not_count_as_reuse():
+    records = [ET.Element("page", id=str(number)) for number in range(20)]
+    for passed in copy_reused_records(iter(records)):
+        passed.clear()
+    assert passed is records[-1]
+
+
+def test_reader_that_alternates_between_buffers_is_detected():
+    def read():
+        buffers = [[0], [0], [0]]
+        for number in range(100):
+            buffers[number % 3][0] = number
+            yield buffers[number % 3]
+
+    assert [*copy_reused_records(read())] == [[number] for number in range(100)]
+
+
+@pytest.mark.parametrize("keeps_all", [True, False])
+def test_history_restores_records_and_rereads_only_the_missing_ones(
+    tmp_path, monkeypatch, keeps_all
+):
+    monkeypatch.setattr(history, "CHUNK_BYTES", 300)
+    remembered = history.RecordHistory(tmp_path if keeps_all else None, lambda n: f"reread {n}")
+    records = (Lossy() if number == 25 else [number] for number in range(10, 40))
+    for number, record in enumerate(remembered.record(records, 10), 10):
+        if number != 25:
+            record.clear()
+            assert next(remembered.replay(number)) == [number]
+    replayed = [*zip(range(23), remembered.replay(12), strict=False)]
+    remembered.close()
+    expected = [[n] if keeps_all and n != 25 else f"reread {n}" for n in range(12, 35)]
+    assert [record for _, record in replayed] == expected
+
+
+class SpoolingAttempt:
+    """Runs a spooler in virtual time, with idle slots."""
+
+    def __init__(self, folder, monkeypatch):
+        self.now_s = 0.0
+        monkeypatch.setattr(spool, "time", types.SimpleNamespace(perf_counter=lambda: self.now_s))
+        self.path = folder / "spool"
+        self.tracker = ProgressTracker()
+        self.tracker.window = RecordWindow(patience_s=0.001)
+        self.tracker.has_idle_slots = True
+        self.tracker.on_entry = lambda name, path: None
+
+    def run(self, records, step_s, *, read_s=0.0, is_urgent=False):
+        """Return the records that the attempt maps, and the origins and records in its spool."""
+
+        def read():
+            for record in records:
+                self.now_s += read_s
+                yield record
+
+        self.spooler = spool.Spooler("part", self.path, self.tracker, is_urgent=is_urgent)
+        mapped = []
+        for record in self.spooler.watch(read(), 0):
+            self.now_s += step_s(len(mapped))
+            mapped.append(record)
+        if (split := self.spooler.hand_over()) is None:
+            assert self.tracker.window.rest is None
+            return mapped, []
+        assert (self.tracker.window.rest.first, split.count) == (len(mapped), len(records))
+        split = replace(split, ref=BlockRef("spool", 0, b""))
+        _, *batches = read_batches(split, self.path)
+        return mapped, [
+            (record_origin(split, batch, index), record)
+            for batch in batches
+            for index, record in enumerate(batch.values)
+        ]
+
+
+@pytest.fixture
+def attempt(tmp_path, monkeypatch):
+    monkeypatch.setattr(spool, "CHUNK_BYTES", 500)
+    return SpoolingAttempt(tmp_path, monkeypatch)
+
+
+ROWS = [[number] for number in range(400)]
+
+
+@pytest.mark.parametrize(
+    ("step_s", "mapped_max"),
+    [(lambda _: 0.01, 12), (lambda _: 60, 1), (lambda number: 0.01 * (number > 300), 315)],
+    ids=["slow", "very slow", "slow at the end"],
+)
+def test_slow_steps_leave_the_remaining_records_to_other_tasks(attempt, step_s, mapped_max):
+    mapped, spooled = attempt.run(ROWS, step_s)
+    assert 0 < len(mapped) <= mapped_max
+    assert mapped + [record for _, record in spooled] == ROWS
+    assert all(origin == ("part", record[0]) for origin, record in spooled)
+
+
+@pytest.mark.parametrize(
+    ("step_s", "read_s"),
+    [(lambda _: 1e-6, 0.001), (lambda _: 0.01, 0.02), (lambda number: 0.5 * (not number), 0)],
+    ids=["fast steps", "slow reader", "import in the first call"],
+)
+def test_nothing_is_spooled_unless_the_steps_take_most_of_the_time(attempt, step_s, read_s):
+    assert attempt.run(ROWS, step_s, read_s=read_s) == (ROWS, [])
+
+
+def test_nothing_is_spooled_without_idle_slots(attempt):
+    attempt.tracker.has_idle_slots = False
+    assert attempt.run(ROWS, lambda _: 0.01) == (ROWS, [])
+
+
+def test_indivisible_task_never_spools(attempt):
+    attempt.tracker.window = RecordWindow(patience_s=math.inf)
+    assert attempt.run(ROWS, lambda _: 0.01, is_urgent=True) == (ROWS, [])
+
+
+@pytest.mark.parametrize("shows_borders", [True, False])
+def test_moderately_slow_steps_are_shared_only_if_no_result_can_change(attempt, shows_borders):
+    attempt.tracker.window.shows_borders = shows_borders
+    _, spooled = attempt.run(ROWS, lambda _: 0.0005)
+    assert bool(spooled) != shows_borders
+
+
+def test_spool_starts_at_the_end_of_a_batch(attempt):
+    attempt.tracker.window.batch_records = 50
+    mapped, _ = attempt.run(ROWS, lambda _: 0.01)
+    assert len(mapped) == 100
+
+
+def test_urgent_attempt_maps_only_one_record(attempt):
+    mapped, spooled = attempt.run(ROWS, lambda _: 0.0, is_urgent=True)
+    assert (len(mapped), len(spooled)) == (1, 399)
+
+
+def test_uncopyable_record_keeps_the_whole_part_in_the_attempt(attempt):
+    records = [*ROWS, Lossy(), *ROWS]
+    with pytest.warns(MapReduceWarning, match="one worker runs the slow steps.*'Lossy'"):
+        assert attempt.run(records, lambda _: 0.01) == (records, [])
+
+
+def test_large_records_are_not_spooled_for_short_steps(attempt):
+    records = [bytes(1 << 20)] * 400
+    assert attempt.run(records, lambda _: 0.001) == (records, [])
+
+
+def test_restarted_attempt_takes_its_spool_back(attempt):
+    attempt.run(ROWS, lambda _: 0.01)
+    attempt.spooler.take_back()
+    window = attempt.tracker.window
+    assert (window.rest, window.last, attempt.spooler.hand_over()) == (None, None, None)

@@ -1,0 +1,77 @@
+"""All tasks of a Source's part get their records from the same read, whatever fails."""
+
+import pytest
+from msgspec.structs import replace
+from scheduling_fakes import FakeCluster, died, job, member, scheduler_of, source_part
+
+from map_reduce.messages import PartItems, Rest
+from map_reduce.messages.splits import SourcePart
+from map_reduce.scheduling.jobs.tasks import StageTasks
+
+
+@pytest.fixture
+def cluster():
+    """A cluster in which the head of a single part is running."""
+    cluster = FakeCluster(scheduler_of(job(source_part(0)), stage=StageTasks(1), backups=False))
+    cluster.join(member(0), member(1))
+    cluster.take_all()
+    return cluster
+
+
+def spool(cluster):
+    """Finish the head with a spool, and return its node."""
+    [(node, attempt)] = cluster.running()
+    cluster.feed(cluster.spool(node, attempt, 2))
+    return node
+
+
+def list_reads(cluster):
+    works = (start.work for start in cluster.all_starts if start.attempt.phase == "map")
+    return [(work.first, work.last) for work in works if isinstance(work.split, SourcePart)]
+
+
+def test_other_tasks_read_the_spool(cluster):
+    spool(cluster)
+    assert len(cluster.starts) > 1
+    assert {type(start.work.split) for start in cluster.starts} == {PartItems}
+    cluster.settle()
+    cluster.check_result()
+    assert list_reads(cluster) == [(0, None)]
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [replace(died(), records_max=3), replace(died(), rest=Rest(2, 10, 0, 0.05, 0.0))],
+    ids=["too many records", "lost spool"],
+)
+def test_failed_head_is_retried_as_a_whole(cluster, failure):
+    cluster.end_one("map", 0, failure)
+    cluster.settle()
+    cluster.check_result()
+    assert list_reads(cluster) == [(0, None), (0, None)]
+
+
+@pytest.mark.parametrize("phase", ["map", "reduce"])
+@pytest.mark.parametrize("loses_master", [False, True])
+def test_lost_head_replaces_all_tasks_of_its_part(cluster, phase, loses_master):
+    node = spool(cluster)
+    cluster.settle(phase)
+    cluster.tick()
+    cluster.crash(node, noticed=not loses_master)
+    if loses_master:
+        cluster.take_over()
+    cluster.settle()
+    cluster.check_result()
+    assert (list_reads(cluster), cluster.scheduler.ledger.maps_total) == ([(0, None)] * 2, 1)
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_new_master_continues_with_the_spool(cluster, is_stored):
+    spool(cluster)
+    cluster.take_all()
+    if is_stored:
+        cluster.tick()
+    cluster.take_over()
+    cluster.settle()
+    cluster.check_result()
+    assert list_reads(cluster) == [(0, None)]
