@@ -71,7 +71,11 @@ OTHER_VARIABLES = [
 ]
 """Environment variables that are not settings of nodes."""
 
-NEW_NAMES = {"map_reduce.errors.WorkerBrokenError", "map_reduce.errors.WorkerBrokenError.original"}
+NEW_NAMES = {
+    "map_reduce.Pipeline.write",
+    "map_reduce.errors.WorkerBrokenError",
+    "map_reduce.errors.WorkerBrokenError.original",
+}
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """

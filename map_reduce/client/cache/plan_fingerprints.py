@@ -68,6 +68,11 @@ def describe_stages(
     codes = []
     for stage in pipeline.stages:
         output = stage.output
+        if isinstance(output, plan.StoreReceipts):
+            # A write runs every time, so its function belongs in no fingerprint.
+            uncached = FeedCode(fingerprint(()), CombinerSettings(), is_cached=False, numbers=())
+            codes.append(StageCode((uncached,) * len(stage.feeds), uncached.fingerprint))
+            continue
         combining = _describe_combining(output, lookup)
         feeds = tuple(
             FeedCode(

@@ -174,8 +174,8 @@ def find_hint(name: str, hints: dict[str, str]) -> str:
     return ""
 
 
-def reject_model_class(function: object) -> None:
-    """Raise FunctionError if ``map_batches`` is given a class with callable instances.
+def reject_model_class(function: object, method: str = "map_batches") -> None:
+    """Raise FunctionError if a method on batches is given a class with callable instances.
 
     Ray Data accepts such a class for a model. A class whose constructor can turn a batch into items
     is accepted like any other function.
@@ -187,9 +187,9 @@ def reject_model_class(function: object) -> None:
     if "__call__" in defined and not defined & gives_items:
         name = function.__name__
         raise FunctionError(
-            f"map_batches needs a function, but {name} is a class. To make one instance in each "
+            f"{method} needs a function, but {name} is a class. To make one instance in each "
             f"worker, write get_model = per_worker(lambda: {name}()) and "
-            "map_batches(lambda batch: get_model()(batch))"
+            f"{method}(lambda batch: get_model()(batch))"
         )
 
 

@@ -113,7 +113,7 @@ def _find_fold_hint(method: str, function: Any) -> str:
             f"For a total, write aggregate(total=(lambda item: item, {reducer!r})); for (key, "
             f"value) pairs, reduce_by_key({reducer!r})"
         )
-    signature = _find_signature(check_function(method, function))
+    signature = find_signature(check_function(method, function))
     if signature is None:
         return ""
     try:
@@ -125,7 +125,8 @@ def _find_fold_hint(method: str, function: Any) -> str:
     return ""
 
 
-def _find_signature(function: Callable[..., Any]) -> inspect.Signature | None:
+def find_signature(function: Callable[..., Any]) -> inspect.Signature | None:
+    """Return a function's own signature, or None if it is unknown."""
     try:
         return inspect.signature(function, follow_wrapped=False)
     except (TypeError, ValueError):

@@ -196,6 +196,7 @@ def _run_passes(
         is_stable=is_stable,
         skips=skips,
         keeps_sides=can_skip_late,
+        is_cached=is_cached,
     )
     stages = planned.plan
     if (whole_for or skips) and reads_table:

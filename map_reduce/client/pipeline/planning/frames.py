@@ -16,7 +16,9 @@ from map_reduce.util import hints
 from map_reduce.util.schema import Schema
 
 
-def wrap_frame_function(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
+def wrap_frame_function(
+    function: Callable[[Any], Any], format: Any, method: str = "map_batches"
+) -> plan.OnFrames:
     """Wrap a function so that it receives each batch as a data frame.
 
     Raises ConfigError if the format is unknown, or its library is not installed.
@@ -28,12 +30,12 @@ def wrap_frame_function(function: Callable[[Any], Any], format: Any) -> plan.OnF
     if format not in formats:
         hint = did_you_mean(str(format), formats)
         raise ConfigError(
-            f"the format of map_batches must be one of {', '.join(formats)}, got "
+            f"the format of {method} must be one of {', '.join(formats)}, got "
             f"{shown(format)}{hint}. Omit it to get lists of items"
         )
     step = plan.OnFrames(function, format)
     if missing := [name for name in step.modules if find_spec(name) is None]:
-        raise ConfigError(f"for map_batches(format={format!r}), {hints.install(*missing)}")
+        raise ConfigError(f"for {method}(format={format!r}), {hints.install(*missing)}")
     return step
 
 

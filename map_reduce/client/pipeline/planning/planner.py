@@ -8,7 +8,9 @@ into stages
 - where several steps read the output of one step. The items are stored, so that no function is
   called twice, and each branch reads its own copy;
 - before and after a step with ``concurrency``, ``rate`` or ``retry``. This way, its records are
-  counted before the first call, and a failure in another step never repeats a call.
+  counted before the first call, and a failure in another step never repeats a call;
+- before a ``write``, but only with the cache or ``on_bad_record``. The earlier steps then stay
+  cached, and each record of the last stage is one item, which can be skipped on its own.
 
 A sort stores its items first, so that sampling their keys does not call any function twice.
 
@@ -115,6 +117,7 @@ def plan_pipeline(
     is_stable: bool = False,
     skips: bool = False,
     keeps_sides: bool = False,
+    is_cached: bool = False,
 ) -> PlanWithSources:
     """Plan the steps up to and including ``last``.
 
@@ -124,11 +127,12 @@ def plan_pipeline(
         skips: whether bad records are skipped.
         keeps_sides: whether filters must not affect which side of a join is broadcast. A limit on
             bad records counts bad pairs by their source records on the other side.
+        is_cached: whether the run uses the cache.
 
     Raises:
         ConfigError: the plan would have too many stages.
     """
-    new_planner = partial(_Planner, last, output, is_stable, skips, keeps_sides)
+    new_planner = partial(_Planner, last, output, is_stable, skips, keeps_sides, is_cached)
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         # Deduplicating with shuffles would make all calls, even for a preview. Where possible,
         # ``client/pipeline/preview.py`` finds the duplicates instead.
@@ -150,12 +154,14 @@ class _Planner(StageBuilder):
         is_stable: bool,
         skips: bool,
         keeps_sides: bool,
+        is_cached: bool,
         *,
         dedupes: bool,
     ) -> None:
         super().__init__(is_stable)
         self._dedupes = dedupes
         self._skips = skips
+        self._isolates_write = skips or is_cached
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
         ordered = steps.topological_order(last)
@@ -190,12 +196,23 @@ class _Planner(StageBuilder):
         if flow.is_fresh_group and isinstance(output, plan.CountItems):
             # Only the number of items is needed, so the reduce tasks need not store their contents.
             flow = self._add_to_group(flow, action, plan.MapItems(plan.drop_contents))
+        if isinstance(output, plan.StoreReceipts) and self._isolates_write:
+            flow = self._store_write_input(flow, action)
         is_result = isinstance(output, plan.StoreItems) and self._is_last_output(flow)
         if not is_result:
             for operation in operations:
                 flow = self.add(flow, action, operation)
             self.finish_stage(flow, action, output)
         return PlanWithSources(PipelinePlan(tuple(self.stages)), tuple(self._sources))
+
+    def _store_write_input(self, flow: Flow, action: steps.Step) -> Flow:
+        """Return a flow without operations, so that a ``write`` is alone in its stage."""
+        # A file that cannot be read restarts its task, which would repeat the task's writes.
+        must_store_source = self._skips and not all(feed.input.stage for feed in flow.feeds)
+        if not must_store_source:
+            return self.store(flow)
+        flow = flow._replace(names=flow.names or (f"input of {action.name}",))
+        return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
 
     def _is_last_output(self, flow: Flow) -> bool:
         """Return whether the last stage is a shuffle whose output is exactly this flow."""
