@@ -38,6 +38,7 @@ from map_reduce.execution.tracking.progress import (
 )
 from map_reduce.execution.tracking.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split, is_keyed
+from map_reduce.messages.tally import Handover
 from map_reduce.readers.columns.cells import ScannedRows
 
 _NO_BATCH = Batch([], [], [], 0)
@@ -124,6 +125,14 @@ class SplitCursor:
         self.batch = _NO_BATCH
         self._values = iter(())
         self._located = _NOT_LOCATED
+
+    def release_after_end(self, number: int, handover: Handover | None) -> None:
+        """Leave the records from ``number`` on to another task, after :meth:`read` has finished."""
+        window = self._tracker.window
+        kept = number - window.first
+        self.bytes_in = self.bytes_in * kept // self.records
+        self.records = kept
+        window.release_after_end(number, self.bytes_in, handover)
 
     def _clear_trace(self) -> None:
         if self._note is not None:

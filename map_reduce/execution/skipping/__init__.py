@@ -30,6 +30,8 @@ After a join or a ``rebalance()``, an item can fail without the other items of i
 (``execution/pipeline/separate_items.py``, ``item_checks.py``). In a reduce task, the unit is the
 key (``reduce_wrappers.py``).
 
+A ``write`` must not repeat a successful call, so it has its own loop (``write_batches.py``).
+
 An attempt reports what it has skipped in its tally, and writes the records to a file
 (``record_file.py``). So a skipped record counts only if the attempt's output is committed.
 ``docs/decisions/0061-bad-records-are-skipped-in-one-pass.md`` lists the rejected alternatives.

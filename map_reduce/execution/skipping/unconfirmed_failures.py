@@ -161,6 +161,13 @@ class UnconfirmedFailureTracker:
         self._streak = range(first, number + 1)
         return len(self._streak) <= STREAK_MAX
 
+    def needs_confirmation(self, fault: Fault) -> bool:
+        """Return whether another attempt must confirm a failure before its record is bad."""
+        # In inline mode, there is no other process that could confirm the failure.
+        if is_in_script() or fault is Fault.RECORD:
+            return False
+        return fault is not Fault.RESOURCE or self._has_other_nodes
+
     def is_bad(
         self,
         record: tuple[str, int | str],
@@ -180,10 +187,7 @@ class UnconfirmedFailureTracker:
         """
         if fault is Fault.NODE:
             raise error
-        # In inline mode, there is no other process that could confirm the failure.
-        if is_in_script():
-            return True
-        if fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes):
+        if not self.needs_confirmation(fault):
             return True
         # The hash is stable across attempts, because all workers use the same hash seed.
         identifier = hash(record)

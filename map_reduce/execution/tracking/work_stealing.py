@@ -233,6 +233,11 @@ class RecordWindow:
         self._is_truncated = False
 
     @property
+    def first(self) -> int:
+        """The number of the window's first record."""
+        return self._first
+
+    @property
     def last(self) -> int | None:
         """The window's current exclusive end, or None if it extends to the end of the split."""
         return self._last
@@ -567,6 +572,12 @@ class RecordWindow:
                 number, number, kept_bytes, record_s=0.0, read_s=0.0, handover=handover
             )
             return True
+
+    def release_after_end(self, number: int, kept_bytes: int, handover: Handover | None) -> None:
+        """Like :meth:`release_from`, for a closed window. :meth:`can_release_from` must be true."""
+        with self._lock:
+            self._last = number
+            self.rest = Rest(number, number, kept_bytes, 0.0, 0.0, handover=handover)
 
     def _estimate_unread(self, read: _BatchPosition) -> float:
         """Estimate the number of records in the window that have not been read yet."""
