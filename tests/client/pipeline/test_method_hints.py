@@ -209,7 +209,8 @@ CASES = {
     "unpersist": case(None, is_persisted=True),
     "iter_batches batch": case(Satisfies(lambda batches: [*chain(*batches)] == ROWS)),
     "to_sql write_sql write_database": case(len(ROWS), function=list),
-    "write to_parquet write_parquet save_to_disk": case(saved(pandas.read_parquet, ROWS)),
+    "foreachPartition foreachBatch write_datasink": case([ROWS], function=list),
+    "to_parquet write_parquet save_to_disk": case(saved(pandas.read_parquet, ROWS)),
     "to_csv write_csv": case(saved(pandas.read_csv, ROWS)),
     "to_json write_json": case(saved(read_json, ROWS)),
     "saveAsTextFile to_textfiles": case(

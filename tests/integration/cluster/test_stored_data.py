@@ -274,6 +274,7 @@ def steps_since_0_10_0():
 
     numbers = server.read(range(3), options=CACHE)
     yield "broken worker, calls", numbers.map(checked, retry=1).collect()
+    yield "steps before a write", numbers.map(called).write(len, commit=sum)
 
 GENERATOR = random.Random(1)
 

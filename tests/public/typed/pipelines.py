@@ -136,6 +136,16 @@ def calls(texts: Pipeline[str]) -> None:
     assert_type(texts.map_batches(stream), Pipeline[float])
 
 
+def writes(texts: Pipeline[str]) -> None:
+    def total(receipts: list[list[int]]) -> int:
+        return sum(map(sum, receipts))
+
+    assert_type(texts.write(lengths, size=10), list[list[int]])
+    assert_type(texts.write(lengths, commit=total), int)
+    assert_type(texts.write(Frame, format="pandas"), list[Frame])
+    assert_type(texts.write(lengths, format="arrow", commit=total), int)
+
+
 async def actions(texts: Pipeline[str]) -> None:
     assert_type(texts.collect(), list[str])
     assert_type(list(texts), list[str])
@@ -158,6 +168,8 @@ def mistakes(texts: Pipeline[str], numbers: Pipeline[int]) -> None:
     texts.distinct(halve)  # wrong
     texts.sort(halve)  # wrong
     texts.reduce(halve)  # wrong
+    numbers.write(lengths)  # wrong
+    texts.write(lengths, commit=halve)  # wrong
     texts.head(5)  # wrong
     texts.select(half=halve)  # wrong
     texts.top(1, key=halve)  # wrong
