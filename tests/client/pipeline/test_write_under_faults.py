@@ -25,15 +25,13 @@ def log(tmp_path):
     return WriteLog(tmp_path / "written")
 
 
-@pytest.fixture(scope="module")
-def ring_server():
+@pytest.fixture(scope="module", params=["embedded", pytest.param("ring", marks=pytest.mark.posix)])
+def any_server(request, worker_server):
+    if request.param == "embedded":
+        yield worker_server
+        return
     with ChaosCluster(2, settings=SETTINGS) as ring, ring.server() as server:
         yield server
-
-
-@pytest.fixture(params=["worker_server", pytest.param("ring_server", marks=pytest.mark.posix)])
-def any_server(request):
-    return request.getfixturevalue(request.param)
 
 
 def without(bad):
