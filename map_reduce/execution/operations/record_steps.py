@@ -21,6 +21,7 @@ from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLab
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
+    from map_reduce.execution.operations.batch_history import BatchHistory
     from map_reduce.execution.operations.written_items import WrittenItems
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
@@ -130,7 +131,7 @@ class Batcher(NamedTuple):
 
 
 class ItemGate:
-    """Omits some of a record's items before the first ``map_batches``, during a search.
+    """Omits a record's first items before the first ``map_batches``, during a search.
 
     Attributes:
         later_counts: the item counts of the steps after the gate.
@@ -138,27 +139,21 @@ class ItemGate:
 
     def __init__(self) -> None:
         self.later_counts: tuple[StepCount, ...] = ()
-        self._omitted = range(0)
-        self._index = 0
+        self._left_to_omit = 0
 
     @contextmanager
-    def omitting(self, indexes: range) -> Iterator[None]:
-        """Omit the items with these indexes, counted from the start of the ``with`` block."""
-        self._omitted = indexes
-        self._index = 0
+    def omitting(self, length: int) -> Iterator[None]:
+        """Omit the first ``length`` items of the ``with`` block."""
+        self._left_to_omit = length
         try:
             yield
         finally:
-            self._omitted = range(0)
-
-    def has_reached_omitted(self) -> bool:
-        """Return whether all items before the omitted ones have passed and finished."""
-        return self._index > self._omitted.start
+            self._left_to_omit = 0
 
     def admits(self, _: Any) -> bool:
         """Return whether the next item passes."""
-        self._index += 1
-        return self._index - 1 not in self._omitted
+        self._left_to_omit -= 1
+        return self._left_to_omit < 0
 
 
 class MapSections(NamedTuple):
@@ -174,6 +169,7 @@ class MapSections(NamedTuple):
         defaults: replaces the head for a bad record, if the step has ``default=``.
         gate: precedes the first ``map_batches``, if that step is part of the head.
         written: the items that the last of several batched steps has written.
+        history: counts the successful batches, if there is a ``map_batches`` step.
     """
 
     head: ItemStream
@@ -188,6 +184,7 @@ class MapSections(NamedTuple):
     defaults: ItemStream | None = None
     gate: ItemGate | None = None
     written: WrittenItems | None = None
+    history: BatchHistory | None = None
 
     def flush(self) -> Iterator[Any]:
         """Run all incomplete batches, and return an iterator over their results."""

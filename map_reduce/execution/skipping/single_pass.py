@@ -5,7 +5,8 @@ an error in or after a batched step does not identify a record. So the results o
 are buffered until no batcher holds an item. The records since the last such moment form a *group*,
 which is usually one batch. If a batched step raises, the results and counts since the group's last
 checkpoint are discarded (``checkpoints.py``). The records from there on are then reread and
-searched: batch by batch if there are several, and then one by one.
+searched. A task's first search tries *units* of records, which end with the record that fills a
+batch, and maps only the failed units one item at a time. After that, each group is a single unit.
 
 If a group crashes the process, the node restarts the attempt (``workers/crashes.py``). From that
 group on, the records are mapped one by one, so that the next crash identifies the bad record.
@@ -27,14 +28,20 @@ from map_reduce.counters import TaskFunction
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import ItemsAlreadyEmitted, RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
-from map_reduce.execution.operations.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.operations.batch_history import BatchHistory, warn_of_repeats
+from map_reduce.execution.operations.chunk_size import (
+    ITEMS_AT_A_TIME,
+    ITEMS_AT_FIRST,
+    choose_length,
+)
 from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.checkpoints import (
     Checkpoint,
     Checkpoints,
     FinishedItems,
-    ResumingHead,
+    add_counters,
+    resume_record,
     subtract,
 )
 from map_reduce.execution.skipping.good_records import (
@@ -58,6 +65,8 @@ def skip_bad_records(steps: MapSections, cursor: SplitCursor, context: SkipConte
 
     Callers should pass records to the result's ``stream``, instead of mapping them one by one.
     """
+    if steps.history is not None:
+        steps.history.start_pass(context.bad_records.caution)
     kind = _UnbatchedMapper if steps.batched is None else _BatchedMapper
     source = kind(steps, context)
     rest = steps.rest or iter
@@ -76,8 +85,13 @@ class _UnbatchedMapper:
     """Produces the results of the good records, for a map function that has no batched steps."""
 
     def __init__(self, steps: MapSections, context: SkipContext) -> None:
+        self._steps = steps
         self._context = context
         self._good = GoodRecords(steps, context, self._report)
+
+    @cached_property
+    def _rereader(self) -> Rereader:
+        return self._context.new_rereader()
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         """Map the cursor's batch of records, and yield the results known to be good."""
@@ -92,6 +106,29 @@ class _UnbatchedMapper:
         """Yield the results that are still buffered after the last record."""
         yield from ()
 
+    def remap(self, records: range) -> ItemLists:
+        """Reread records, and yield the results of the good ones."""
+        if records:
+            yield from self._map_all(*self._rereader.read(records.start, records.stop))
+
+    def resume(self, records: range, finished: FinishedItems) -> ItemLists:
+        """Remap records without the first record's finished items.
+
+        Without batches, ``records`` must be a single record.
+        """
+        head = partial(resume_record, self._steps, finished, self._context.bad_records.counters)
+        source = _UnbatchedMapper(self._steps._replace(head=head), self._context)
+        yield from source._map_all(*self._rereader.read(records.start, records.stop))
+
+    def _map_all(
+        self, cursor: SplitCursor, batches: Iterator[tuple[Iterator[Any], Iterator[Any]]]
+    ) -> ItemLists:
+        for keys, records in batches:
+            yield from self.map(cursor, keys, records)
+            # Exhaust the keys, or the cursor would assume that mapping has stopped early.
+            deque(keys, maxlen=0)
+        yield from self.finish(cursor)
+
     def _must_stop(self, cursor: SplitCursor) -> bool:
         return False
 
@@ -103,7 +140,7 @@ class _UnbatchedMapper:
         return self._good.take(cursor, inputs, None)
 
     def _report(self, report: SkipReport) -> None:
-        report()
+        self._context.deliver(report)
 
 
 class _BatchedMapper(_UnbatchedMapper):
@@ -116,24 +153,32 @@ class _BatchedMapper(_UnbatchedMapper):
 
     def __init__(self, steps: MapSections, context: SkipContext, ends_groups: bool = False) -> None:
         super().__init__(steps, context)
-        self._steps = steps
         self._bad_records = context.bad_records
         self._ends_groups = ends_groups or context.bad_records.caution > CheckLevel.NONE
+        self._history = steps.history or BatchHistory()
         self._reports: list[SkipReport] = []
         # The numbers of the records in the current group.
         self._group: range | None = None
+        # The finished items of the record that is being resumed, until its first item is received.
+        self._resumed: FinishedItems | None = None
+        self._left_to_omit = 0
+        # A search's reports, while they have to wait for the reports of earlier records.
+        self._deferred: list[SkipReport] | None = None
+        self._failed_records = set() if context.failed_records is None else context.failed_records
 
     @cached_property
-    def _create_rereader(self) -> Rereader:
-        return self._context.new_rereader()
-
-    @cached_property
-    def _unbatched_steps(self) -> MapSections:
-        return self._context.begin_unbatched()
+    def _search_context(self) -> SkipContext:
+        return self._context._replace(
+            is_narrow=False, deliver=self._deliver_or_defer, failed_records=self._failed_records
+        )
 
     @cached_property
     def _unbatched_mapper(self) -> _UnbatchedMapper:
-        return _UnbatchedMapper(self._unbatched_steps, self._context._replace(is_narrow=False))
+        return _UnbatchedMapper(self._context.begin_unbatched(), self._search_context)
+
+    @cached_property
+    def _unit_mapper(self) -> _BatchedMapper:
+        return _BatchedMapper(self._steps, self._search_context, ends_groups=True)
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         if self._group is None:
@@ -149,11 +194,31 @@ class _BatchedMapper(_UnbatchedMapper):
 
     def finish(self, cursor: SplitCursor) -> ItemLists:
         if self._group is not None:
-            yield from self._end_group((yield from self._collect(cursor, self._steps.flush)))
+            is_good = yield from self._collect(cursor, self._steps.flush)
+            yield from self._end_group(cursor, is_good)
+
+    def remap(self, records: range) -> ItemLists:
+        self._start_group(records.start)
+        yield from super().remap(records)
+
+    def resume(self, records: range, finished: FinishedItems) -> ItemLists:
+        self._resumed = finished
+        self._left_to_omit = finished.length
+        yield from self.remap(records)
+        self._resumed = None
+        self._left_to_omit = 0
 
     def _start_group(self, first: int) -> None:
         self._group = range(first, first)
         self._items_in = 0
+        # The number of items from the head, including those that follow a failed batch.
+        self._items_taken = 0
+        # The value of ``_items_taken`` at which the current unit is full.
+        self._unit_limit = self._steps.batchers[0].size
+        # For each finished unit, the number of the record that follows it.
+        self._unit_stops: list[int] = []
+        # The state after the first step's last batch, and the number of items in each later step.
+        self._provisional: tuple[Checkpoint, list[int]] | None = None
         self._results: list[Any] = []
         self._limit = BufferLimit(self._context.limit)
         # Whether any of the group's results or reports have already been emitted.
@@ -161,10 +226,13 @@ class _BatchedMapper(_UnbatchedMapper):
         self._batch_counters: Counter[str] = Counter()
         counters = Counter(self._bad_records.counters)
         self._checkpoints = Checkpoints(self._take_checkpoint(first, 0, counters))
+        self._commit_written_items()
 
-    def _take_checkpoint(self, record: int, items: int, head_counters: Counter[str]) -> Checkpoint:
+    def _commit_written_items(self) -> None:
         if self._steps.written is not None:
             self._steps.written.commit()
+
+    def _take_checkpoint(self, record: int, items: int, head_counters: Counter[str]) -> Checkpoint:
         return Checkpoint(
             record,
             items,
@@ -174,6 +242,7 @@ class _BatchedMapper(_UnbatchedMapper):
             head_counters,
             self._batch_counters.copy(),
             [count.items_out for count in self._steps.counts],
+            self._history.snapshot(),
         )
 
     def _report(self, report: SkipReport) -> None:
@@ -186,7 +255,13 @@ class _BatchedMapper(_UnbatchedMapper):
         reports = self._reports
         self._reports = []
         for report in reports:
-            report()
+            self._context.deliver(report)
+
+    def _deliver_or_defer(self, report: SkipReport) -> None:
+        if self._deferred is None:
+            self._context.deliver(report)
+        else:
+            self._deferred.append(report)
 
     def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
         """Consume enough records to fill the next batch, and run that batch."""
@@ -194,16 +269,23 @@ class _BatchedMapper(_UnbatchedMapper):
         first = self._steps.batchers[0]
         is_good = True
         assert self._group is not None
-        with closing(self._good.take(cursor, inputs, first.size - len(first.get_held()))) as lists:
+        enough = first.size - len(first.get_held())
+        if not self._ends_groups:
+            # Stop at the end of the unit too, so that a search knows its boundary.
+            enough = min(enough, self._unit_limit - self._items_taken)
+        with closing(self._good.take(cursor, inputs, enough)) as lists:
             for items in lists:
                 is_good = yield from self._run_batches(cursor, items)
                 if not is_good:
                     break
         self._group = range(self._group.start, cursor.number + 1)
+        if self._items_taken >= self._unit_limit:
+            self._unit_limit = self._items_taken + first.size
+            self._unit_stops.append(self._group.stop)
         if is_good and self._ends_groups and self._items_in >= first.size:
             is_good = yield from self._collect(cursor, steps.flush)
         if not is_good or not self._holds_items():
-            yield from self._end_group(is_good)
+            yield from self._end_group(cursor, is_good)
 
     def _holds_items(self) -> bool:
         return any(batcher.get_held() for batcher in self._steps.batchers)
@@ -216,50 +298,85 @@ class _BatchedMapper(_UnbatchedMapper):
         batcher = self._steps.batchers[0]
         counters = self._bad_records.counters
         position = self._good.position
-        earlier_batch_counters = self._batch_counters
-        end = 0
+        if position.first <= 0:
+            self._head_counters = subtract(position.counters, self._batch_counters)
+        end = self._omit_finished(items)
+        self._items_taken += len(items) - end
+        continues = False
         while end < len(items):
             some = items[end : end + batcher.size - len(batcher.get_held())]
             end += len(some)
             self._items_in += len(some)
             before = counters.copy()
-            if not (yield from self._collect(cursor, partial(self._steps.batched, some))):
+            run = partial(self._steps.batched, some)
+            if not (yield from self._collect(cursor, run, continues)):
                 return False
+            continues = True
             if counters != before:
                 added = subtract(counters, before)
                 added.update(self._batch_counters)
                 self._batch_counters = added
-            if position.first + end > 0 and not self._holds_items():
-                head_counters = subtract(position.counters, earlier_batch_counters)
-                self._checkpoints.add(
-                    self._take_checkpoint(cursor.number, position.first + end, head_counters)
-                )
+            if not batcher.get_held():
+                self._record_progress(cursor.number, position.first + end)
         return True
 
+    def _record_progress(self, record: int, items: int) -> None:
+        """Take a checkpoint after a batch. It is provisional if later steps still hold items."""
+        self._provisional = None
+        if items <= 0:
+            return
+        checkpoint = self._take_checkpoint(record, items, self._head_counters)
+        if self._holds_items():
+            self._provisional = checkpoint, self._count_later_items()
+        else:
+            self._checkpoints.add(checkpoint)
+            self._commit_written_items()
+
+    def _count_later_items(self) -> list[int]:
+        return [len(batcher.get_held()) for batcher in self._steps.batchers[1:]]
+
+    def _omit_finished(self, items: list[Any]) -> int:
+        """Return how many of the items have finished already, and restore their batches' output."""
+        if items and (finished := self._resumed) is not None:
+            self._resumed = None
+            self._results += finished.results
+            self._batch_counters = finished.counters
+            add_counters(self._bad_records.counters, finished.counters)
+            start = self._checkpoints.start
+            # The first pass has already counted the items that the record sends to the batches.
+            for count, items_out in zip(self._steps.counts, start.items_out, strict=True):
+                count.items_out = items_out
+            checkpoint = self._take_checkpoint(start.record, finished.length, start.head_counters)
+            self._checkpoints.add(checkpoint)
+        omitted = min(self._left_to_omit, len(items))
+        self._left_to_omit -= omitted
+        return omitted
+
     def _collect(
-        self, cursor: SplitCursor, run: Callable[[], Iterable[Any]]
+        self, cursor: SplitCursor, run: Callable[[], Iterable[Any]], continues: bool = False
     ) -> Generator[list[Any], None, bool]:
         """Buffer the results of the batched steps, yielding them early if the buffer overflows.
 
         Returns False if a step has failed.
+
+        Args:
+            continues: whether to continue the last chunk of results. The buffer's limit is checked
+                only between chunks, because a failure after an overflow restarts the task.
         """
         assert self._group is not None
         if (note := self._context.note) is not None:
             note(BATCH_PHASE, self._group.start, "a batch", "")
         results = self._results
         stream = iter(run())
-        length = min(self._steps.batchers[0].size, ITEMS_AT_A_TIME) + ITEMS_AT_FIRST
+        if not continues:
+            size = self._steps.batchers[0].size
+            yield from self._start_chunk(min(size, ITEMS_AT_A_TIME) + ITEMS_AT_FIRST)
         while True:
-            if results and (self._has_escaped or self._limit.is_reached(len(results), results[-1])):
-                self._has_escaped = True
-                yield results[:]
-                results.clear()
-            start_s = time.perf_counter()
-            count = len(results)
             try:
-                results += islice(stream, length)
+                results += islice(stream, self._chunk.stop - len(results))
             except StepFailure as error:
                 failure = self._failure = map_failure(cursor, error)
+                self._history.record_failure(error)
                 # Close the steps' generators now, so that they do not update their counts after the
                 # rollback.
                 clear_frames(error.__traceback__)
@@ -269,9 +386,20 @@ class _BatchedMapper(_UnbatchedMapper):
                     self._raise_if_final(failure)
                     HEALTH.record_failure(failure.original)
                 return False
-            if len(results) < count + length:
+            if len(results) < self._chunk.stop:
                 return True
-            length = choose_length(results[count:], start_s)
+            length = choose_length(results[self._chunk.start :], self._chunk_start_s)
+            yield from self._start_chunk(length)
+
+    def _start_chunk(self, length: int) -> ItemLists:
+        """Yield the buffered results if they overflow, and make room for the next ``length``."""
+        results = self._results
+        if results and (self._has_escaped or self._limit.is_reached(len(results), results[-1])):
+            self._has_escaped = True
+            yield results[:]
+            results.clear()
+        self._chunk = range(len(results), len(results) + length)
+        self._chunk_start_s = time.perf_counter()
 
     def _hand_over_group(self, failure: UserCodeFailure) -> None:
         """Release the group whose batch has declared the worker broken, or raise its failure."""
@@ -292,7 +420,7 @@ class _BatchedMapper(_UnbatchedMapper):
         if self._has_escaped:
             raise ItemsAlreadyEmitted(failure)
 
-    def _end_group(self, is_good: bool) -> ItemLists:
+    def _end_group(self, cursor: SplitCursor, is_good: bool) -> ItemLists:
         assert self._group is not None
         if is_good:
             if self._items_in:
@@ -300,69 +428,155 @@ class _BatchedMapper(_UnbatchedMapper):
             self._flush_reports()
             yield self._results
         else:
+            yield from self._flush_later_steps(cursor)
             yield from self._search(self._group)
         self._start_group(self._group.stop)
 
-    def _roll_back(self, final: Checkpoint) -> None:
-        """Discard the group's results, reports and counters since a checkpoint."""
-        del self._results[final.results :]
-        del self._reports[final.reports :]
-        counters = final.head_counters.copy()
-        counters.update(final.batch_counters)
-        self._bad_records.restore_counters(counters)
+    def _flush_later_steps(self, cursor: SplitCursor) -> ItemLists:
+        """After a failure of the first step, finish its successful batches in the later steps.
+
+        This makes the provisional checkpoint final. If the flush fails too, it has cost an extra
+        call, so it is tried only in a stage that writes, where a repeat is worse than a call.
+        """
+        written = self._steps.written
+        if self._provisional is None or written is None or not written.has_written:
+            return
+        provisional, held = self._provisional
+        is_unchanged = (
+            self._history.snapshot() == provisional.batches
+            and self._count_later_items() == held
+            and len(self._results) == provisional.results
+        )
+        if not is_unchanged or self._bad_records.released_from < math.inf:
+            return
+        self._steps.batchers[0].get_held().clear()
+        counters = self._bad_records.snapshot_counters()
+        before = [count.items_out for count in self._steps.counts]
+        if not (yield from self._collect(cursor, self._steps.flush)):
+            return
+        if self._has_escaped:
+            raise ItemsAlreadyEmitted(self._failure)
+        batch_counters = subtract(self._bad_records.counters, counters)
+        batch_counters.update(provisional.batch_counters)
+        counts = zip(provisional.items_out, self._steps.counts, before, strict=True)
+        checkpoint = provisional._replace(
+            results=len(self._results),
+            batch_counters=batch_counters,
+            items_out=[earlier + count.items_out - start for earlier, count, start in counts],
+            batches=self._history.snapshot(),
+        )
+        self._checkpoints.add(checkpoint)
+        written.commit()
+
+    def _roll_back(self) -> None:
+        """Discard the batched steps' state since the last checkpoint."""
         for batcher in self._steps.batchers:
             batcher.get_held().clear()
-        counted = self._checkpoints.last.items_out
+        self._restore_item_counts(self._checkpoints.last.items_out)
+        self._restore_counters(self._checkpoints.first, self._checkpoints.final)
+        repeated = self._history.list_steps_since(self._checkpoints.last.batches)
+        if (written := self._steps.written) is not None:
+            repeated = [label for label in repeated if not written.can_omit(label)]
+            written.roll_back()
+        warn_of_repeats(repeated)
+
+    def _restore_item_counts(self, counted: list[int]) -> None:
         for count, items_out in zip(self._steps.counts, counted, strict=True):
             count.items_out = items_out
-        if self._steps.written is not None:
-            self._steps.written.roll_back()
+
+    def _restore_counters(self, of_head: Checkpoint, of_batches: Checkpoint) -> None:
+        counters = of_head.head_counters.copy()
+        counters.update(of_batches.batch_counters)
+        self._bad_records.restore_counters(counters)
+
+    def _emit_reports_up_to(self, checkpoint: Checkpoint) -> None:
+        del self._reports[checkpoint.reports :]
+        self._flush_reports()
 
     def _search(self, group: range) -> ItemLists:
-        """Remap a failed group in smaller units, and yield the results of its good records."""
+        """Remap a failed group in smaller parts, and yield the results of its good records."""
         # Another worker maps released records from their first item, so their results must go.
         if self._bad_records.released_from <= self._checkpoints.last.record:
             self._checkpoints = Checkpoints(self._checkpoints.start)
-        unfinished = self._items_in - self._checkpoints.last.items_in
-        has_several = not self._ends_groups and unfinished > self._steps.batchers[0].size
+        checkpoints = self._checkpoints
+        has_several = not self._ends_groups and self._items_taken > self._steps.batchers[0].size
+        source = self._unit_mapper if has_several else self._unbatched_mapper
         self._ends_groups = True
-        final, finished = self._checkpoints.plan_search(self._results)
-        self._roll_back(final)
-        self._flush_reports()
-        yield self._results
-        resumed = range(final.record, max(finished, default=final.record - 1) + 1)
-        source = self._unbatched_mapper
-        if has_several:
-            context = self._context._replace(is_narrow=False)
-            source = _BatchedMapper(self._steps, context, ends_groups=True)
+        self._roll_back()
+        if not checkpoints.has_shared_results:
+            self._emit_reports_up_to(checkpoints.first)
+        yield self._results[: checkpoints.final.results]
         with self._bad_records.remapping_earlier_records():
-            if resumed:
-                yield from self._resume(resumed, finished)
-            stop = int(min(group.stop, self._bad_records.released_from))
-            if resumed.stop < stop:
-                yield from _remap(source, *self._create_rereader.read(resumed.stop, stop))
-        if self._steps.written is not None and not self._bad_records.is_looking_back:
-            self._steps.written.end_search()
+            start = group.start
+            if checkpoints.last is not checkpoints.start:
+                yield from self._resume_last_record(source)
+                start = checkpoints.last.record + 1
+            # Keep the boundaries of the units, so that as few items as possible are mapped singly.
+            next_unit = next((stop for stop in self._unit_stops if stop >= start), start)
+            for end in (next_unit, group.stop):
+                stop = int(min(end, self._bad_records.released_from))
+                yield from source.remap(range(start, stop))
+                start = end
+        if not self._bad_records.is_looking_back:
+            self._failed_records.clear()
+            if self._steps.written is not None:
+                self._steps.written.end_search()
 
-    def _resume(self, records: range, finished: dict[int, FinishedItems]) -> ItemLists:
-        """Remap records one by one, without the items whose batches have succeeded."""
-        cursor, batches = self._create_rereader.read(records.start, records.stop)
-        head = ResumingHead(self._unbatched_steps, cursor, finished, self._bad_records.counters)
-        steps = self._unbatched_steps._replace(head=head)
-        source = _UnbatchedMapper(steps, self._context._replace(is_narrow=False))
-        yield from _remap(source, cursor, batches)
-        # Only the last record can still be discarded, because the others have final results.
-        if finished.keys() - head.completed - {records[-1]}:
-            raise ItemsAlreadyEmitted(self._failure)
+    def _resume_last_record(self, source: _UnbatchedMapper) -> ItemLists:
+        """Map the unfinished items of the last checkpoint's record, and yield its results."""
+        checkpoints = self._checkpoints
+        number = checkpoints.last.record
+        finished = checkpoints.get_finished_items(self._results)
+        record = range(number, number + 1)
+        if not checkpoints.has_shared_results:
+            yield from source.resume(record, finished)
+            return
+        # Results of other records must not make this record's buffer overflow. But a skip boundary
+        # has to see the stored results, to decide whether the record keeps its good items.
+        withheld: list[Any] = []
+        if self._unbatched_mapper._steps.skipper is None:
+            withheld = finished.results
+            finished = finished._replace(results=[])
+        # If the record is bad, its report and its defaults must follow the earlier records.
+        reports: list[SkipReport] = []
+        defaults: list[Any] = []
+        self._deferred = reports
+        for results in source.resume(record, finished):
+            if number in self._failed_records:
+                defaults += results
+            elif results:
+                yield withheld + results
+                withheld = []
+        self._deferred = None
+        if self._is_kept(number):
+            yield withheld
+            self._emit_reports_up_to(checkpoints.first)
+        else:
+            yield from self._recompute_shared_results()
+        self._reports = reports
+        self._flush_reports()
+        yield defaults
 
+    def _is_kept(self, number: int) -> bool:
+        """Return whether a record that the search has mapped was neither skipped nor released."""
+        return number not in self._failed_records and number < self._bad_records.released_from
 
-def _remap(
-    source: _UnbatchedMapper,
-    cursor: SplitCursor,
-    batches: Iterator[tuple[Iterator[Any], Iterator[Any]]],
-) -> ItemLists:
-    for keys, records in batches:
-        yield from source.map(cursor, keys, records)
-        # Exhaust the keys, or the cursor would assume that mapping has stopped early.
-        deque(keys, maxlen=0)
-    yield from source.finish(cursor)
+    def _recompute_shared_results(self) -> ItemLists:
+        """Remap the items that have shared their batches with the first items of a bad record."""
+        checkpoints = self._checkpoints
+        previous = checkpoints.previous
+        records = range(previous.record, checkpoints.last.record)
+        warn_of_repeats(checkpoints.first.batches - previous.batches)
+        self._restore_counters(previous, previous)
+        self._emit_reports_up_to(previous)
+        counted = [count.items_out for count in self._steps.counts]
+        if previous is checkpoints.start:
+            yield from self._unit_mapper.remap(records)
+        else:
+            finished = FinishedItems(previous.items, [], Counter())
+            yield from self._unit_mapper.resume(records, finished)
+            # The results of this record's earlier batches can no longer be discarded.
+            if not self._is_kept(previous.record):
+                raise ItemsAlreadyEmitted(self._failure)
+        # The first pass has already counted these items.
+        self._restore_item_counts(counted)

@@ -161,8 +161,8 @@ class UnconfirmedFailureTracker:
         self._streak = range(first, number + 1)
         return len(self._streak) <= STREAK_MAX
 
-    def needs_confirmation(self, fault: Fault) -> bool:
-        """Return whether another attempt must confirm a failure before its record is bad."""
+    def needs_other_process(self, fault: Fault) -> bool:
+        """Return whether another process has to confirm a failure that no retry has confirmed."""
         # In inline mode, there is no other process that could confirm the failure.
         if is_in_script() or fault is Fault.RECORD:
             return False
@@ -187,7 +187,7 @@ class UnconfirmedFailureTracker:
         """
         if fault is Fault.NODE:
             raise error
-        if not self.needs_confirmation(fault):
+        if not self.needs_other_process(fault):
             return True
         # The hash is stable across attempts, because all workers use the same hash seed.
         identifier = hash(record)

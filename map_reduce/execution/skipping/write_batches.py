@@ -204,7 +204,7 @@ class _HalvingWriter:
         if not (is_skippable and bad_records.is_conclusive(failure, can_move=can_move)):
             self._release_or_raise(failure, number)
             return
-        if doubts.needs_confirmation(failure.fault):
+        if doubts.needs_other_process(failure.fault):
             if can_move:
                 self._release(number)
                 return
