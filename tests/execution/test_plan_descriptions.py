@@ -38,6 +38,8 @@ def test_master_receives_each_property_of_a_stage():
     cases = [
         (stage(MAP), {}),
         (stage(BATCHES), {"records_at_a_time": 4}),
+        (stage(MAP, plan.WriteBatches(len, 9)), {"records_at_a_time": 9, "is_write": True}),
+        (stage(BATCHES, plan.WriteBatches(len, 9)), {"records_at_a_time": 4}),
         (stage(output=plan.StoreItems(True)), {"keeps_origins": True}),
         (stage(output=plan.StoreItems(limit=0)), {"records_at_a_time": 0, "joined_bytes": 0}),
         (stage(plan.RecutBatches(4)), {"records_at_a_time": 0, "joined_bytes": plan.REBATCH_BYTES}),

@@ -89,6 +89,9 @@ def _list_repeated_parts(
     """Yield the parts of a plan whose cache keys depend on a source, in execution order."""
     repeated_stages: set[int] = set()
     for number, stage in enumerate(pipeline.stages, 1):
+        if isinstance(stage.output, plan.StoreReceipts):
+            # A write has no cache key, and is meant to run every time.
+            continue
         for feed in stage.feeds:
             read = feed.input
             reads_source = not read.stage and read.source == source

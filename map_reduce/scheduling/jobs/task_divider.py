@@ -40,6 +40,8 @@ class TaskDivider:
         self.sizer = TaskSizer()
         self._is_journaled = is_journaled
         self._ledger = ledger
+        # Slow records are divided into tasks whose lengths are multiples of this number.
+        self._granularity = max(1, ledger.stage.records_at_a_time)
 
     def patience_s(self, task: Task) -> float:
         """Return the time per record above which a task's next attempt should release records.
@@ -103,7 +105,7 @@ class TaskDivider:
         records = max(records, length * waiting // capacity)
         # A moved record's call decides whether the failed records before it are called again.
         records = max(records, max(task.moved, default=-1) + 1 - task.first)
-        records += -records % self._ledger.stage.records_at_a_time
+        records += -records % self._granularity
         if records < length:
             at = task.first + records
             self._requeue(self._ledger.part(task, at, task.bytes_before(at)), queue)
@@ -178,6 +180,10 @@ class TaskDivider:
         """
         begun = rest.first - task.first
         stage = self._ledger.stage
+        # If the attempt was slow before it had enough records for a batch, full batches would leave
+        # workers idle. A slow write function alone cannot cause this, because it needs a batch.
+        if stage.is_write and rest.record_s > HEAVY_S:
+            self._granularity = min(self._granularity, begun)
         left = self._ledger.part(task, rest.first, rest.kept_bytes)
         # Divide a remote archive into only a few parts, because each part has to download all the
         # data that precedes it.
@@ -200,7 +206,7 @@ class TaskDivider:
         if is_slow and is_short and rest.record_s <= CHEAP_RECORD_S_MAX and stage.calls is None:
             # Each open-ended attempt would read the split again, only to release it after a few
             # records. So let the sizer divide a short remainder, although its end is an estimate.
-            end = rest.expected - (rest.expected - end) % max(1, stage.records_at_a_time)
+            end = rest.expected - (rest.expected - end) % self._granularity
         unread = left
         if end > rest.first:
             unread = self._ledger.part(left, end, rest.kept_bytes * (end - rest.first) // begun)
@@ -220,7 +226,7 @@ class TaskDivider:
         # Reserve half of the ledger's capacity for dividing parts that turn out to be too long.
         parts = max(1, min(parts_max, worthwhile, ledger.count_divisions_left(task) // 2))
         length = math.ceil(records / parts)
-        length += -length % max(1, ledger.stage.records_at_a_time)
+        length += -length % self._granularity
         part_bytes = task.size_bytes * length // records
         tasks = [task]
         for at in range(task.first + length, end, length):

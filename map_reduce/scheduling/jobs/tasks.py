@@ -61,7 +61,7 @@ class StageTasks(NamedTuple):
         streams, has_loop, begins_small, task_bytes_max: as in ``StagePlan``.
         step_items: the step's item count before deduplication, or 0 if it is not deduplicated.
         saved_items: the number of the stage's items that earlier reduce tasks have already saved.
-        has_default, broadcast_step: as in ``Stage``.
+        has_default, broadcast_step, is_write: as in ``Stage``.
         batched_items: if the records are batches, the total number of items in them (0 if unknown).
             Otherwise None.
     """
@@ -85,6 +85,7 @@ class StageTasks(NamedTuple):
     has_default: bool = False
     batched_items: int | None = None
     broadcast_step: str = ""
+    is_write: bool = False
 
     @property
     def has_partial_outputs(self) -> bool:

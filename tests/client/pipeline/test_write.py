@@ -8,6 +8,7 @@ import pytest
 from write_log import WriteLog, flatten, reject
 
 from map_reduce import Csv, Options, Parquet, counter
+from map_reduce.client.cache import unknown_inputs
 from map_reduce.client.pipeline import runner
 from map_reduce.client.pipeline.planning.task_division import BATCHES, STATE
 from map_reduce.errors import (
@@ -198,6 +199,13 @@ def test_write_directly_after_read_is_not_cached(read, log):
     for _ in range(2):
         read([1], options=CACHE).write(log.writer())
     assert log.items == [1, 1]
+
+
+def test_write_of_unidentifiable_input_gets_no_cache_warning(read, monkeypatch):
+    monkeypatch.setattr(unknown_inputs, "_find_cause", lambda _: "it has no version")
+    numbers = read([1], options=CACHE)
+    with pytest.warns(MapReduceWarning, match=r"every run repeats step 1, map\(lambda\) at \S+, b"):
+        numbers.map(lambda number: number).write(lambda batch: None)
 
 
 def test_write_disables_backup_attempts(read, monkeypatch):

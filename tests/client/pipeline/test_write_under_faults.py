@@ -2,6 +2,9 @@
 
 import os
 import sqlite3
+import subprocess
+import sys
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -128,6 +131,20 @@ def test_slow_write_of_a_small_input_uses_all_workers(log, options):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("method", ["map", "flat_map"])
+def test_slow_step_before_a_large_batch_uses_all_workers(method):
+    def fetch(number):
+        take_time(0.1)
+        item = number, os.getpid()
+        return item if method == "map" else [item]
+
+    with ServerInterface(slots=4, quiet=True) as server:
+        items = getattr(server.read(NUMBERS), method)(fetch).write(list, commit=flatten)
+    assert [number for number, _ in items] == [*NUMBERS]
+    assert max(Counter(pid for _, pid in items).values()) < len(NUMBERS) / 2
+
+
+@pytest.mark.slow
 def test_divided_tasks_on_32_slots_write_each_item_once(log):
     bad = {5, 1001, 1999}
 
@@ -171,3 +188,37 @@ def test_killed_node_leaves_one_receipt_per_item(log, tmp_path, victim):
             writing.result(WAIT_S)
     assert [*map(flatten, commits)] == [[*NUMBERS]]
     assert len(log.items) > len(NUMBERS)
+
+
+CACHED_WRITE = """
+import os, sys, time
+from map_reduce import Options, ServerInterface
+
+address, folder = sys.argv[1:]
+
+def insert(batch):
+    if not os.path.exists(folder + "/started"):
+        open(folder + "/started", "x").close()
+        while not os.path.exists(folder + "/open"):
+            time.sleep(0.02)
+    return batch
+
+print(ServerInterface(address).read([-1], options=Options(cache=True)).map(abs).write(insert))
+"""
+
+
+@pytest.mark.posix
+@pytest.mark.slow
+def test_cached_rerun_does_not_wait_for_the_write_of_an_equal_job(tmp_path):
+    with ChaosCluster(2, settings=SETTINGS) as ring:
+        command = [sys.executable, "-c", CACHED_WRITE, str(ring.running[0].address), str(tmp_path)]
+        with subprocess.Popen(command) as first:
+            try:
+                eventually((tmp_path / "started").exists)
+            finally:
+                first.kill()
+        try:
+            output = subprocess.check_output(command, timeout=WAIT_S)
+        finally:
+            (tmp_path / "open").touch()
+    assert output.split() == [b"[[1]]"]
