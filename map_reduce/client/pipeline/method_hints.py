@@ -55,6 +55,7 @@ _NAMES = {
     "keyBy": "map(lambda item: (function(item), item))",
     "pluck": 'map(lambda row: row["city"])',
     "foreach": "map(function).count()",
+    "foreachPartition foreachBatch write_datasink": "write(function)",
     "where query": 'filter(lambda row: row["amount"] is not None and row["amount"] > 0)',
     "remove": "filter(lambda item: not function(item))",
     "dropna": 'filter(lambda row: None not in row.values() and "" not in row.values())',
@@ -118,7 +119,7 @@ _NAMES = {
     "toPandas to_dataframe toDF": "to_pandas()",
     "toArrow to_polars": "to_arrow()",
     "to_sql write_sql write_database": "map_batches(function).count()",
-    "write to_parquet write_parquet save_to_disk": 'save("out", format="parquet")',
+    "to_parquet write_parquet save_to_disk": 'save("out", format="parquet")',
     "to_csv write_csv": 'save("out", format="csv")',
     "to_json write_json": 'save("out", format="jsonl")',
     "saveAsTextFile to_textfiles": 'map(str).save("out", format="lines")',
@@ -174,8 +175,8 @@ def find_hint(name: str, hints: dict[str, str]) -> str:
     return ""
 
 
-def reject_model_class(function: object) -> None:
-    """Raise FunctionError if ``map_batches`` is given a class with callable instances.
+def reject_model_class(function: object, method: str = "map_batches") -> None:
+    """Raise FunctionError if a method on batches is given a class with callable instances.
 
     Ray Data accepts such a class for a model. A class whose constructor can turn a batch into items
     is accepted like any other function.
@@ -187,9 +188,9 @@ def reject_model_class(function: object) -> None:
     if "__call__" in defined and not defined & gives_items:
         name = function.__name__
         raise FunctionError(
-            f"map_batches needs a function, but {name} is a class. To make one instance in each "
+            f"{method} needs a function, but {name} is a class. To make one instance in each "
             f"worker, write get_model = per_worker(lambda: {name}()) and "
-            "map_batches(lambda batch: get_model()(batch))"
+            f"{method}(lambda batch: get_model()(batch))"
         )
 
 
