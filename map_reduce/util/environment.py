@@ -60,6 +60,9 @@ SECRET_WORD_LENGTH_MIN = 16
 Secrets = tuple[tuple[str, bytes], ...]
 """The (name, value) pairs of secret environment variables."""
 
+KEY_NAME_PREFIX = "sealing key "
+"""The start of the name of a secret that is not a variable, but a key of ``sealed_text.py``."""
+
 _PROCESS_SPECIFIC = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
 
 THREAD_VARIABLES = (

@@ -23,7 +23,7 @@ from map_reduce.shipping.installed_imports import (
     select_preloadable,
 )
 from map_reduce.shipping.modules import UsedModules
-from map_reduce.util.environment import Secrets, known_secrets
+from map_reduce.util.environment import KEY_NAME_PREFIX, Secrets, known_secrets
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
@@ -82,7 +82,10 @@ def describe_imports(
 
 
 def find_embedded_secrets(pickled: bytes, is_private: bool) -> Secrets:
-    """Return the secrets in pickled functions that are not in the workers' environment."""
+    """Return the secrets in pickled functions that are not in the workers' environment.
+
+    The result includes the keys of the functions' sealed strings (``util/sealed_text.py``).
+    """
     secrets = tuple(
         secret for secret in known_secrets() if not (is_private and secret[0] in os.environ)
     )
@@ -91,7 +94,11 @@ def find_embedded_secrets(pickled: bytes, is_private: bool) -> Secrets:
     # Imported lazily, because many programs have no secrets.
     from map_reduce.util.secret_values import find_secrets
 
-    return find_secrets(without_buffers(pickled), secrets)
+    code = without_buffers(pickled)
+    keys = [
+        key for key in secrets if key[0].startswith(KEY_NAME_PREFIX) and key[0].encode() in code
+    ]
+    return (*find_secrets(code, secrets), *keys)
 
 
 def make_task_rules(
