@@ -69,6 +69,7 @@ install_programs() (
     set +e
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
     if is_chosen postgres; then install_postgres; fi
+    if is_chosen postgres; then install_mariadb; fi
     if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
     if is_chosen arm64; then install_arm64_tools; fi
     if is_chosen hadoop || is_chosen spark; then install_java; fi
@@ -102,6 +103,11 @@ install_postgres() {
     $sudo mkdir -p $settings &&
         echo 'create_main_cluster = false' | $sudo tee $settings/no-main-cluster.conf >/dev/null &&
         apt_install postgresql
+}
+
+# These packages have only the programs, and start no server for the system.
+install_mariadb() {
+    [ -n "$(find_mariadb)" ] || apt_install mariadb-server-core mariadb-client-core
 }
 
 install_java() {

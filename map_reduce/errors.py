@@ -378,7 +378,7 @@ class _Repr(reprlib.Repr):
         return super().repr_frozenset(frozenset(itertools.islice(x, self.maxfrozenset + 1)), level)
 
 
-Culprit = TypeVar("Culprit", bound=UserCodeError)
+Culprit = TypeVar("Culprit", bound=MapReduceError)
 
 
 def with_type_of(kind: type[Culprit], message: str, original: BaseException | None) -> Culprit:

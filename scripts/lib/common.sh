@@ -133,6 +133,9 @@ find_postgres() {
     done
 }
 
+# Print the path of MariaDB's server, or nothing.
+find_mariadb() { PATH=$PATH:/usr/sbin command -v mariadbd || true; }
+
 environment_version() {
     "$VENV_PYTHON" -c 'import sys; sys.stdout.write("%d.%d.%d" % sys.version_info[:3])' 2>/dev/null
 }
@@ -330,7 +333,7 @@ prepare() {
                 ;;
             postgres)
                 all='core certs test postgres'
-                install_package requirements-dev.txt "and the drivers for PostgreSQL" \
+                install_package requirements-dev.txt "and the database drivers" \
                     --editable . --group={test,postgres-test}
                 ;;
             dev) install_package requirements-dev.txt "and all its tools" --editable . --group={test,dev,audit} ;;

@@ -1,0 +1,255 @@
+"""Converts a plain value for its column, and rejects a value that the database would change.
+
+Databases silently round numbers, and drop the time of a date or the offset of a time, even in their
+strict modes. The checks also run in a worker, where a bad row can be named and skipped.
+
+A converter returns a scalar, or a tuple for an array of PostgreSQL. It never receives None.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from map_reduce.sql.columns import MICROSECOND_DIGITS, ColumnType, Kind
+from map_reduce.sql.database import MYSQL, POSTGRESQL
+from map_reduce.sql.inference import INT64
+from map_reduce.sql.values import UnfitValue, to_plain
+from map_reduce.writers.values import json_encoder
+
+_BOOLEANS = {0: False, 1: True, "0": False, "1": True, "false": False, "true": True}
+
+_encode_json = json_encoder()
+
+
+def convert(value: Any, column: ColumnType, backend: str) -> Any:
+    """Return the value to send for a column, or raise UnfitValue."""
+    try:
+        converted = _CONVERTERS[column.kind](value, column)
+    except (ValueError, TypeError, ArithmeticError) as error:
+        # Python's parsers and constructors raise these. Those of Decimal have no useful message.
+        detail = "" if isinstance(error, ArithmeticError) else f" ({error})"
+        raise UnfitValue(f"is not a valid {column.kind}{detail}") from None
+    _check_support(converted, backend)
+    return converted
+
+
+def _check_support(value: Any, backend: str) -> None:
+    """Reject a value that the database cannot store in a column of any type."""
+    kind = type(value)
+    if kind is str:
+        if backend == POSTGRESQL and "\0" in value:
+            raise UnfitValue("contains NUL, which PostgreSQL cannot store in text")
+    elif kind is tuple:
+        for element in value:
+            _check_support(element, backend)
+    elif backend == MYSQL:
+        if kind in (float, Decimal) and abs(value) == math.inf:
+            raise UnfitValue("is infinite, which MySQL and MariaDB cannot store")
+        if kind in (datetime, time):
+            _reject_zone(value)
+
+
+def _require(value: Any, column: ColumnType, *kinds: type) -> None:
+    if type(value) not in kinds:
+        raise UnfitValue(f"is of type {type(value).__name__}, but the column holds {column.kind}")
+
+
+def _to_exact_number(value: Any, column: ColumnType) -> Decimal:
+    _require(value, column, int, float, Decimal, str, bool)
+    # A float stands for its shortest representation, such as 0.1.
+    return Decimal(repr(value) if type(value) is float else value)
+
+
+def _to_bool(value: Any, column: ColumnType) -> bool:
+    _require(value, column, bool, int, str)
+    key = value.lower() if type(value) is str else value
+    if key not in _BOOLEANS:
+        raise UnfitValue("is neither true nor false")
+    return _BOOLEANS[key]
+
+
+def _to_int(value: Any, column: ColumnType) -> int:
+    number = value
+    if type(value) is not int:
+        number = Decimal(value) if type(value) is float else _to_exact_number(value, column)
+        if number != number.to_integral_value():
+            raise UnfitValue("is not a whole number. Round it")
+    if not column.ints.start <= number < column.ints.stop:
+        raise UnfitValue(f"is not between {column.ints.start} and {column.ints.stop - 1}")
+    return int(number)
+
+
+def _to_float(value: Any, column: ColumnType) -> float:
+    if type(value) is float:
+        return value
+    exact = _to_exact_number(value, column)
+    number = float(exact)
+    if type(value) is not str and exact not in (Decimal(number), Decimal(repr(number))):
+        raise UnfitValue("has more digits than a float. Convert it with float()")
+    return number
+
+
+def _to_decimal(value: Any, column: ColumnType) -> Decimal:
+    number = _to_exact_number(value, column)
+    if column.size is None or column.scale is None or not number:
+        return number
+    if not number.is_finite() or number.adjusted() >= column.size - column.scale:
+        raise UnfitValue(f"has more than {column.size - column.scale} digits before the point")
+    # Decimal's own arithmetic would round to 28 digits.
+    _, digits, exponent = number.as_tuple()
+    excess = -int(exponent) - column.scale
+    if excess > 0 and any(digits[-excess:]):
+        raise UnfitValue(f"has more than {column.scale} decimal places. Round it")
+    return number
+
+
+def _to_str(value: Any, column: ColumnType) -> str:
+    if type(value) is not str:
+        if type(value) in (bool, bytes):
+            _require(value, column, str)
+        value = format_scalar(_to_other(value, column))
+    if column.size is not None and len(value) > column.size:
+        raise UnfitValue(f"is longer than {column.size} characters")
+    if column.labels and value not in column.labels:
+        raise UnfitValue(f"is not one of {', '.join(map(repr, column.labels))}")
+    return str(value)
+
+
+def _to_bytes(value: Any, column: ColumnType) -> Any:
+    _require(value, column, bytes)
+    return value
+
+
+def _parse_iso(kind: type[datetime | time], text: str) -> Any:
+    # Python 3.10 does not accept the Z.
+    return kind.fromisoformat(text.replace("Z", "+00:00"))
+
+
+def _to_date(value: Any, column: ColumnType) -> date:
+    _require(value, column, date, datetime, str)
+    moment: datetime = _parse_iso(datetime, value) if type(value) is str else value
+    if type(moment) is not datetime:
+        return moment
+    if moment.time() != time() or moment.utcoffset() is not None:
+        raise UnfitValue("has a time or a time zone, but the column holds dates. Call its date()")
+    return moment.date()
+
+
+def _to_datetime(value: Any, column: ColumnType) -> Any:
+    _require(value, column, datetime, date, str)
+    if type(value) is date:
+        return datetime.combine(value, time())
+    return _check_time(_parse_iso(datetime, value) if type(value) is str else value, column)
+
+
+def _to_time(value: Any, column: ColumnType) -> Any:
+    # MySQL's TIME is also a duration, so its drivers return a timedelta.
+    if type(value) is timedelta:
+        return _to_timedelta(value, column)
+    _require(value, column, time, str)
+    return _check_time(_parse_iso(time, value) if type(value) is str else value, column)
+
+
+def _to_timedelta(value: Any, column: ColumnType) -> Any:
+    _require(value, column, timedelta, str)
+    if type(value) is timedelta:
+        _check_microseconds(value.microseconds, column)
+    return value
+
+
+def _check_time(value: datetime | time, column: ColumnType) -> datetime | time:
+    if not column.has_zone:
+        _reject_zone(value)
+    _check_microseconds(value.microsecond, column)
+    return value
+
+
+def _reject_zone(value: datetime | time) -> None:
+    if value.utcoffset() is not None:
+        raise UnfitValue(
+            "has a time zone, which the column cannot store. Convert it with "
+            ".astimezone(timezone.utc).replace(tzinfo=None)"
+        )
+
+
+def _check_microseconds(microseconds: int, column: ColumnType) -> None:
+    if microseconds % 10 ** (MICROSECOND_DIGITS - (column.scale or 0)):
+        raise UnfitValue(f"has more than {column.scale} decimal places in its seconds. Round it")
+
+
+def _to_uuid(value: Any, column: ColumnType) -> Any:
+    _require(value, column, UUID, str)
+    return UUID(value) if type(value) is str else value
+
+
+def _to_json(value: Any, column: ColumnType) -> str:
+    if type(value) is not str:
+        return _encode_json(value)
+    # A string is JSON text, as in SQL, and as the drivers of MySQL and SQLite return it.
+    json.loads(value)
+    return value
+
+
+def _to_array(value: Any, column: ColumnType) -> Any:
+    _require(value, column, list, str)
+    if type(value) is str:
+        return value
+    return tuple(_to_element(to_plain(element), column) for element in value)
+
+
+def _to_element(value: Any, array: ColumnType) -> Any:
+    assert array.element is not None
+    if value is None:
+        return None
+    if type(value) is list and array.element.kind != "JSON":
+        return _to_array(value, array)
+    return _CONVERTERS[array.element.kind](value, array.element)
+
+
+def _to_affinity(value: Any, column: ColumnType) -> Any:
+    if type(value) not in (int, Decimal):
+        return _to_other(value, column)
+    if INT64.start <= value < INT64.stop and value == int(value):
+        return int(value)
+    return _to_float(value, column)
+
+
+def _to_other(value: Any, column: ColumnType) -> Any:
+    return _encode_json(value) if type(value) in (dict, list) else value
+
+
+def format_scalar(value: Any) -> str:
+    """Return the string that all three databases accept for a number, time or UUID."""
+    if type(value) is Decimal:
+        return f"{value:f}"
+    if type(value) is not timedelta:
+        return str(value)
+    sign = "-" if value < timedelta() else ""
+    hours, rest = divmod(abs(value), timedelta(hours=1))
+    minutes, seconds = divmod(rest.seconds, 60)
+    return f"{sign}{hours:02}:{minutes:02}:{seconds:02}.{rest.microseconds:06}"
+
+
+_CONVERTERS: dict[Kind, Callable[[Any, ColumnType], Any]] = {
+    "bool": _to_bool,
+    "int": _to_int,
+    "float": _to_float,
+    "Decimal": _to_decimal,
+    "str": _to_str,
+    "bytes": _to_bytes,
+    "date": _to_date,
+    "datetime": _to_datetime,
+    "time": _to_time,
+    "timedelta": _to_timedelta,
+    "UUID": _to_uuid,
+    "JSON": _to_json,
+    "array": _to_array,
+    "affinity": _to_affinity,
+    "other": _to_other,
+}

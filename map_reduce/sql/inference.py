@@ -1,0 +1,154 @@
+"""Infers the column types of a new table, from all of its values.
+
+Each worker summarizes its batch, and the script merges the summaries. Types are merged only if no
+value changes, so a column with ints and strings is an error.
+"""
+
+from __future__ import annotations
+
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql, postgresql
+
+from map_reduce.errors import OutputError
+from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
+
+INT64 = range(-(2**63), 2**63)
+
+EXACT_FLOAT_MAX = 2**53
+"""The largest int up to which a float represents every int exactly."""
+
+_MYSQL_DIGITS = 65
+
+_AWARE = " with a time zone"
+
+_KINDS: dict[type, str] = {
+    **{kind: kind.__name__ for kind in (bool, int, float, Decimal, str, bytes, UUID)},
+    **{kind: kind.__name__ for kind in (date, datetime, time, timedelta)},
+    dict: "JSON",
+    list: "JSON",
+}
+
+_PORTABLE_TYPES: dict[str, sa.types.TypeEngine[Any]] = {
+    "bool": sa.Boolean(),
+    "int": sa.BigInteger(),
+    "float": sa.Double(),
+    "str": sa.Text(),
+    "bytes": sa.LargeBinary(),
+    "date": sa.Date(),
+    "datetime": sa.DateTime(),
+    "datetime" + _AWARE: sa.DateTime(timezone=True),
+    "time": sa.Time(),
+    "time" + _AWARE: sa.Time(timezone=True),
+    "JSON": sa.JSON(),
+}
+
+_OWN_TYPES: dict[str, dict[str, sa.types.TypeEngine[Any]]] = {
+    POSTGRESQL: {
+        "Decimal": sa.Numeric(),
+        "UUID": sa.Uuid(),
+        "timedelta": postgresql.INTERVAL(),
+        "JSON": postgresql.JSONB(),
+    },
+    MYSQL: {
+        "str": mysql.LONGTEXT(),
+        "bytes": mysql.LONGBLOB(),
+        "UUID": sa.CHAR(36),
+        "datetime": mysql.DATETIME(fsp=6),
+        "time": mysql.TIME(fsp=6),
+        "timedelta": mysql.TIME(fsp=6),
+    },
+    # A NUMERIC column of SQLite would round a Decimal to a float.
+    SQLITE: {"Decimal": sa.Text(), "UUID": sa.Text(), "timedelta": sa.Text()},
+}
+
+
+class Summary(NamedTuple):
+    """What a column's type must be able to hold.
+
+    Attributes:
+        kinds: the names of the values' types, other than None.
+        low: the smallest int, if it is negative.
+        high: the largest int, if it is positive.
+        scale: the maximum number of decimal places of a Decimal.
+    """
+
+    kinds: frozenset[str] = frozenset()
+    low: int = 0
+    high: int = 0
+    scale: int = 0
+
+    def merge(self, other: Summary) -> Summary:
+        return Summary(
+            self.kinds | other.kinds,
+            min(self.low, other.low),
+            max(self.high, other.high),
+            max(self.scale, other.scale),
+        )
+
+    @property
+    def fits_float(self) -> bool:
+        """Whether all ints can be converted to floats exactly."""
+        return max(-self.low, self.high) <= EXACT_FLOAT_MAX
+
+    @property
+    def common_kind(self) -> str | None:
+        """The kind that holds all values, "" if all values are None, or None if there is none."""
+        if self.kinds == {"int"} and not (self.low in INT64 and self.high in INT64):
+            return "Decimal"
+        if self.kinds == {"int", "Decimal"}:
+            return "Decimal"
+        if self.kinds == {"int", "float"} and self.fits_float:
+            return "float"
+        return max(self.kinds, default="") if len(self.kinds) <= 1 else None
+
+
+def summarize(values: list[Any]) -> Summary:
+    """Summarize the plain values of a column."""
+    summary = Summary()
+    for kind in set(map(type, values)) - {type(None)}:
+        own: list[Any] = [value for value in values if type(value) is kind]
+        names = frozenset([_KINDS[kind]])
+        if kind is int:
+            summary = summary.merge(Summary(names, min(own), max(own)))
+        elif kind is Decimal:
+            scales = (-value.as_tuple().exponent for value in own if value.is_finite())
+            summary = summary.merge(Summary(names, scale=max(scales, default=0)))
+        elif kind in (datetime, time):
+            suffixes = {"" if value.utcoffset() is None else _AWARE for value in own}
+            summary = summary.merge(Summary(frozenset(_KINDS[kind] + end for end in suffixes)))
+        else:
+            summary = summary.merge(Summary(names))
+    return summary
+
+
+def apply_known_type(summary: Summary, known: type | None) -> Summary:
+    """Add the type that the pipeline's schema has for a column, if the values fit that type."""
+    if known not in _KINDS:
+        return summary
+    widened = summary.merge(Summary(frozenset([_KINDS[known]])))
+    return summary if widened.common_kind is None else widened
+
+
+def check_common_kind(name: str, summary: Summary) -> str:
+    """Return the kind that holds all values of a column, or raise OutputError."""
+    kind = summary.common_kind
+    if kind is None:
+        kinds = " and ".join(sorted(summary.kinds))
+        raise OutputError(
+            f"the column {name!r} has values of the types {kinds}, and no type can hold all of "
+            "them unchanged. Convert them to one type, or create the table first"
+        )
+    return kind
+
+
+def choose_type(name: str, summary: Summary, backend: str) -> sa.types.TypeEngine[Any]:
+    """Return the SQL type for a new column, which is text if all its values are None."""
+    kind = check_common_kind(name, summary) or "str"
+    if kind == "Decimal" and backend == MYSQL:
+        return sa.Numeric(_MYSQL_DIGITS, summary.scale)
+    return (_PORTABLE_TYPES | _OWN_TYPES[backend])[kind]

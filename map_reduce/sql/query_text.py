@@ -1,0 +1,51 @@
+"""Prepares a user's query for SQLAlchemy, and for use as a subquery.
+
+SQLAlchemy takes every ``:word`` for a parameter, even in a string literal such as ``'{"a":1}'``.
+This module knows just enough SQL to tell code from literals and comments.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+from map_reduce.errors import ConfigError
+from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
+
+_COMMENT = r"--[^\n]*|/\*.*?\*/"
+_COMMENTS = {MYSQL: r"--(?=\s|\Z)[^\n]*|\#[^\n]*|/\*(?!M?!).*?\*/"}
+
+_QUOTED = r"""'[^']*'|"[^"]*" """.strip()
+_QUOTED_FORMS = {
+    POSTGRESQL: rf"[eE]'(?:[^'\\]|\\.|'')*'|\$(?P<tag>\w*)\$.*?\$(?P=tag)\$|{_QUOTED}",
+    MYSQL: r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`""",
+    SQLITE: rf"{_QUOTED}|`[^`]*`|\[[^\]]*\]",
+}
+
+
+def prepare_query(query: str, names: Collection[str], backend: str) -> str:
+    """Return the argument of ``sqlalchemy.text``, without a trailing semicolon or comment.
+
+    Args:
+        names: the names of the parameters. All other colons are escaped.
+
+    Raises:
+        ConfigError: the query is not one statement, or does not use one of the names.
+    """
+    comment = _COMMENTS.get(backend, _COMMENT)
+    quoted = _QUOTED_FORMS.get(backend, _QUOTED)
+    pattern = rf"(?s)(?P<blank>\s+|{comment})|{quoted}|::|:(?P<name>\w+)|[\w$]+|."
+    tokens = [*re.finditer(pattern, query)]
+    while tokens and (tokens[-1]["blank"] or tokens[-1][0] == ";"):
+        tokens.pop()
+    if not tokens or any(token[0] == ";" for token in tokens):
+        raise ConfigError("query must be a single statement, such as 'select * from orders'")
+    used = {token["name"] for token in tokens}
+    for name in names:
+        if name not in used:
+            raise ConfigError(f"params has {name!r}, but the query does not contain :{name}")
+    # Without the spaces, SQLAlchemy would not recognize the parameter in ":day::date".
+    return "".join(
+        f" {token[0]} " if token["name"] in names else token[0].replace(":", r"\:")
+        for token in tokens
+    )

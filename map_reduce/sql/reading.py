@@ -1,0 +1,202 @@
+"""Divides a query into ranges in the script, and streams a range's rows in a worker.
+
+The boundaries are quantiles of the column, so skewed values still give ranges of similar size, and
+no arithmetic on the values is needed. The first and the last range are open-ended, and NULL has its
+own range. So every value belongs to exactly one range, even if it did not exist during planning.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import date, datetime, timezone
+from decimal import Decimal
+from itertools import pairwise, repeat
+from typing import Any
+
+import sqlalchemy as sa
+
+from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, Database
+from map_reduce.sql.failures import ReadError, report_as
+from map_reduce.sql.sessions import disable_idle_timeouts
+from map_reduce.sql.sqlite_file import SqliteFile
+
+FETCHED_ROWS = 1000
+"""The number of rows that a worker requests from its cursor at a time."""
+
+RANGES_MIN = 8
+RANGES_MAX = 256
+
+ROWS_PER_RANGE = 100_000
+"""The preferred size of a range. Each range costs a query, which without an index is a scan."""
+
+_SUBQUERY = "map_reduce_rows"
+
+_BYTEA = 17
+_BYTEA_ARRAY = 1001
+"""PostgreSQL's type ids for binary strings, and for arrays of them."""
+
+
+@dataclass(frozen=True, repr=False)
+class Range:
+    """A part of a query's rows.
+
+    Attributes:
+        column: the column that selects the rows, or None for all rows.
+        start: the inclusive lower boundary, or None.
+        stop: the exclusive upper boundary, or None. Without any boundary, the column is NULL.
+        file: the script's view of a SQLite file.
+    """
+
+    column: str | None = None
+    start: Any = None
+    stop: Any = None
+    file: SqliteFile | None = None
+
+    def __repr__(self) -> str:
+        if self.column is None:
+            return "<all rows>"
+        if self.start is None and self.stop is None:
+            return f"<rows with {self.column} NULL>"
+        lower = "" if self.start is None else f"{self.start} <= "
+        upper = "" if self.stop is None else f" < {self.stop}"
+        return f"<rows with {lower}{self.column}{upper}>"
+
+
+@dataclass(frozen=True)
+class Query:
+    """A query. Iterating over it yields its current ranges, and calling it reads one of them.
+
+    Attributes:
+        text: the result of ``prepare_query``.
+    """
+
+    database: Database
+    text: str
+    params: dict[str, Any]
+    split_by: str | None
+
+    def __iter__(self) -> Iterator[Range]:
+        file = SqliteFile.find(self.database.path) if self.database.path else None
+        boundaries = [] if self.split_by is None else self._find_boundaries(self.split_by)
+        if not boundaries:
+            yield Range(file=file)
+            return
+        for start, stop in pairwise([None, *boundaries, None]):
+            yield Range(self.split_by, start, stop, file)
+        yield Range(self.split_by, file=file)
+
+    def __call__(self, part: Range) -> Iterator[dict[str, Any]]:
+        if part.file is not None:
+            part.file.check_visible()
+        with self._connect() as connection:
+            streaming = connection.execution_options(yield_per=FETCHED_ROWS)
+            result = streaming.execute(*self._select(part))
+            names = [*result.keys()]
+            _check_names(names, is_renamed=part.file is not None and part.column is not None)
+            for rows in result.partitions(FETCHED_ROWS):
+                yield from map(dict, map(zip, repeat(names), rows))
+
+    @contextmanager
+    def _connect(self) -> Iterator[sa.Connection]:
+        backend = self.database.backend
+        context = f"the query on {self.database} failed"
+        with report_as(ReadError, context), self.database.connect() as connection:
+            # A cursor is idle while the pipeline's later steps process its rows.
+            disable_idle_timeouts(connection, backend)
+            if backend == SQLITE:
+                connection.exec_driver_sql("PRAGMA query_only = ON")
+            elif backend in (POSTGRESQL, MYSQL):
+                connection.exec_driver_sql("SET TRANSACTION READ ONLY")
+            if connection.dialect.driver == "psycopg2":
+                _receive_bytes(connection)
+            yield connection
+
+    def _as_subquery(self, name: str) -> tuple[sa.Subquery, sa.ColumnElement[Any]]:
+        """Return the query as a subquery, and its column of the given name."""
+        column: sa.ColumnClause[Any] = sa.column(sa.quoted_name(name, quote=True))
+        subquery = sa.text(self.text).columns(column).subquery(_SUBQUERY)
+        return subquery, subquery.c[name]
+
+    def _select(self, part: Range) -> tuple[sa.Executable, dict[str, Any]]:
+        """Return the statement that selects a range's rows, and the statement's parameters."""
+        if part.column is None:
+            return sa.text(self.text), self.params
+        subquery, column = self._as_subquery(part.column)
+        conditions: list[sa.ColumnElement[bool]] = []
+        params = dict(self.params)
+        if part.start is not None:
+            conditions.append(column >= sa.bindparam("map_reduce_start"))
+            params["map_reduce_start"] = part.start
+        if part.stop is not None:
+            conditions.append(column < sa.bindparam("map_reduce_stop"))
+            params["map_reduce_stop"] = part.stop
+        statement = sa.select(sa.text("*")).select_from(subquery)
+        return statement.where(*conditions or [column.is_(None)]), params
+
+    def _find_boundaries(self, name: str) -> list[Any]:
+        """Return the values at which a new range starts, in ascending order."""
+        _, column = self._as_subquery(name)
+        tile = sa.func.ntile(sa.literal_column(str(RANGES_MAX))).over(order_by=column)
+        ranked = sa.select(column.label("v"), tile.label("tile")).where(column.is_not(None))
+        tiles = ranked.subquery("map_reduce_tiles").c
+        statement = sa.select(sa.func.min(tiles.v), sa.func.count()).group_by(tiles.tile)
+        with self._connect() as connection:
+            found = connection.execute(statement.order_by(tiles.tile), self.params).all()
+        wanted = max(RANGES_MIN, sum(count for _, count in found) // ROWS_PER_RANGE)
+        step = max(1, math.ceil(len(found) / wanted))
+        values = [value for value, _ in found]
+        if self.database.backend == SQLITE:
+            # Dates are strings here, and a column can mix types, which only SQLite can compare.
+            return [*dict.fromkeys(values[step::step])]
+        if values and not any(isinstance(value, int | float | Decimal | date) for value in values):
+            raise ReadError(
+                f"split_by must name a column of numbers or dates, but {name!r} has values of type "
+                f"{type(values[0]).__name__}. Choose another column, or omit split_by"
+            )
+        return sorted({_to_utc(value) for value in values[step::step] if _is_boundary(value)})
+
+
+def _is_boundary(value: Any) -> bool:
+    """Return False for NaN, infinity, and the strings that stand for dates that Python lacks."""
+    if isinstance(value, float | Decimal):
+        return Decimal(value).is_finite()
+    return isinstance(value, int | date)
+
+
+def _to_utc(value: Any) -> Any:
+    # Python compares the times of one zone by their wall clock, which repeats an hour in autumn.
+    if isinstance(value, datetime) and value.utcoffset():
+        return value.astimezone(timezone.utc)
+    return value
+
+
+def _check_names(names: Sequence[str], *, is_renamed: bool) -> None:
+    """Raise ReadError if a dict cannot hold all columns.
+
+    Args:
+        is_renamed: whether a second ``id`` is named ``id:1``, as in a subquery of SQLite.
+    """
+    for name in names:
+        stem, _, number = name.rpartition(":")
+        was_renamed = is_renamed and number.isdigit() and stem in names
+        if was_renamed or names.count(name) > 1:
+            raise ReadError(
+                f"the query has several columns named {stem if was_renamed else name!r}, but a row "
+                "is a dict. Give them different names with AS"
+            )
+
+
+def _receive_bytes(connection: sa.Connection) -> None:
+    """Make psycopg2 return bytes instead of memoryviews, which cannot be pickled."""
+    driver: Any = connection.dialect.dbapi
+
+    def convert(text: str | None, cursor: Any) -> bytes | None:
+        return None if text is None else bytes(driver.BINARY(text, cursor))
+
+    single = driver.extensions.new_type((_BYTEA,), "BYTES", convert)
+    array = driver.extensions.new_array_type((_BYTEA_ARRAY,), "BYTES_ARRAY", single)
+    for converter in (single, array):
+        driver.extensions.register_type(converter, connection.connection.dbapi_connection)

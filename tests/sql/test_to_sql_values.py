@@ -1,0 +1,234 @@
+"""``to_sql`` stores each value unchanged, or rejects it."""
+
+import enum
+import json
+import math
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID
+
+import numpy as np
+import pandas as pd
+import pytest
+from databases import (
+    on,
+    on_every_database,
+    on_every_driver,
+    on_mariadb,
+    on_postgres,
+    on_servers,
+    on_sqlite,
+)
+
+from map_reduce.errors import OutputError
+from map_reduce.sql import load
+from map_reduce.sql.values import UnfitValue, to_plain
+
+MOMENT = datetime(2024, 2, 29, 1, 2, 3, 456789)
+AWARE = MOMENT.replace(tzinfo=timezone(timedelta(hours=2)))
+EXACT = Decimal("123456789012345678901234567890.0123456789")
+ID = UUID(int=2**100)
+STRINGS = ["", "a\tb\nc\r\n", "\\", "\\N", "\\.", "NULL", "'\"; --", "%s %(a)s :a ?", "é😀 ", "007"]
+
+
+class Color(str, enum.Enum):
+    RED = "red"
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(load, "BATCH_ROWS", 2)
+
+
+@pytest.fixture
+def round_trip(server, db):
+    def store(values, definition=None):
+        db.run("drop table if exists t")
+        if definition:
+            db.run(f"create table t (id int, v {definition})")
+        server.read([{"id": n, "v": v} for n, v in enumerate(values)]).to_sql(db.url, "t")
+        stored = [value for (value,) in db.run("select v from t order by id")]
+        return [bytes(value) if type(value) is memoryview else value for value in stored]
+
+    return store
+
+
+@on_every_driver
+@pytest.mark.parametrize(
+    "values",
+    [
+        STRINGS,
+        [0, -(2**63), 2**63 - 1, None],
+        [0.1, 1e-300, -1.7976931348623157e308],
+        [True, False],
+        [b"", bytes(range(256))],
+        [None, None, 1, 2, 2.5],
+        [None, None, "late"],
+        [None],
+    ],
+    ids=["str", "int", "float", "bool", "bytes", "late float", "late str", "None"],
+)
+def test_basic_values_are_unchanged_in_new_table(round_trip, values):
+    assert round_trip(values) == values
+
+
+@on_servers
+@pytest.mark.parametrize(
+    "values",
+    [
+        [1, 2, Decimal("1E+3"), EXACT],
+        [1, 2, 2**80],
+        [MOMENT, datetime(1000, 1, 1)],
+        [MOMENT.date()],
+        [timedelta(days=2, microseconds=1), timedelta(seconds=1.5)],
+    ],
+    ids=["Decimal", "huge int", "datetime", "date", "timedelta"],
+)
+def test_server_types_are_unchanged_in_new_table(round_trip, values):
+    assert round_trip(values) == values
+
+
+@on_servers
+def test_batch_that_exceeds_the_packet_limit_is_stored(round_trip):
+    values = [np.random.default_rng(seed).bytes(1_500_000) for seed in range(2)]
+    assert round_trip(values) == values
+
+
+@on_sqlite
+@pytest.mark.parametrize("value", [EXACT, 2**80, ID, MOMENT, AWARE, date(2024, 1, 2), time(1, 2)])
+def test_sqlite_stores_other_types_as_strings(round_trip, value):
+    assert round_trip([value]) == [str(value)]
+
+
+@on_every_driver
+def test_dicts_and_lists_are_stored_as_json(round_trip, db):
+    values = [{"a": [1, None, 'x\n"\\']}, [1, {"b": 2.5}], {}]
+    stored = round_trip(values)
+    assert (stored if db.kind == "postgresql" else [*map(json.loads, stored)]) == values
+
+
+@on_postgres
+def test_postgres_types_are_unchanged(round_trip, db):
+    for values in [AWARE], [ID], [time(1, 2, 3, 4)], [math.inf, -math.inf], [timedelta(hours=-1)]:
+        assert round_trip(values) == values
+    assert round_trip([[*STRINGS, None, "{,}"], []], "text[]") == [[*STRINGS, None, "{,}"], []]
+    assert round_trip([np.eye(2, dtype=int)], "int[][]") == [[[1, 0], [0, 1]]]
+    assert round_trip(['{"a": 1}', 5, True], "jsonb") == [{"a": 1}, 5, True]
+    db.run("create type color as enum ('red')", "create domain cents as numeric(5, 2)")
+    assert round_trip([Color.RED, "red"], "color") == ["red", "red"]
+    with pytest.raises(OutputError, match="2 decimal places"):
+        round_trip([0.125], "cents")
+
+
+@on_every_database
+def test_missing_values_become_null(round_trip):
+    missing = [None, math.nan, pd.NA, pd.NaT, np.float32("nan"), Decimal("NaN"), np.ma.masked]
+    assert round_trip([*missing, "a"]) == [None] * len(missing) + ["a"]
+
+
+@on_every_database
+def test_equal_values_of_other_types_are_accepted(round_trip):
+    assert round_trip(["12", 12.0, Decimal("12.00"), np.int8(12)], "int") == [12] * 4
+    assert round_trip(["0.5", 0.5, Decimal("0.500")], "decimal(3, 2)") == [0.5] * 3
+    assert round_trip([1, Decimal("0.10"), ID], "text") == ["1", "0.10", str(ID)]
+    assert [*map(str, round_trip(["2024-02-29", date(2024, 2, 29)], "date"))] == ["2024-02-29"] * 2
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    "values",
+    [[1, 2, "3"], [2**53 + 1, 1, 0.5], [True, True, 2], [MOMENT, MOMENT, MOMENT.date()]],
+    ids=["str", "float", "bool", "date"],
+)
+def test_types_that_cannot_be_merged_create_no_table(round_trip, db, values):
+    with pytest.raises(OutputError, match="'v' has values of the types"):
+        round_trip(values)
+    assert db.contents() == []
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    ("definition", "value", "message"),
+    [
+        ("int", 1.5, "not a whole number"),
+        ("int", "1.5", "not a whole number"),
+        ("int", "many", "not a valid int"),
+        ("bigint", 2**63, "not between"),
+        ("double precision", 2**53 + 1, "more digits than a float"),
+        ("decimal(40, 2)", EXACT, "more digits than a float|2 decimal places"),
+        ("text", b"a", "of type bytes"),
+        ("text", {1}, "of type set"),
+        ("json", "{", "not a valid JSON|json_valid|CONSTRAINT"),
+    ],
+)
+def test_value_that_would_change_is_rejected(round_trip, definition, value, message):
+    with pytest.raises(OutputError, match=message):
+        round_trip([None, value], definition)
+
+
+@on("psycopg", "pymysql")
+@pytest.mark.parametrize(
+    ("definition", "value", "message"),
+    [
+        ("varchar(2)", "ab ", "longer than 2"),
+        ("smallint", 2**15, "not between -32768 and 32767"),
+        ("decimal(3, 2)", 10, "more than 1 digits"),
+        ("date", MOMENT, "has a time"),
+        ("timestamp(3)", MOMENT, "3 decimal places"),
+        ("timestamp(6)", AWARE, "has a time zone"),
+        ("timestamp(6)", "2024-01-01T00:00:00Z", "has a time zone"),
+    ],
+)
+def test_value_that_a_server_would_truncate_is_rejected(round_trip, definition, value, message):
+    with pytest.raises(OutputError, match=f"column 'v' of the table 't' cannot store .*{message}"):
+        round_trip([None, value], definition)
+
+
+@on_every_database
+def test_nul_in_text_is_stored_or_rejected(round_trip, db):
+    if db.kind == "postgresql":
+        with pytest.raises(OutputError, match="contains NUL"):
+            round_trip(["a\0b"])
+    else:
+        assert round_trip(["a\0b"]) == ["a\0b"]
+
+
+@on_mariadb
+def test_mariadb_types_are_checked(round_trip):
+    assert round_trip([2**64 - 1], "bigint unsigned") == [2**64 - 1]
+    assert round_trip([Color.RED], "enum('red', 'blue')") == ["red"]
+    assert round_trip([timedelta(hours=-30.5)], "time") == [timedelta(hours=-30.5)]
+    assert round_trip([ID]) == round_trip([ID], "uuid") == [str(ID)]
+    for value, message in (AWARE, "has a time zone"), (math.inf, "infinite"):
+        with pytest.raises(OutputError, match=message):
+            round_trip([value])
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (np.int64(3), 3),
+        (np.float32(0.1), 0.1),
+        (np.float64(0.1), 0.1),
+        (np.bool_(True), True),
+        (np.str_("a"), "a"),
+        (np.datetime64(MOMENT, "ns"), MOMENT),
+        (np.datetime64("2024-02-29"), MOMENT.date()),
+        (np.datetime64("NaT", "ns"), None),
+        (np.timedelta64(2000, "ns"), timedelta(microseconds=2)),
+        (pd.Timestamp(AWARE), AWARE),
+        (pd.Timedelta(seconds=-1), timedelta(seconds=-1)),
+        (memoryview(b"a"), b"a"),
+        (Color.RED, "red"),
+        ((1, 2), [1, 2]),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_library_value_becomes_plain_value(value, expected):
+    assert repr(to_plain(value)) == repr(expected)
+
+
+@pytest.mark.parametrize("value", [pd.Timestamp(1), pd.Timedelta(1), np.datetime64(1, "ns")])
+def test_nanoseconds_are_rejected(value):
+    with pytest.raises(UnfitValue, match="nanoseconds"):
+        to_plain(value)
