@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from map_reduce.job import Cache, Job, Options, Skip
     from map_reduce.pickling.skipped_records import SkippedRecord
     from map_reduce.source import Source
+    from map_reduce.sql.source import Sql
     from map_reduce.workers.per_worker import per_worker
 
 __all__ = [
@@ -66,6 +67,7 @@ __all__ = [
     "Skip",
     "SkippedRecord",
     "Source",
+    "Sql",
     "TextRecords",
     "WholeFiles",
     "__version__",
@@ -90,6 +92,7 @@ _NAMES_BY_MODULE = {
     "client.pipeline.pipeline": ("Pipeline",),
     "client.pipeline.handle": ("PipelineHandle",),
     "source": ("Source",),
+    "sql.source": ("Sql",),
     "workers.per_worker": ("per_worker",),
 }
 """The public names that each module defines. All others come from :mod:`map_reduce.files`."""

@@ -16,6 +16,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from map_reduce.errors import ConfigError
+from map_reduce.sql.failures import describe_error
 from map_reduce.util import hints
 from map_reduce.util.sealed_text import SealedText, seal
 
@@ -66,7 +67,7 @@ class Database:
     @contextmanager
     def connect(self) -> Iterator[sa.Connection]:
         """Open a connection. On exit, anything that has not been committed is rolled back."""
-        connection = _create_engine(self).connect()
+        connection = self._open()
         try:
             yield connection
         except BaseException:
@@ -75,6 +76,14 @@ class Database:
             raise
         finally:
             connection.close()
+
+    def _open(self) -> sa.Connection:
+        try:
+            return _create_engine(self).connect()
+        except sa.exc.DBAPIError as error:
+            # psycopg's error has the password as an attribute, so it must not become a context.
+            message = describe_error(error)
+        raise ConnectionError(message)
 
 
 def parse_database(given: str | sa.URL) -> Database:
@@ -107,8 +116,8 @@ def _parse_url(given: str | sa.URL) -> sa.URL:
     if url is None:
         raise ConfigError(f"url is not a database URL, {_EXAMPLES}")
     # The rest of such a password would be taken for the host, and appear in messages.
-    if url.password and "@" in f"{url.host}{url.database}":
-        raise ConfigError("url has more than one @. In a password, write %40 instead of @")
+    if url.password and isinstance(given, str) and given.split(":", 2)[2].count("@") > 1:
+        raise ConfigError("url has more than one @. Write %40 for all but the one before the host")
     return url
 
 

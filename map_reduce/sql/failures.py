@@ -32,7 +32,7 @@ def report_as(kind: type[ReadError | StagingError], context: str) -> Iterator[No
     except Exception as error:
         if not _is_from_database(error):
             raise
-        raise kind(f"{context}: {_describe(error)}") from None
+        raise kind(f"{context}: {describe_error(error)}") from None
 
 
 @contextmanager
@@ -44,7 +44,9 @@ def report_with_own_type(context: str) -> Iterator[None]:
         if not _is_from_database(error):
             raise
         original = _unwrap(error)
-        raise with_type_of(OutputError, f"{context}: {_describe(error)}", original) from original
+        raise with_type_of(
+            OutputError, f"{context}: {describe_error(error)}", original
+        ) from original
 
 
 def _is_from_database(error: Exception) -> bool:
@@ -62,7 +64,8 @@ def _unwrap(error: Exception) -> BaseException:
     return error
 
 
-def _describe(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
+    """Return the database's or the driver's own message."""
     original = _unwrap(error)
     # pg8000 passes the fields of the server's message in a dict.
     if original.args and isinstance(fields := original.args[0], dict):

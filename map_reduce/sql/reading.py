@@ -11,10 +11,11 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import date, datetime, timezone
+from datetime import date, datetime, time, timezone
 from decimal import Decimal
 from itertools import pairwise, repeat
 from typing import Any
+from uuid import UUID
 
 import sqlalchemy as sa
 
@@ -67,7 +68,7 @@ class Range:
 
 @dataclass(frozen=True)
 class Query:
-    """A query. Iterating over it yields its current ranges, and calling it reads one of them.
+    """A query. Iterating over it yields its current ranges.
 
     Attributes:
         text: the result of ``prepare_query``.
@@ -88,16 +89,20 @@ class Query:
             yield Range(self.split_by, start, stop, file)
         yield Range(self.split_by, file=file)
 
-    def __call__(self, part: Range) -> Iterator[dict[str, Any]]:
+    def read(self, part: Range) -> Iterator[dict[str, Any]]:
+        """Yield the rows of one range."""
         if part.file is not None:
             part.file.check_visible()
         with self._connect() as connection:
             streaming = connection.execution_options(yield_per=FETCHED_ROWS)
             result = streaming.execute(*self._select(part))
-            names = [*result.keys()]
-            _check_names(names, is_renamed=part.file is not None and part.column is not None)
-            for rows in result.partitions(FETCHED_ROWS):
-                yield from map(dict, map(zip, repeat(names), rows))
+            try:
+                names = [*result.keys()]
+                _check_names(names, is_renamed=part.file is not None and part.column is not None)
+                for rows in result.partitions(FETCHED_ROWS):
+                    yield from map(dict, map(zip, repeat(names), rows))
+            finally:
+                _discard_rest(result, self.database.backend)
 
     @contextmanager
     def _connect(self) -> Iterator[sa.Connection]:
@@ -159,6 +164,13 @@ class Query:
         return sorted({_to_utc(value) for value in values[step::step] if _is_boundary(value)})
 
 
+def to_sqlite_parameter(value: Any) -> Any:
+    """Convert a value that SQLite has no type for. Times become the strings that a load stores."""
+    if isinstance(value, Decimal):
+        return float(value)
+    return str(value) if isinstance(value, date | time | UUID) else value
+
+
 def _is_boundary(value: Any) -> bool:
     """Return False for NaN, infinity, and the strings that stand for dates that Python lacks."""
     if isinstance(value, float | Decimal):
@@ -187,6 +199,17 @@ def _check_names(names: Sequence[str], *, is_renamed: bool) -> None:
                 f"the query has several columns named {stem if was_renamed else name!r}, but a row "
                 "is a dict. Give them different names with AS"
             )
+
+
+def _discard_rest(result: sa.CursorResult[Any], backend: str) -> None:
+    """Release a result without receiving its remaining rows."""
+    if backend != MYSQL:
+        result.close()
+        return
+    # Only closing the connection stops MySQL. PyMySQL's finalizers must not read from it later.
+    pending: Any = getattr(result.cursor, "_result", None)
+    if hasattr(pending, "unbuffered_active"):
+        pending.unbuffered_active = False
 
 
 def _receive_bytes(connection: sa.Connection) -> None:
