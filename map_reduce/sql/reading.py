@@ -1,17 +1,15 @@
 """Divides a query into ranges in the script, and streams a range's rows in a worker.
 
-The boundaries are quantiles of the column, so skewed values still give ranges of similar size, and
-no arithmetic on the values is needed. The first and the last range are open-ended, and NULL has its
-own range. So every value belongs to exactly one range, even if it did not exist during planning.
+The first and the last range are open-ended, and NULL has its own range. So every value belongs to
+exactly one range, even if it did not exist during planning.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import date, datetime, time, timezone
+from datetime import date, time
 from decimal import Decimal
 from itertools import pairwise, repeat
 from typing import Any
@@ -19,19 +17,15 @@ from uuid import UUID
 
 import sqlalchemy as sa
 
+from map_reduce.sql.boundaries import find_boundaries
 from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, Database
 from map_reduce.sql.failures import ReadError, report_as
 from map_reduce.sql.sessions import disable_idle_timeouts
 from map_reduce.sql.sqlite_file import SqliteFile
+from map_reduce.util.native import compiled
 
 FETCHED_ROWS = 1000
 """The number of rows that a worker requests from its cursor at a time."""
-
-RANGES_MIN = 8
-RANGES_MAX = 256
-
-ROWS_PER_RANGE = 100_000
-"""The preferred size of a range. Each range costs a query, which without an index is a scan."""
 
 _SUBQUERY = "map_reduce_rows"
 
@@ -81,7 +75,11 @@ class Query:
 
     def __iter__(self) -> Iterator[Range]:
         file = SqliteFile.find(self.database.path) if self.database.path else None
-        boundaries = [] if self.split_by is None else self._find_boundaries(self.split_by)
+        boundaries = []
+        if self.split_by is not None:
+            _, column = self._as_subquery(self.split_by)
+            with self._connect() as connection:
+                boundaries = find_boundaries(connection, column, self.params)
         if not boundaries:
             yield Range(file=file)
             return
@@ -97,10 +95,10 @@ class Query:
             streaming = connection.execution_options(yield_per=FETCHED_ROWS)
             result = streaming.execute(*self._select(part))
             try:
-                names = [*result.keys()]
+                names = tuple(result.keys())
                 _check_names(names, is_renamed=part.file is not None and part.column is not None)
                 for rows in result.partitions(FETCHED_ROWS):
-                    yield from map(dict, map(zip, repeat(names), rows))
+                    yield from _to_dicts(names, rows)
             finally:
                 _discard_rest(result, self.database.backend)
 
@@ -141,28 +139,6 @@ class Query:
         statement = sa.select(sa.text("*")).select_from(subquery)
         return statement.where(*conditions or [column.is_(None)]), params
 
-    def _find_boundaries(self, name: str) -> list[Any]:
-        """Return the values at which a new range starts, in ascending order."""
-        _, column = self._as_subquery(name)
-        tile = sa.func.ntile(sa.literal_column(str(RANGES_MAX))).over(order_by=column)
-        ranked = sa.select(column.label("v"), tile.label("tile")).where(column.is_not(None))
-        tiles = ranked.subquery("map_reduce_tiles").c
-        statement = sa.select(sa.func.min(tiles.v), sa.func.count()).group_by(tiles.tile)
-        with self._connect() as connection:
-            found = connection.execute(statement.order_by(tiles.tile), self.params).all()
-        wanted = max(RANGES_MIN, sum(count for _, count in found) // ROWS_PER_RANGE)
-        step = max(1, math.ceil(len(found) / wanted))
-        values = [value for value, _ in found]
-        if self.database.backend == SQLITE:
-            # Dates are strings here, and a column can mix types, which only SQLite can compare.
-            return [*dict.fromkeys(values[step::step])]
-        if values and not any(isinstance(value, int | float | Decimal | date) for value in values):
-            raise ReadError(
-                f"split_by must name a column of numbers or dates, but {name!r} has values of type "
-                f"{type(values[0]).__name__}. Choose another column, or omit split_by"
-            )
-        return sorted({_to_utc(value) for value in values[step::step] if _is_boundary(value)})
-
 
 def to_sqlite_parameter(value: Any) -> Any:
     """Convert a value that SQLite has no type for. Times become the strings that a load stores."""
@@ -171,18 +147,10 @@ def to_sqlite_parameter(value: Any) -> Any:
     return str(value) if isinstance(value, date | time | UUID) else value
 
 
-def _is_boundary(value: Any) -> bool:
-    """Return False for NaN, infinity, and the strings that stand for dates that Python lacks."""
-    if isinstance(value, float | Decimal):
-        return Decimal(value).is_finite()
-    return isinstance(value, int | date)
-
-
-def _to_utc(value: Any) -> Any:
-    # Python compares the times of one zone by their wall clock, which repeats an hour in autumn.
-    if isinstance(value, datetime) and value.utcoffset():
-        return value.astimezone(timezone.utc)
-    return value
+def _to_dicts(names: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> Iterable[dict[str, Any]]:
+    if compiled is not None and names:
+        return compiled.rows_of(names, tuple(zip(*rows, strict=True)))
+    return map(dict, map(zip, repeat(names), rows))
 
 
 def _check_names(names: Sequence[str], *, is_renamed: bool) -> None:

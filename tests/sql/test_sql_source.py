@@ -54,6 +54,7 @@ def test_rows_are_dicts_in_column_order(server, db, split_by):
     ("definition", "values"),
     [
         ("int", [*range(-COUNT, COUNT, 2)]),
+        ("int", [n % 10 * 1000 for n in range(COUNT)]),
         ("bigint", [*range(COUNT), 2**63 - 1, -(2**63)]),
         ("bigint", [2**62 + n for n in range(COUNT)]),
         ("double precision", [10.0**n for n in range(-20, 20)]),
@@ -61,7 +62,7 @@ def test_rows_are_dicts_in_column_order(server, db, split_by):
         ("date", [str(date(2024, 1, 1) + timedelta(n)) for n in range(COUNT)]),
         ("timestamp(6)", [f"2024-01-01 00:00:00.{n:06}" for n in range(COUNT)]),
     ],
-    ids=["int", "outliers", "huge", "double", "single", "date", "timestamp"],
+    ids=["int", "repeated", "outliers", "huge", "double", "single", "date", "timestamp"],
 )
 def test_ranges_are_balanced_and_include_nulls(db, definition, values):
     db.fill(definition, [None, *values, None])

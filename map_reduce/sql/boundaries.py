@@ -1,0 +1,71 @@
+"""Chooses the values at which a query is divided into ranges of similar size, in the script.
+
+Consecutive ids are divided evenly. All other columns are divided at their quantiles, which costs a
+sort, but copes with skew and needs no arithmetic on the values. Any ascending boundaries give the
+same rows, so a bad choice only costs time.
+"""
+
+from __future__ import annotations
+
+from datetime import date, datetime, timezone
+from decimal import Decimal
+from typing import Any
+
+import sqlalchemy as sa
+
+from map_reduce.sql.database import SQLITE
+from map_reduce.sql.failures import ReadError
+
+RANGES_MIN = 8
+RANGES_MAX = 256
+
+ROWS_PER_RANGE = 100_000
+"""The preferred size of a range. Each range costs a query, which without an index is a scan."""
+
+
+def find_boundaries(
+    connection: sa.Connection, column: sa.ColumnElement[Any], params: dict[str, Any]
+) -> list[Any]:
+    """Return the values at which a new range of a subquery's column starts, in ascending order."""
+    extent = sa.select(sa.func.min(column), sa.func.max(column), sa.func.count(column))
+    low, high, count = connection.execute(extent, params).one()
+    if not count:
+        return []
+    ranges = min(max(RANGES_MIN, count // ROWS_PER_RANGE), RANGES_MAX, count)
+    if type(low) is type(high) is int and count <= high - low + 1 <= 2 * count:
+        return [low + (high - low + 1) * number // ranges for number in range(1, ranges)]
+    if connection.dialect.name == SQLITE:
+        # Dates are strings here, and a column can mix types, which only SQLite can compare.
+        return [*dict.fromkeys(_find_quantiles(connection, column, params, ranges))]
+    if not any(isinstance(value, int | float | Decimal | date) for value in (low, high)):
+        raise ReadError(
+            f"split_by must name a column of numbers or dates, but {column.name!r} has values of "
+            f"type {type(low).__name__}. Choose another column, or omit split_by"
+        )
+    quantiles = _find_quantiles(connection, column, params, ranges)
+    return sorted({_to_utc(value) for value in quantiles if _is_boundary(value)})
+
+
+def _find_quantiles(
+    connection: sa.Connection, column: sa.ColumnElement[Any], params: dict[str, Any], count: int
+) -> list[Any]:
+    """Divide the sorted values into ``count`` tiles, and return where the later tiles start."""
+    tile = sa.func.ntile(sa.literal_column(str(count))).over(order_by=column)
+    ranked = sa.select(column.label("v"), tile.label("tile")).where(column.is_not(None))
+    tiles = ranked.subquery("map_reduce_tiles").c
+    starts = sa.select(sa.func.min(tiles.v)).group_by(tiles.tile).order_by(tiles.tile)
+    return [*connection.scalars(starts, params)][1:]
+
+
+def _is_boundary(value: Any) -> bool:
+    """Return False for NaN, infinity, and the strings that stand for dates that Python lacks."""
+    if isinstance(value, float | Decimal):
+        return Decimal(value).is_finite()
+    return isinstance(value, int | date)
+
+
+def _to_utc(value: Any) -> Any:
+    # Python compares the times of one zone by their wall clock, which repeats an hour in autumn.
+    if isinstance(value, datetime) and value.utcoffset():
+        return value.astimezone(timezone.utc)
+    return value
