@@ -10,15 +10,18 @@ import sqlalchemy as sa
 
 from map_reduce.errors import InputUnreadableError, OutputError, with_type_of
 from map_reduce.util.redaction import redact
-from map_reduce.util.unskippable import UnskippableError
 
 
-class ReadError(InputUnreadableError, UnskippableError):
+class ReadError(InputUnreadableError):
     """A query has failed. Skipping the error would lose all remaining rows of a range."""
 
+    _is_unskippable = True
 
-class StagingError(OutputError, UnskippableError):
+
+class StagingError(OutputError):
     """A batch cannot be staged, for a reason that has nothing to do with its rows."""
+
+    _is_unskippable = True
 
 
 @contextmanager

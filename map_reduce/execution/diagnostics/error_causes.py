@@ -16,7 +16,6 @@ from types import ModuleType, TracebackType
 
 from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
-from map_reduce.util.unskippable import UnskippableError
 
 CHAIN_LENGTH_MAX = 100
 
@@ -154,7 +153,11 @@ def is_killed_child(error: BaseException | None) -> bool:
 
 
 def _classify_one(error: BaseException) -> Fault:
-    if isinstance(error, ImportError | UnskippableError) or _is_incomplete_module(error):
+    if isinstance(error, ImportError) or _is_incomplete_module(error):
+        return Fault.NODE
+    # The library's own functions set this mark if a record's call fails for a reason that would
+    # affect every record, such as a lost database.
+    if getattr(type(error), "_is_unskippable", False):
         return Fault.NODE
     # Ignore the messages of these errors, because they often quote the record, which can contain
     # any text.
