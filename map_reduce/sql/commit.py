@@ -76,8 +76,10 @@ class Commit:
             connection.exec_driver_sql("BEGIN IMMEDIATE")
             return
         if backend == MYSQL:
+            # Without these modes, MySQL truncates values, and replaces a key of 0 with a new one.
+            modes = "'STRICT_ALL_TABLES', 'NO_AUTO_VALUE_ON_ZERO'"
             connection.exec_driver_sql(
-                "SET SESSION sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'STRICT_ALL_TABLES')"
+                f"SET SESSION sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), {modes})"
             )
         limit_lock_waits(connection, backend)
         schema = self.table.schema or connection.dialect.default_schema_name

@@ -74,6 +74,18 @@ def test_omitted_columns_get_defaults_and_keys_follow_the_row_order(server, db):
     assert db.run("select n, city from t order by id") == expected
 
 
+@on_every_database
+def test_explicit_key_of_zero_is_kept(server, db):
+    db.run(f"create table t (id {db.serial})")
+    server.read(numbered(1)).to_sql(db.url, "t")
+    assert db.run("select id from t") == [(0,)]
+
+
+@on_sqlite
+def test_generator_loses_no_rows_to_the_search_for_known_types(server, db):
+    assert server.read(row for row in numbered(9)).to_sql(db.url, "t") == 9
+
+
 @on_every_driver
 def test_unusual_names_are_quoted(server, db):
     names = ["select", "Mixed Case", 'a"b', "a`b", "50%", "%s", ":x", "a?", "a.b", "é", "n" * 63]
@@ -160,7 +172,7 @@ def test_violated_constraint_gives_database_error_and_changes_nothing(
 @on_postgres
 def test_violated_deferred_constraint_changes_nothing(server, db):
     db.run("create table t (id int unique deferrable initially deferred)")
-    with pytest.raises(OutputError, match="(?s)unchanged.*duplicate key"):
+    with pytest.raises(OutputError, match=r"(?s)unchanged.*duplicate key"):
         server.read(numbered(2) * 2).to_sql(db.url, "t")
     assert db.run("select * from t") == []
 

@@ -274,5 +274,5 @@ def test_terminated_connections_are_replaced(worker_server, db, tmp_path):
 @on_servers
 def test_rejected_row_fails_the_same_way_in_workers(worker_server, db):
     db.run("create table t (n int)")
-    with pytest.raises(OutputError, match="cannot store 0.5"):
+    with pytest.raises(OutputError, match=r"cannot store 0\.5"):
         worker_server.read(numbered([0.5])).to_sql(db.url, "t")
