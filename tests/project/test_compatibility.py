@@ -72,7 +72,9 @@ OTHER_VARIABLES = [
 """Environment variables that are not settings of nodes."""
 
 NEW_NAMES = {
+    "map_reduce.Pipeline.to_sql",
     "map_reduce.Pipeline.write",
+    "map_reduce.Sql",
     "map_reduce.errors.WorkerBrokenError",
     "map_reduce.errors.WorkerBrokenError.original",
 }

@@ -37,7 +37,10 @@ try:
 except ImportError as error:
     raise ConfigError(f"map-reduce up needs the package packaging; {INSTALL_HINT}") from error
 
-NODE_EXTRAS = ("parquet", "excel", "zstd", "lz4", "s3", "gs", "http", "hdfs", "metrics", "joblib")
+NODE_EXTRAS = (
+    *("parquet", "excel", "sql", "zstd", "lz4"),
+    *("s3", "gs", "http", "hdfs", "metrics", "joblib"),
+)
 """The extras that nodes use. All others are for clients, other engines or development."""
 
 CONCURRENT_PIPS_MAX = 4

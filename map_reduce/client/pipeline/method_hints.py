@@ -118,7 +118,7 @@ _NAMES = {
     "iter_batches batch": "map_batches(lambda batch: [batch], size=64).stream()",
     "toPandas to_dataframe toDF": "to_pandas()",
     "toArrow to_polars": "to_arrow()",
-    "to_sql write_sql write_database": "map_batches(function).count()",
+    "write_sql write_database": 'to_sql("sqlite:///out.db", "table")',
     "to_parquet write_parquet save_to_disk": 'save("out", format="parquet")',
     "to_csv write_csv": 'save("out", format="csv")',
     "to_json write_json": 'save("out", format="jsonl")',

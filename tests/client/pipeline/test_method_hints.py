@@ -208,7 +208,7 @@ CASES = {
     ),
     "unpersist": case(None, is_persisted=True),
     "iter_batches batch": case(Satisfies(lambda batches: [*chain(*batches)] == ROWS)),
-    "to_sql write_sql write_database": case(len(ROWS), function=list),
+    "write_sql write_database": case(len(ROWS)),
     "foreachPartition foreachBatch write_datasink": case([ROWS], function=list),
     "to_parquet write_parquet save_to_disk": case(saved(pandas.read_parquet, ROWS)),
     "to_csv write_csv": case(saved(pandas.read_csv, ROWS)),
@@ -276,6 +276,7 @@ def test_code_in_method_hints_gives_expected_results(read, tmp_path, names):
     pipelines = [first] + [read(variables.get("second_items", items))] * (len(results) - 1)
     for hint in find_hints(METHOD_HINTS, names):
         code = hint.replace('"out"', repr(str(tmp_path / "out")))
+        code = code.replace("out.db", (tmp_path / "out.db").as_posix())
         assert [*map(plain, results)] == follow(code, pipelines, **variables), hint
 
 
