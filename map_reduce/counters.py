@@ -149,7 +149,8 @@ class Origin(NamedTuple):
     """The file and position that a record comes from.
 
     Attributes:
-        file: the file's path, as in error messages; "" if the input is not a file.
+        file: the file's path, as in error messages; "" if the input is not a file. For a
+            ``Source``, the name of the part.
         number: the record's first line number, row number or item index, counted from 0; None for
             results of another job, which have no numbers.
     """

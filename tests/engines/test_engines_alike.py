@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import time
 
 import psutil
 import pytest
@@ -14,7 +13,7 @@ from expected_warnings import may_skip_records, warns_of_skipped
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from random_pipelines import draw_case
-from waiting import eventually, hang
+from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface, Source, counter, reducers
 from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedError
@@ -265,7 +264,7 @@ def test_slow_steps_share_one_read_of_a_source(engine, tmp_path):
         yield from range(count)
 
     def step(number):
-        time.sleep(0.005)
+        take_time(0.005)
         return number
 
     handle = engine.read(Source([400], read)).map(step).start()

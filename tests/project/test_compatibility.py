@@ -73,6 +73,7 @@ OTHER_VARIABLES = [
 
 NEW_NAMES = {
     "map_reduce.Pipeline.write",
+    "map_reduce.Source",
     "map_reduce.errors.WorkerBrokenError",
     "map_reduce.errors.WorkerBrokenError.original",
 }

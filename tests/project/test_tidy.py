@@ -38,7 +38,7 @@ TEXTS = sorted(
     if path.is_file() and "__pycache__" not in path.parts
 ) + sorted(ROOT.glob("*.md"))
 
-PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
+PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps", "source"}
 
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 

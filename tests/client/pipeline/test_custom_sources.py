@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 from expected_warnings import may_skip_records, may_start_over, warns_of_skipped
+from waiting import hang, take_time
 
 from map_reduce import Options, Source, origin, reducers
 from map_reduce.errors import (
@@ -262,9 +263,9 @@ def test_crashing_record_is_skipped_although_the_order_changes(read):
     assert sorted(numbers.collect()) == [*range(77), *range(78, 300)]
 
 
-def hang(name):
+def get_stuck(name):
     yield from (0, 1)
-    threading.Event().wait()
+    hang()
 
 
 @pytest.mark.long
@@ -273,7 +274,7 @@ def hang(name):
 def test_timeout_applies_to_each_record(read):
     def trickle(count):
         for number in range(count):
-            threading.Event().wait(0.2)
+            take_time(0.2)
             yield number
 
     options = Options(timeout_s=1.5)
@@ -296,6 +297,13 @@ def test_cache_reads_only_parts_with_a_new_version(read, calls):
     assert run({2: "a", 3: "a"}) == (5, 2)
     assert run({1: "a", 2: "a", 3: "b"}) == (6, 4)
     assert run({1: "a", 2: "a", 3: "b"}) == (6, 4)
+
+
+def test_write_runs_again_without_reading_a_cached_part(read, calls):
+    source = Source([3], calls.wrap("read", count_up), version=str)
+    rows = read(source, options=CACHE)
+    assert [rows.write(calls.wrap("write", len)) for _ in range(2)] == [[3], [3]]
+    assert (calls.count("read"), calls.count("write")) == (1, 2)
 
 
 def test_cache_notices_edited_files_and_edited_readers(read, calls, tmp_path):

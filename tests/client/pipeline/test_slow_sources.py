@@ -2,12 +2,11 @@
 
 import os
 import random
-import time
 
 import psutil
 import pytest
 from expected_warnings import may_skip_records
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce import Options, ServerInterface, Source, origin, per_worker
 from map_reduce.errors import WorkerBrokenError
@@ -28,7 +27,7 @@ def shuffle(count):
 
 
 def work(row):
-    time.sleep(0.004)
+    take_time(0.004)
     return row["number"]
 
 
@@ -45,7 +44,7 @@ def wide():
 )
 def test_one_part_is_read_once_for_many_workers(wide, calls, options):
     def note(row):
-        time.sleep(0.02)
+        take_time(0.02)
         return row["number"], origin().number, os.getpid()
 
     rows = wide.read(Source([RECORDS], calls.wrap("read", shuffle)), options=options)

@@ -265,6 +265,7 @@ def steps_since_0_9_0():
     yield "column after a broadcast join, calls", sorted(asked, key=repr)
 
 def steps_since_0_10_0():
+    from map_reduce import Source
     from map_reduce.errors import WorkerBrokenError
 
     def checked(item):
@@ -274,6 +275,8 @@ def steps_since_0_10_0():
 
     numbers = server.read(range(3), options=CACHE)
     yield "broken worker, calls", numbers.map(checked, retry=1).collect()
+    parts = Source(["ab", "c"], lambda part: map(called, part), version=len)
+    yield "parts of a source", server.read(parts, options=CACHE).map(called).collect()
     yield "steps before a write", numbers.map(called).write(len, commit=sum)
 
 GENERATOR = random.Random(1)
@@ -645,7 +648,7 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
-NEWER_NAMES = {"map_reduce.errors.WorkerBrokenError"}
+NEWER_NAMES = {"map_reduce.errors.WorkerBrokenError", "map_reduce.source.Source"}
 """Public names that some releases lack. Each has its own case in the steps of its release."""
 
 

@@ -207,10 +207,10 @@ class _Planner(StageBuilder):
 
     def _store_write_input(self, flow: Flow, action: steps.Step) -> Flow:
         """Return a flow without operations, so that a ``write`` is alone in its stage."""
-        # A file that cannot be read restarts its task, which would repeat the task's writes.
-        must_store_source = self._skips and not all(feed.input.stage for feed in flow.feeds)
-        if not must_store_source:
+        if all(feed.input.stage for feed in flow.feeds):
             return self.store(flow)
+        # Even a bare input is stored. An unreadable file would restart a task and repeat its
+        # writes, and the cache could not avoid reading a Source.
         flow = flow._replace(names=flow.names or (f"input of {action.name}",))
         return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
 
