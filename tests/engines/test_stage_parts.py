@@ -171,6 +171,29 @@ def test_tasks_never_use_stale_broadcast_after_restart(copying, monkeypatch, tmp
     assert joined.collect() == [(tmp_path / "drawn").read_bytes()[8:]] * ITEMS
 
 
+def test_receipts_of_a_write_come_from_one_run_after_restart(copying, monkeypatch, tmp_path):
+    engine, server = copying
+    run = engine.run
+    written = tmp_path / "written"
+
+    def insert(batch):
+        record_call(written)
+        return [number for _, (number, _) in batch]
+
+    def lose_during_the_write(call):
+        returned = run(call)
+        if written.exists() and written.stat().st_size > ITEMS / 2 and "a" in engine.workers:
+            engine.workers = {"c", "d"}
+            raise ConnectionError("the workers are gone")
+        return returned
+
+    monkeypatch.setattr(engine, "run", lose_during_the_write)
+    # Each run has another order, so mixing the receipts of two runs would duplicate numbers.
+    shuffled = server.read(range(ITEMS)).map(lambda number: (os.urandom(8), pad(number))).sort()
+    assert sorted(shuffled.write(insert, size=1)) == [[number] for number in range(ITEMS)]
+    assert written.stat().st_size > 1.5 * ITEMS
+
+
 def test_failed_job_releases_its_stage_output(copying):
     engine, server = copying
     with pytest.raises(ZeroDivisionError):
