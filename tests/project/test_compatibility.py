@@ -74,6 +74,7 @@ OTHER_VARIABLES = [
 NEW_NAMES = {
     "map_reduce.Pipeline.to_sql",
     "map_reduce.Pipeline.write",
+    "map_reduce.Source",
     "map_reduce.Sql",
     "map_reduce.errors.WorkerBrokenError",
     "map_reduce.errors.WorkerBrokenError.original",
