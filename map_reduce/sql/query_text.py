@@ -15,7 +15,7 @@ from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
 _COMMENT = r"--[^\n]*|/\*.*?\*/"
 _COMMENTS = {MYSQL: r"--(?=\s|\Z)[^\n]*|\#[^\n]*|/\*(?!M?!).*?\*/"}
 
-_QUOTED = r"""'[^']*'|"[^"]*" """.strip()
+_QUOTED = "'[^']*'|\"[^\"]*\""
 _QUOTED_FORMS = {
     POSTGRESQL: rf"[eE]'(?:[^'\\]|\\.|'')*'|\$(?P<tag>\w*)\$.*?\$(?P=tag)\$|{_QUOTED}",
     MYSQL: r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`""",
@@ -32,10 +32,7 @@ def prepare_query(query: str, names: Collection[str], backend: str) -> str:
     Raises:
         ConfigError: the query is not one statement, or does not use one of the names.
     """
-    comment = _COMMENTS.get(backend, _COMMENT)
-    quoted = _QUOTED_FORMS.get(backend, _QUOTED)
-    pattern = rf"(?s)(?P<blank>\s+|{comment})|{quoted}|::|:(?P<name>\w+)|[\w$]+|."
-    tokens = [*re.finditer(pattern, query)]
+    tokens = _tokenize(query, backend)
     while tokens and (tokens[-1]["blank"] or tokens[-1][0] == ";"):
         tokens.pop()
     if not tokens or any(token[0] == ";" for token in tokens):
@@ -49,3 +46,15 @@ def prepare_query(query: str, names: Collection[str], backend: str) -> str:
         f" {token[0]} " if token["name"] in names else token[0].replace(":", r"\:")
         for token in tokens
     )
+
+
+def double_percent_operators(query: str) -> str:
+    """Escape each ``%`` outside of the literals and comments of a query for PostgreSQL."""
+    return "".join("%%" if token[0] == "%" else token[0] for token in _tokenize(query, POSTGRESQL))
+
+
+def _tokenize(query: str, backend: str) -> list[re.Match[str]]:
+    comment = _COMMENTS.get(backend, _COMMENT)
+    quoted = _QUOTED_FORMS.get(backend, _QUOTED)
+    pattern = rf"(?s)(?P<blank>\s+|{comment})|{quoted}|::|:(?P<name>\w+)|[\w$]+|."
+    return [*re.finditer(pattern, query)]

@@ -20,6 +20,7 @@ import sqlalchemy as sa
 from map_reduce.sql.boundaries import find_boundaries
 from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, Database
 from map_reduce.sql.failures import ReadError, report_as
+from map_reduce.sql.query_text import double_percent_operators
 from map_reduce.sql.sessions import disable_idle_timeouts
 from map_reduce.sql.sqlite_file import SqliteFile
 from map_reduce.util.native import compiled
@@ -28,6 +29,8 @@ FETCHED_ROWS = 1000
 """The number of rows that a worker requests from its cursor at a time."""
 
 _SUBQUERY = "map_reduce_rows"
+_START = "map_reduce_start"
+_STOP = "map_reduce_stop"
 
 _BYTEA = 17
 _BYTEA_ARRAY = 1001
@@ -77,8 +80,9 @@ class Query:
         file = SqliteFile.find(self.database.path) if self.database.path else None
         boundaries = []
         if self.split_by is not None:
-            _, column = self._as_subquery(self.split_by)
             with self._connect() as connection:
+                text = self._get_text(connection, self.params)
+                column = _as_subquery_column(text, self.split_by)
                 boundaries = find_boundaries(connection, column, self.params)
         if not boundaries:
             yield Range(file=file)
@@ -92,8 +96,8 @@ class Query:
         if part.file is not None:
             part.file.check_visible()
         with self._connect() as connection:
-            streaming = connection.execution_options(yield_per=FETCHED_ROWS)
-            result = streaming.execute(*self._select(part))
+            connection.execution_options(yield_per=FETCHED_ROWS)
+            result = self._select(connection, part)
             try:
                 names = tuple(result.keys())
                 _check_names(names, is_renamed=part.file is not None and part.column is not None)
@@ -117,27 +121,35 @@ class Query:
                 _receive_bytes(connection)
             yield connection
 
-    def _as_subquery(self, name: str) -> tuple[sa.Subquery, sa.ColumnElement[Any]]:
-        """Return the query as a subquery, and its column of the given name."""
-        column: sa.ColumnClause[Any] = sa.column(sa.quoted_name(name, quote=True))
-        subquery = sa.text(self.text).columns(column).subquery(_SUBQUERY)
-        return subquery, subquery.c[name]
+    def _get_text(self, connection: sa.Connection, params: dict[str, Any]) -> sa.TextClause:
+        """Return the query, for a statement that has the given parameters."""
+        # SQLAlchemy escapes % for all other drivers. pg8000 needs that only with parameters.
+        if connection.dialect.driver == "pg8000" and params:
+            return sa.text(double_percent_operators(self.text))
+        return sa.text(self.text)
 
-    def _select(self, part: Range) -> tuple[sa.Executable, dict[str, Any]]:
-        """Return the statement that selects a range's rows, and the statement's parameters."""
+    def _select(self, connection: sa.Connection, part: Range) -> sa.CursorResult[Any]:
+        """Start the statement that selects a range's rows."""
+        bounds = {_START: part.start, _STOP: part.stop}
+        params = self.params | {name: at for name, at in bounds.items() if at is not None}
+        text = self._get_text(connection, params)
         if part.column is None:
-            return sa.text(self.text), self.params
-        subquery, column = self._as_subquery(part.column)
+            return connection.execute(text, params)
+        column = _as_subquery_column(text, part.column)
         conditions: list[sa.ColumnElement[bool]] = []
-        params = dict(self.params)
         if part.start is not None:
-            conditions.append(column >= sa.bindparam("map_reduce_start"))
-            params["map_reduce_start"] = part.start
+            conditions.append(column >= sa.bindparam(_START))
         if part.stop is not None:
-            conditions.append(column < sa.bindparam("map_reduce_stop"))
-            params["map_reduce_stop"] = part.stop
-        statement = sa.select(sa.text("*")).select_from(subquery)
-        return statement.where(*conditions or [column.is_(None)]), params
+            conditions.append(column < sa.bindparam(_STOP))
+        # The condition adds the subquery to the FROM clause.
+        statement = sa.select(sa.text("*")).where(*conditions or [column.is_(None)])
+        return connection.execute(statement, params)
+
+
+def _as_subquery_column(text: sa.TextClause, name: str) -> sa.ColumnElement[Any]:
+    """Turn a query into a subquery, and return its column of the given name."""
+    column: sa.ColumnClause[Any] = sa.column(sa.quoted_name(name, quote=True))
+    return text.columns(column).subquery(_SUBQUERY).c[name]
 
 
 def to_sqlite_parameter(value: Any) -> Any:

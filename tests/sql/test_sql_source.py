@@ -135,6 +135,14 @@ def test_comments_literals_and_parameters_survive_as_subquery(server, db, split_
     assert server.read(source).collect() == [{"id": 2, "note": '{"a":1}; -- :low %s %%'}]
 
 
+@on_every_driver
+@pytest.mark.parametrize("split_by", [None, "id"])
+def test_percent_signs_survive_without_parameters(server, db, split_by):
+    db.fill("int", [3, 4])
+    source = Sql(db.url, "select id, v % 2 as odd, '%' as sign from t", split_by=split_by)
+    assert [(row["odd"], row["sign"]) for row in server.read(source)] == [(1, "%"), (0, "%")]
+
+
 @on_postgres
 @pytest.mark.parametrize("split_by", [None, "Id"])
 def test_postgres_syntax_is_kept(server, db, split_by):
