@@ -384,7 +384,9 @@ class FakeCluster:
             if self.scheduler.ledger.stage.is_map_only:
                 made = json.dumps([name, attempt.task, *records]).encode()
                 kept = KeptOutput(OutputPart(len(records), made, None))
-                return MapOutput(name, (0,) * work.partitions, counts, tally, rest, kept, spool=spool)
+                return MapOutput(
+                    name, (0,) * work.partitions, counts, tally, rest, kept, spool=spool
+                )
             return MapOutput(name, sizes, counts, tally, rest, spool=spool)
         assert isinstance(work, ReduceWork | WholeWork)
         sizes = enumerate(sizes_of(0, work.partitions))

@@ -162,7 +162,8 @@ def test_holding_a_reused_uncopyable_record_warns(read):
 
 
 def test_origin_names_the_part_and_the_record(read):
-    parts = ["a", (1, 2), Handle, "a", "https://ada:secret@host/x", object()]
+    url = "https://ada:secret@host/x"  # pragma: allowlist secret
+    parts = ["a", (1, 2), Handle, "a", url, object()]
     origins = read(Source(parts, lambda part: [0, 0])).map(lambda _: origin()).collect()
     assert [number for _, number in origins] == [0, 1] * len(parts)
     names = [name for name, _ in origins[::2]]
@@ -280,10 +281,10 @@ def test_timeout_applies_to_each_record(read):
     options = Options(timeout_s=1.5)
     assert read(Source([15], trickle), options=options).count() == 15
     with pytest.raises(TaskTimeoutError, match="while reading record 2 of stuck"):
-        read(Source(["stuck"], hang), options=options).collect()
+        read(Source(["stuck"], get_stuck), options=options).collect()
     options = Options(timeout_s=1.5, on_bad_record="skip:1")
     with pytest.warns(MapReduceWarning, match="rest of stuck is skipped from record 2"):
-        assert read(Source(["stuck"], hang), options=options).collect() == [0, 1]
+        assert read(Source(["stuck"], get_stuck), options=options).collect() == [0, 1]
 
 
 @never_warns
