@@ -155,6 +155,10 @@ def is_killed_child(error: BaseException | None) -> bool:
 def _classify_one(error: BaseException) -> Fault:
     if isinstance(error, ImportError) or _is_incomplete_module(error):
         return Fault.NODE
+    # The library's own functions set this mark if a record's call fails for a reason that would
+    # affect every record, such as a lost database.
+    if getattr(type(error), "_is_unskippable", False):
+        return Fault.NODE
     # Ignore the messages of these errors, because they often quote the record, which can contain
     # any text.
     message = "" if isinstance(error, ValueError | KeyError) else _join_text_arguments(error)

@@ -1,0 +1,193 @@
+"""Divides a query into ranges in the script, and streams a range's rows in a worker.
+
+The first and the last range are open-ended, and NULL has its own range. So every value belongs to
+exactly one range, even if it did not exist during planning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import date, time
+from decimal import Decimal
+from itertools import pairwise, repeat
+from typing import Any
+from uuid import UUID
+
+import sqlalchemy as sa
+
+from map_reduce.sql.boundaries import find_boundaries
+from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, Database
+from map_reduce.sql.failures import ReadError, report_as
+from map_reduce.sql.sessions import disable_idle_timeouts
+from map_reduce.sql.sqlite_file import SqliteFile
+from map_reduce.util.native import compiled
+
+FETCHED_ROWS = 1000
+"""The number of rows that a worker requests from its cursor at a time."""
+
+_SUBQUERY = "map_reduce_rows"
+
+_BYTEA = 17
+_BYTEA_ARRAY = 1001
+"""PostgreSQL's type ids for binary strings, and for arrays of them."""
+
+
+@dataclass(frozen=True, repr=False)
+class Range:
+    """A part of a query's rows.
+
+    Attributes:
+        column: the column that selects the rows, or None for all rows.
+        start: the inclusive lower boundary, or None.
+        stop: the exclusive upper boundary, or None. Without any boundary, the column is NULL.
+        file: the script's view of a SQLite file.
+    """
+
+    column: str | None = None
+    start: Any = None
+    stop: Any = None
+    file: SqliteFile | None = None
+
+    def __repr__(self) -> str:
+        if self.column is None:
+            return "<all rows>"
+        if self.start is None and self.stop is None:
+            return f"<rows with {self.column} NULL>"
+        lower = "" if self.start is None else f"{self.start} <= "
+        upper = "" if self.stop is None else f" < {self.stop}"
+        return f"<rows with {lower}{self.column}{upper}>"
+
+
+@dataclass(frozen=True)
+class Query:
+    """A query. Iterating over it yields its current ranges.
+
+    Attributes:
+        text: the result of ``prepare_query``.
+    """
+
+    database: Database
+    text: str
+    params: dict[str, Any]
+    split_by: str | None
+
+    def __iter__(self) -> Iterator[Range]:
+        file = SqliteFile.find(self.database.path) if self.database.path else None
+        boundaries = []
+        if self.split_by is not None:
+            _, column = self._as_subquery(self.split_by)
+            with self._connect() as connection:
+                boundaries = find_boundaries(connection, column, self.params)
+        if not boundaries:
+            yield Range(file=file)
+            return
+        for start, stop in pairwise([None, *boundaries, None]):
+            yield Range(self.split_by, start, stop, file)
+        yield Range(self.split_by, file=file)
+
+    def read(self, part: Range) -> Iterator[dict[str, Any]]:
+        """Yield the rows of one range."""
+        if part.file is not None:
+            part.file.check_visible()
+        with self._connect() as connection:
+            streaming = connection.execution_options(yield_per=FETCHED_ROWS)
+            result = streaming.execute(*self._select(part))
+            try:
+                names = tuple(result.keys())
+                _check_names(names, is_renamed=part.file is not None and part.column is not None)
+                for rows in result.partitions(FETCHED_ROWS):
+                    yield from _to_dicts(names, rows)
+            finally:
+                _discard_rest(result, self.database.backend)
+
+    @contextmanager
+    def _connect(self) -> Iterator[sa.Connection]:
+        backend = self.database.backend
+        context = f"the query on {self.database} failed"
+        with report_as(ReadError, context), self.database.connect() as connection:
+            # A cursor is idle while the pipeline's later steps process its rows.
+            disable_idle_timeouts(connection, backend)
+            if backend == SQLITE:
+                connection.exec_driver_sql("PRAGMA query_only = ON")
+            elif backend in (POSTGRESQL, MYSQL):
+                connection.exec_driver_sql("SET TRANSACTION READ ONLY")
+            if connection.dialect.driver == "psycopg2":
+                _receive_bytes(connection)
+            yield connection
+
+    def _as_subquery(self, name: str) -> tuple[sa.Subquery, sa.ColumnElement[Any]]:
+        """Return the query as a subquery, and its column of the given name."""
+        column: sa.ColumnClause[Any] = sa.column(sa.quoted_name(name, quote=True))
+        subquery = sa.text(self.text).columns(column).subquery(_SUBQUERY)
+        return subquery, subquery.c[name]
+
+    def _select(self, part: Range) -> tuple[sa.Executable, dict[str, Any]]:
+        """Return the statement that selects a range's rows, and the statement's parameters."""
+        if part.column is None:
+            return sa.text(self.text), self.params
+        subquery, column = self._as_subquery(part.column)
+        conditions: list[sa.ColumnElement[bool]] = []
+        params = dict(self.params)
+        if part.start is not None:
+            conditions.append(column >= sa.bindparam("map_reduce_start"))
+            params["map_reduce_start"] = part.start
+        if part.stop is not None:
+            conditions.append(column < sa.bindparam("map_reduce_stop"))
+            params["map_reduce_stop"] = part.stop
+        statement = sa.select(sa.text("*")).select_from(subquery)
+        return statement.where(*conditions or [column.is_(None)]), params
+
+
+def to_sqlite_parameter(value: Any) -> Any:
+    """Convert a value that SQLite has no type for. Times become the strings that a load stores."""
+    if isinstance(value, Decimal):
+        return float(value)
+    return str(value) if isinstance(value, date | time | UUID) else value
+
+
+def _to_dicts(names: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> Iterable[dict[str, Any]]:
+    if compiled is not None and names:
+        return compiled.rows_of(names, tuple(zip(*rows, strict=True)))
+    return map(dict, map(zip, repeat(names), rows))
+
+
+def _check_names(names: Sequence[str], *, is_renamed: bool) -> None:
+    """Raise ReadError if a dict cannot hold all columns.
+
+    Args:
+        is_renamed: whether a second ``id`` is named ``id:1``, as in a subquery of SQLite.
+    """
+    for name in names:
+        stem, _, number = name.rpartition(":")
+        was_renamed = is_renamed and number.isdigit() and stem in names
+        if was_renamed or names.count(name) > 1:
+            raise ReadError(
+                f"the query has several columns named {stem if was_renamed else name!r}, but a row "
+                "is a dict. Give them different names with AS"
+            )
+
+
+def _discard_rest(result: sa.CursorResult[Any], backend: str) -> None:
+    """Release a result without receiving its remaining rows."""
+    if backend != MYSQL:
+        result.close()
+        return
+    # Only closing the connection stops MySQL. PyMySQL's finalizers must not read from it later.
+    pending: Any = getattr(result.cursor, "_result", None)
+    if hasattr(pending, "unbuffered_active"):
+        pending.unbuffered_active = False
+
+
+def _receive_bytes(connection: sa.Connection) -> None:
+    """Make psycopg2 return bytes instead of memoryviews, which cannot be pickled."""
+    driver: Any = connection.dialect.dbapi
+
+    def convert(text: str | None, cursor: Any) -> bytes | None:
+        return None if text is None else bytes(driver.BINARY(text, cursor))
+
+    single = driver.extensions.new_type((_BYTEA,), "BYTES", convert)
+    array = driver.extensions.new_array_type((_BYTEA_ARRAY,), "BYTES_ARRAY", single)
+    for converter in (single, array):
+        driver.extensions.register_type(converter, connection.connection.dbapi_connection)
