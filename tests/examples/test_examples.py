@@ -22,6 +22,7 @@ PIPELINES = (
     "join_orders",
     "keywords",
     "label_reviews",
+    "load_database",
     "log_sessions",
     "prepare_corpus",
 )

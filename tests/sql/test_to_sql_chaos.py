@@ -1,0 +1,24 @@
+"""Many loads on a ring, each with a killed worker, node or script."""
+
+import pytest
+from databases import on_every_database, on_sqlite
+
+from simulation.real_loads import run
+from simulation.real_loads.run import BrokenLoadError, run_loads
+
+pytestmark = [pytest.mark.slow, pytest.mark.posix]
+
+
+@on_every_database
+@pytest.mark.timeout(900)
+def test_interrupted_loads_leave_the_exact_rows_or_none(db):
+    outcomes = [outcome.rpartition(": ")[2] for outcome in run_loads(db.url, 20, seed=1)]
+    assert len(outcomes) == 20
+    assert {*outcomes} == {"exact rows", "unchanged"}
+
+
+@on_sqlite
+def test_chaos_test_detects_a_missing_row(db, monkeypatch):
+    monkeypatch.setattr(run, "NEW_ROWS", [*run.NEW_ROWS, run.NEW_ROWS[-1]])
+    with pytest.raises(BrokenLoadError, match="wrong rows"):
+        next(run_loads(db.url, 1, seed=1))
