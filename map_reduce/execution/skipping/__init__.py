@@ -9,7 +9,7 @@ cheapest of these mechanisms that can identify the bad record:
 1. **One pass.** ``operations/record_steps.py`` divides the map function at its first batched step.
    Before that step, a record's items are buffered until the record has finished, and dropped if it
    raises (``good_records.py``). So only good items enter a batch.
-2. **A search.** An error in a batch does not identify a record. ``single_pass.py`` drops the
+2. **A search.** An error in a batch does not identify a record. ``group_search.py`` drops the
    results since the last moment at which no batch was incomplete, reads those records again
    (``rereading.py``), and maps them batch by batch, then one by one. It omits the items of batches
    that have succeeded (``checkpoints.py``). For calls with ``per_item``,

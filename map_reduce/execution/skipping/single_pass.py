@@ -3,10 +3,8 @@
 The head emits only the items of good records (``good_records.py``), so batches stay full. However,
 an error in or after a batched step does not identify a record. So the results of the batched steps
 are buffered until no batcher holds an item. The records since the last such moment form a *group*,
-which is usually one batch. If a batched step raises, the results and counts since the group's last
-checkpoint are discarded (``checkpoints.py``). The records from there on are then reread and
-searched. A task's first search tries *units* of records, which end with the record that fills a
-batch, and maps only the failed units one item at a time. After that, each group is a single unit.
+which is usually one batch. If a batched step raises, the group is searched for its bad records
+(``group_search.py``), starting from the last of the checkpoints that were taken between batches.
 
 If a group crashes the process, the node restarts the attempt (``workers/crashes.py``). From that
 group on, the records are mapped one by one, so that the next crash identifies the bad record.
@@ -28,7 +26,7 @@ from map_reduce.counters import TaskFunction
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import ItemsAlreadyEmitted, RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
-from map_reduce.execution.operations.batch_history import BatchHistory, warn_of_repeats
+from map_reduce.execution.operations.batch_history import BatchHistory
 from map_reduce.execution.operations.chunk_size import (
     ITEMS_AT_A_TIME,
     ITEMS_AT_FIRST,
@@ -50,6 +48,7 @@ from map_reduce.execution.skipping.good_records import (
     SkipContext,
     SkipReport,
 )
+from map_reduce.execution.skipping.group_search import FailedGroup, GroupSearch
 from map_reduce.execution.skipping.policy import CheckLevel
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
@@ -162,23 +161,13 @@ class _BatchedMapper(_UnbatchedMapper):
         # The finished items of the record that is being resumed, until its first item is received.
         self._resumed: FinishedItems | None = None
         self._left_to_omit = 0
-        # A search's reports, while they have to wait for the reports of earlier records.
-        self._deferred: list[SkipReport] | None = None
-        self._failed_records = set() if context.failed_records is None else context.failed_records
-
-    @cached_property
-    def _search_context(self) -> SkipContext:
-        return self._context._replace(
-            is_narrow=False, deliver=self._deliver_or_defer, failed_records=self._failed_records
+        self._search = GroupSearch(
+            steps,
+            context,
+            self._history,
+            new_unit_mapper=partial(_BatchedMapper, ends_groups=True),
+            new_unbatched_mapper=_UnbatchedMapper,
         )
-
-    @cached_property
-    def _unbatched_mapper(self) -> _UnbatchedMapper:
-        return _UnbatchedMapper(self._context.begin_unbatched(), self._search_context)
-
-    @cached_property
-    def _unit_mapper(self) -> _BatchedMapper:
-        return _BatchedMapper(self._steps, self._search_context, ends_groups=True)
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         if self._group is None:
@@ -186,7 +175,7 @@ class _BatchedMapper(_UnbatchedMapper):
         yield from super().map(cursor, keys, records)
         if self._must_stop(cursor):
             yield from self.finish(cursor)
-            yield from self._unbatched_mapper.map(cursor, keys, records)
+            yield from self._search.unbatched_mapper.map(cursor, keys, records)
 
     def _must_stop(self, cursor: SplitCursor) -> bool:
         first = self._bad_records.unbatched_from
@@ -256,12 +245,6 @@ class _BatchedMapper(_UnbatchedMapper):
         self._reports = []
         for report in reports:
             self._context.deliver(report)
-
-    def _deliver_or_defer(self, report: SkipReport) -> None:
-        if self._deferred is None:
-            self._context.deliver(report)
-        else:
-            self._deferred.append(report)
 
     def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
         """Consume enough records to fill the next batch, and run that batch."""
@@ -429,7 +412,7 @@ class _BatchedMapper(_UnbatchedMapper):
             yield self._results
         else:
             yield from self._flush_later_steps(cursor)
-            yield from self._search(self._group)
+            yield from self._search_group(self._group)
         self._start_group(self._group.stop)
 
     def _flush_later_steps(self, cursor: SplitCursor) -> ItemLists:
@@ -468,115 +451,20 @@ class _BatchedMapper(_UnbatchedMapper):
         self._checkpoints.add(checkpoint)
         written.commit()
 
-    def _roll_back(self) -> None:
-        """Discard the batched steps' state since the last checkpoint."""
-        for batcher in self._steps.batchers:
-            batcher.get_held().clear()
-        self._restore_item_counts(self._checkpoints.last.items_out)
-        self._restore_counters(self._checkpoints.first, self._checkpoints.final)
-        repeated = self._history.list_steps_since(self._checkpoints.last.batches)
-        if (written := self._steps.written) is not None:
-            repeated = [label for label in repeated if not written.can_omit(label)]
-            written.roll_back()
-        warn_of_repeats(repeated)
-
-    def _restore_item_counts(self, counted: list[int]) -> None:
-        for count, items_out in zip(self._steps.counts, counted, strict=True):
-            count.items_out = items_out
-
-    def _restore_counters(self, of_head: Checkpoint, of_batches: Checkpoint) -> None:
-        counters = of_head.head_counters.copy()
-        counters.update(of_batches.batch_counters)
-        self._bad_records.restore_counters(counters)
-
-    def _emit_reports_up_to(self, checkpoint: Checkpoint) -> None:
-        del self._reports[checkpoint.reports :]
-        self._flush_reports()
-
-    def _search(self, group: range) -> ItemLists:
-        """Remap a failed group in smaller parts, and yield the results of its good records."""
-        # Another worker maps released records from their first item, so their results must go.
-        if self._bad_records.released_from <= self._checkpoints.last.record:
-            self._checkpoints = Checkpoints(self._checkpoints.start)
-        checkpoints = self._checkpoints
-        has_several = not self._ends_groups and self._items_taken > self._steps.batchers[0].size
-        source = self._unit_mapper if has_several else self._unbatched_mapper
+    def _search_group(self, records: range) -> ItemLists:
+        """Pass the failed group to the search, and yield the results of its good records."""
+        has_several_units = (
+            not self._ends_groups and self._items_taken > self._steps.batchers[0].size
+        )
+        group = FailedGroup(
+            records=records,
+            unit_stops=self._unit_stops,
+            has_several_units=has_several_units,
+            checkpoints=self._checkpoints,
+            results=self._results,
+            reports=self._reports,
+            failure=self._failure,
+        )
+        self._reports = []
         self._ends_groups = True
-        self._roll_back()
-        if not checkpoints.has_shared_results:
-            self._emit_reports_up_to(checkpoints.first)
-        yield self._results[: checkpoints.final.results]
-        with self._bad_records.remapping_earlier_records():
-            start = group.start
-            if checkpoints.last is not checkpoints.start:
-                yield from self._resume_last_record(source)
-                start = checkpoints.last.record + 1
-            # Keep the boundaries of the units, so that as few items as possible are mapped singly.
-            next_unit = next((stop for stop in self._unit_stops if stop >= start), start)
-            for end in (next_unit, group.stop):
-                stop = int(min(end, self._bad_records.released_from))
-                yield from source.remap(range(start, stop))
-                start = end
-        if not self._bad_records.is_looking_back:
-            self._failed_records.clear()
-            if self._steps.written is not None:
-                self._steps.written.end_search()
-
-    def _resume_last_record(self, source: _UnbatchedMapper) -> ItemLists:
-        """Map the unfinished items of the last checkpoint's record, and yield its results."""
-        checkpoints = self._checkpoints
-        number = checkpoints.last.record
-        finished = checkpoints.get_finished_items(self._results)
-        record = range(number, number + 1)
-        if not checkpoints.has_shared_results:
-            yield from source.resume(record, finished)
-            return
-        # Results of other records must not make this record's buffer overflow. But a skip boundary
-        # has to see the stored results, to decide whether the record keeps its good items.
-        withheld: list[Any] = []
-        if self._unbatched_mapper._steps.skipper is None:
-            withheld = finished.results
-            finished = finished._replace(results=[])
-        # If the record is bad, its report and its defaults must follow the earlier records.
-        reports: list[SkipReport] = []
-        defaults: list[Any] = []
-        self._deferred = reports
-        for results in source.resume(record, finished):
-            if number in self._failed_records:
-                defaults += results
-            elif results:
-                yield withheld + results
-                withheld = []
-        self._deferred = None
-        if self._is_kept(number):
-            yield withheld
-            self._emit_reports_up_to(checkpoints.first)
-        else:
-            yield from self._recompute_shared_results()
-        self._reports = reports
-        self._flush_reports()
-        yield defaults
-
-    def _is_kept(self, number: int) -> bool:
-        """Return whether a record that the search has mapped was neither skipped nor released."""
-        return number not in self._failed_records and number < self._bad_records.released_from
-
-    def _recompute_shared_results(self) -> ItemLists:
-        """Remap the items that have shared their batches with the first items of a bad record."""
-        checkpoints = self._checkpoints
-        previous = checkpoints.previous
-        records = range(previous.record, checkpoints.last.record)
-        warn_of_repeats(checkpoints.first.batches - previous.batches)
-        self._restore_counters(previous, previous)
-        self._emit_reports_up_to(previous)
-        counted = [count.items_out for count in self._steps.counts]
-        if previous is checkpoints.start:
-            yield from self._unit_mapper.remap(records)
-        else:
-            finished = FinishedItems(previous.items, [], Counter())
-            yield from self._unit_mapper.resume(records, finished)
-            # The results of this record's earlier batches can no longer be discarded.
-            if not self._is_kept(previous.record):
-                raise ItemsAlreadyEmitted(self._failure)
-        # The first pass has already counted these items.
-        self._restore_item_counts(counted)
+        yield from self._search.run(group)
