@@ -53,6 +53,7 @@ class ItemChain(NamedTuple):
         steps, holder: the two parts of ``many``. Both are None if the whole chain is a holder.
         drops_items: whether the holder only counts its items.
         limit: the limit of the task. It must be set on each chain that :func:`expand` extends.
+        gate: the gate of a later ``map_batches``. It must be set in the same way as ``limit``.
     """
 
     many: ItemStream
@@ -66,6 +67,7 @@ class ItemChain(NamedTuple):
     holder: ItemStream | None = None
     drops_items: bool = False
     limit: PairLimit | None = None
+    gate: ItemGate | None = None
 
     def get_holder(self) -> ItemStream:
         """Return the part of the chain that follows its steps."""
@@ -233,7 +235,12 @@ def expand(
     count = StepCount(label)
     counts = (count, *rest.counts)
     reader = ResultReader(
-        count, steps=rest.steps, is_held=not rest.drops_items, limit=rest.limit, skips=skips
+        count,
+        steps=rest.steps,
+        is_held=not rest.drops_items,
+        limit=rest.limit,
+        skips=skips,
+        gate=rest.gate,
     )
     chunks = partial(with_step_label(label, _expand), function, reader, label, count)
     flatten = chain.from_iterable

@@ -135,10 +135,12 @@ class ItemGate:
 
     Attributes:
         later_counts: the item counts of the steps after the gate.
+        wants_single_items: whether the steps between a generator and the gate must not run ahead.
     """
 
     def __init__(self) -> None:
         self.later_counts: tuple[StepCount, ...] = ()
+        self.wants_single_items = False
         self._left_to_omit = 0
 
     @contextmanager

@@ -32,7 +32,7 @@ from map_reduce.execution.operations.chunk_size import (
     estimate_bytes,
 )
 from map_reduce.execution.operations.current_step import with_step_label
-from map_reduce.execution.operations.record_steps import ItemStream, StepCount
+from map_reduce.execution.operations.record_steps import ItemGate, ItemStream, StepCount
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
@@ -101,6 +101,7 @@ class ResultReader:
         steps: the later steps that finish each item before they take the next, if there are any.
         is_held: whether the holder keeps the items, instead of only counting them.
         skips: whether the task continues after a bad record.
+        gate: the gate of a later ``map_batches`` step, if a search can use this reader.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class ResultReader:
         is_held: bool = True,
         limit: PairLimit | None = None,
         skips: bool = False,
+        gate: ItemGate | None = None,
     ) -> None:
         # Checking a tuple takes longer than passing it on alone. It pays off if a generator can
         # fail without ending the task, because later steps are then not called for its items.
@@ -118,6 +120,7 @@ class ResultReader:
         self._count = count
         self._steps = steps
         self._is_held = is_held
+        self._gate = gate
         self._pull = with_step_label(count.label, _pull)
         # The number of results that the task still needs. Later steps must not run for any others.
         self._needed = None if limit is None else limit.pairs
@@ -188,6 +191,8 @@ class ResultReader:
         pull = self._pull
         assert steps is not None
         generator = pull(self._count, self._hook, results, item)
+        if self._gate is not None and self._gate.wants_single_items:
+            return chain.from_iterable(self._read_singly(steps(generator), results))
         # Watching keeps references to items, which would delay the end of a task with a limit.
         if self._limit is not None:
             return self._read_with_limit(generator, results, self._limit)
@@ -207,6 +212,26 @@ class ResultReader:
         if len(held) < ITEMS_AT_FIRST:
             return held
         return chain.from_iterable(self._read_rest(held, stream, results))
+
+    def _read_singly(self, stream: Iterator[Any], source: Any) -> Iterator[list[Any]]:
+        """Yield each of the later steps' results as soon as the generator cannot change it.
+
+        Reading a whole chunk would call these steps for the items that follow a bad one.
+        """
+        held: list[Any] = []
+        while True:
+            wanted = max(1, 2 * len(held))
+            self._count.has_moved = True
+            held += islice(stream, wanted - len(held))
+            if len(held) < wanted:
+                break
+            finished = _count_finished(held, source, has_limit=True)
+            items = held[:finished]
+            del held[:finished]
+            yield items
+            # Drop this reference, or it would look as if the generator still held the items.
+            del items
+        yield held
 
     def _read_with_limit(
         self, generator: Iterator[Any], results: Any, limit: PairLimit

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, NamedTuple, Protocol
 
@@ -114,7 +115,7 @@ class GroupSearch:
         if not checkpoints.has_shared_results:
             self._deliver(group.reports[: checkpoints.first.reports])
         yield group.results[: checkpoints.final.results]
-        with self._bad_records.remapping_earlier_records():
+        with self._bad_records.remapping_earlier_records(), self._limiting_read_ahead(group):
             start = group.records.start
             if checkpoints.last is not checkpoints.start:
                 yield from self._resume_last_record(group, mapper)
@@ -129,6 +130,25 @@ class GroupSearch:
             self._failed_records.clear()
             if self._steps.written is not None:
                 self._steps.written.end_search()
+
+    @contextmanager
+    def _limiting_read_ahead(self, group: FailedGroup) -> Iterator[None]:
+        """Keep the steps after a generator from running for the items that follow a bad item.
+
+        This does not apply if a record has failed before the batched steps. Reading ahead then
+        keeps that record's first items from being passed to a step that can write them.
+        """
+        has_head_failure = len(group.reports) > group.checkpoints.last.reports
+        if group.has_several_units or has_head_failure:
+            yield
+            return
+        gate = self._unbatched_steps.gate
+        assert gate is not None
+        gate.wants_single_items = True
+        try:
+            yield
+        finally:
+            gate.wants_single_items = False
 
     def _roll_back(self, checkpoints: Checkpoints) -> None:
         """Discard the batched steps' state since the last checkpoint."""

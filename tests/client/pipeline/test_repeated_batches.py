@@ -154,3 +154,49 @@ def test_rebalance_around_the_writer_prevents_repeats(inline_server, tmp_path, f
     _, warned = collect_with_warned_steps(pipeline)
     assert 4 not in warned
     assert not steps[1].list_repeats()
+
+
+def test_search_does_not_run_earlier_steps_past_the_bad_item(inline_server):
+    calls = []
+
+    def parse(size):
+        for number in range(size):
+            yield {"number": number}
+
+    def enrich(row):
+        calls.append(row["number"])
+        return row
+
+    def invert(batch):
+        return [1 / (row["number"] - 2) for row in batch]
+
+    rows = inline_server.read([12], options=SKIPPING).flat_map(parse).map(enrich)
+    assert collect_with_warned_steps(rows.map_batches(invert, size=12)) == ([], [])
+    assert calls == [*range(12), 0, 1, 2]
+
+
+def test_search_waits_for_items_that_their_generator_fills_later(inline_server):
+    def parse(size):
+        for number in range(size):
+            lines = []
+            yield {"lines": lines}
+            lines += [size, number]
+
+    def add_up(batch):
+        return [sum(row["lines"]) // (row["lines"][0] - 1) for row in batch]
+
+    rows = inline_server.read([2, 1, 3] + [0] * 100, options=SKIPPING).flat_map(parse).map(dict)
+    items, _ = collect_with_warned_steps(rows.map_batches(add_up, size=12))
+    assert items == [2, 3, 1, 2, 2]
+
+
+def test_search_does_not_write_the_first_items_of_a_failing_generator(inline_server, tmp_path):
+    def parse(page):
+        yield [page, 0]
+        if page == 0:
+            raise ValueError("a truncated page")
+
+    step = Step(tmp_path / "log", [(1, 0)], returns=False)
+    rows = inline_server.read(range(200), options=SKIPPING).flat_map(parse).map(tuple)
+    collect_with_warned_steps(rows.map_batches(step, size=10))
+    assert step.count_writes() == Counter((page, 0) for page in range(2, 200))
