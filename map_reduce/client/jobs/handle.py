@@ -17,7 +17,6 @@ from map_reduce.client.results.fetch import ResultPairs, saved_format
 from map_reduce.errors import ConfigError, JobError, UserCodeError
 from map_reduce.messages import JobStatus, parts_to_splits
 from map_reduce.pickling.broadcast import Broadcast
-from map_reduce.util.user_warnings import warning_scope
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -136,7 +135,7 @@ class JobHandle(JobControl, Generic[K, V]):
         # If pyarrow is missing, fail now rather than after the job has finished.
         arrow_table.require_pyarrow()
         results = self.result(timeout_s)
-        with warning_scope():
+        with self._warning_scope():
             return arrow_table.build_table([*results], [*results.values()], names)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
@@ -248,13 +247,14 @@ class JobHandle(JobControl, Generic[K, V]):
         formats.check_format(chosen)
         formats.check_header(header, chosen)
         destination = destinations.open_destination(folder, storage_options, options, chosen)
-        if status is not None and saved_as:
-            self._reader.check_files_match(status, format, by_key=by is not None)
-            parts = self._reader.fetch_parts(status)
-            files = save.save_task_files(parts, destination, saved_as, self._session, header)
-        else:
-            batches = self._batches_by_part(status)
-            files = save.save(batches, destination, chosen, by, header)
+        with self._warning_scope():
+            if status is not None and saved_as:
+                self._reader.check_files_match(status, format, by_key=by is not None)
+                parts = self._reader.fetch_parts(status)
+                files = save.save_task_files(parts, destination, saved_as, self._session, header)
+            else:
+                batches = self._batches_by_part(status)
+                files = save.save(batches, destination, chosen, by, header)
         if status is not None:
             self._finish_saving(status)
         return files

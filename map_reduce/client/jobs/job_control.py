@@ -31,7 +31,7 @@ from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX
 from map_reduce.session.cluster import Session
-from map_reduce.util.user_warnings import get_collected_warnings, warn
+from map_reduce.util.user_warnings import get_collected_warnings, warn, warning_scope
 
 if TYPE_CHECKING:
     from map_reduce.client.explain import Explanation, JobReport
@@ -450,6 +450,11 @@ class JobControl(StoredInput):
             if subject not in self._warned_subjects:
                 self._warned_subjects.add(subject)
                 warn(text, subject=subject)
+
+    def _warning_scope(self) -> contextlib.AbstractContextManager[object]:
+        """Return a scope for converting the results, which does not repeat the job's warnings."""
+        # Pass a copy, because ``_warn`` adds a subject before it issues the warning.
+        return warning_scope(frozenset(self._warned_subjects))
 
     def _share_warnings(self, told: set[str]) -> None:
         """Share the set of issued warnings with a run's other jobs, so that none is repeated."""

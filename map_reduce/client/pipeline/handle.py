@@ -21,7 +21,6 @@ from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, pa
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
-from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
 if TYPE_CHECKING:
@@ -120,7 +119,7 @@ class PipelineHandle(JobControl, Generic[T]):
         from map_reduce.writers.items import items_to_table
 
         items = self.result(timeout_s)
-        with warning_scope():
+        with self._warning_scope():
             return items_to_table(items, names, TableTypes("frame", self._find_schema()))
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
@@ -203,43 +202,44 @@ class PipelineHandle(JobControl, Generic[T]):
         check_header(header, format)
         destination = destinations.open_destination(folder, storage_options, options, format)
         metadata = self._find_metadata() if format == "parquet" else None
-        if status is None:
-            return saving.save_items(
-                self._results,
-                destination,
-                format,
-                header,
-                options.partition_by,
-                self._find_schema,
-                options.limits,
-                metadata,
-            )
-        if saved_as:
-            parts = self._reader.parts(status)
-            files = saving.save_parts(
-                parts,
-                destination,
-                format,
-                self._session,
-                header,
-                storage_options,
-                self._find_schema,
-                metadata,
-            )
-        elif self._is_as_job:
-            files = save.save((), destination, format, header=header)
-        else:
-            items = self._read_items(status)
-            files = saving.save_items(
-                items,
-                destination,
-                format,
-                header,
-                options.partition_by,
-                self._find_schema,
-                options.limits,
-                metadata,
-            )
+        with self._warning_scope():
+            if status is None:
+                return saving.save_items(
+                    self._results,
+                    destination,
+                    format,
+                    header,
+                    options.partition_by,
+                    self._find_schema,
+                    options.limits,
+                    metadata,
+                )
+            if saved_as:
+                parts = self._reader.parts(status)
+                files = saving.save_parts(
+                    parts,
+                    destination,
+                    format,
+                    self._session,
+                    header,
+                    storage_options,
+                    self._find_schema,
+                    metadata,
+                )
+            elif self._is_as_job:
+                files = save.save((), destination, format, header=header)
+            else:
+                items = self._read_items(status)
+                files = saving.save_items(
+                    items,
+                    destination,
+                    format,
+                    header,
+                    options.partition_by,
+                    self._find_schema,
+                    options.limits,
+                    metadata,
+                )
         self._finish_saving(status)
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
             # The files were staged in the destination and are now published, so the job has no data
@@ -277,7 +277,7 @@ class PipelineHandle(JobControl, Generic[T]):
                     else:
                         batches.append(values)
             self._finish()
-        with warning_scope():
+        with self._warning_scope():
             return batches_to_table(batches, names, TableTypes("frame", self._find_schema()))
 
     def _await_items(self, start_s: float, timeout_s: float | None) -> JobStatus:

@@ -77,3 +77,13 @@ def test_keys_as_values_are_accepted(server, tmp_path):
 
     server.read(range(40)).map(ROWS["top"]).map(to_pairs).save(tmp_path / "out", "parquet")
     assert server.read(Parquet(tmp_path / "out")).count() == 40
+
+
+@pytest.mark.parametrize("shape", ROWS)
+@pytest.mark.parametrize("layout", [{}, {"rows_per_file": 25}, {"single_file": True}])
+def test_save_warns_only_once(server, tmp_path, shape, layout):
+    parts = [server.read(range(start, start + 30)) for start in range(0, 90, 30)]
+    rows = reduce(lambda one, other: one.concat(other), parts).map(ROWS[shape])
+    with pytest.warns(MapReduceWarning, match="new dict key") as caught:
+        rows.save(tmp_path / "out.parquet", "parquet", **layout)
+    assert len(caught) == 1
