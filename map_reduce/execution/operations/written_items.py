@@ -22,13 +22,12 @@ _NO_DIGEST = -1
 
 
 class WrittenItems:
-    """The digests of the items that a step has processed in batches without results."""
+    """The digests of the items that a step has processed in batches without results or counts."""
 
     def __init__(self, label: StepLabel) -> None:
         self._label = label
         self._only_writes = True
         self._recent = array("q")
-        self._recent_counters: Counter[str] = Counter()
         self._expected: Counter[int] = Counter()
         self._has_omitted = False
 
@@ -45,11 +44,12 @@ class WrittenItems:
             digests = [digest for _, digest in new]
         with counting() as amounts:
             results = function(batch) if batch else []
-        _add_to_counters(amounts)
-        self._only_writes = type(results) is list and not results
+        for name, amount in amounts.items():
+            counter(name).add(amount)
+        # A bad record's counts must be discarded like its results, which requires a repeat.
+        self._only_writes = type(results) is list and not results and not amounts
         if self._only_writes:
             self._recent.extend(digests)
-            self._recent_counters.update(amounts)
         return results
 
     def _take(self, digest: int) -> bool:
@@ -72,11 +72,9 @@ class WrittenItems:
     def commit(self) -> None:
         """Forget the recently written items, because their records will not be mapped again."""
         del self._recent[:]
-        self._recent_counters.clear()
 
     def roll_back(self) -> None:
-        """Omit the recently written items when they are received again, and keep their counts."""
-        _add_to_counters(self._recent_counters)
+        """Omit the recently written items when they are received again."""
         self._expected.update(self._recent)
         self.commit()
 
@@ -88,11 +86,6 @@ class WrittenItems:
             warn_of_repeats([self._label])
         self._expected.clear()
         self._has_omitted = False
-
-
-def _add_to_counters(amounts: dict[str, int]) -> None:
-    for name, amount in amounts.items():
-        counter(name).add(amount)
 
 
 def _digest(item: Any) -> int:

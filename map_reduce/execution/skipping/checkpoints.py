@@ -10,9 +10,9 @@ A *checkpoint* is a moment inside a record at which no batched step holds an ite
 the records before R are known to be good. R is mapped again without its finished items, whose
 stored results are kept or discarded with it.
 
-The batch that ends at ``first`` mixes R with earlier records, and its results cannot be traced to
-them. They are stored with R's results. If R is bad, the earlier records' items of that batch must
-therefore run again.
+The batch that ends at ``first`` mixes R with earlier records, and its results and counts cannot be
+traced to them. They are stored with R's. If there are any, and R is bad, the earlier records' items
+of that batch must therefore run again.
 """
 
 from __future__ import annotations
@@ -77,14 +77,16 @@ class Checkpoints:
         return self.first.items_in - self.previous.items_in > self.first.items
 
     @property
-    def has_shared_results(self) -> bool:
-        """Whether some results can belong to either the last record or earlier records."""
-        return self._is_mixed and self.first.results > self.previous.results
+    def has_shared_output(self) -> bool:
+        """Whether some results or counts can belong to either the last record or earlier ones."""
+        has_results = self.first.results > self.previous.results
+        has_counts = self.first.batch_counters != self.previous.batch_counters
+        return self._is_mixed and (has_results or has_counts)
 
     @property
     def final(self) -> Checkpoint:
         """The checkpoint up to which the batches' output stays, even if the last record is bad."""
-        return self.first if self._is_mixed and not self.has_shared_results else self.previous
+        return self.first if self._is_mixed and not self.has_shared_output else self.previous
 
     def get_finished_items(self, results: list[Any]) -> FinishedItems:
         """Return the last record's finished items, with the output that depends on that record."""

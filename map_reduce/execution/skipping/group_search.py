@@ -112,7 +112,7 @@ class GroupSearch:
         checkpoints = group.checkpoints
         mapper = self._unit_mapper if group.has_several_units else self.unbatched_mapper
         self._roll_back(checkpoints)
-        if not checkpoints.has_shared_results:
+        if not checkpoints.has_shared_output:
             self._deliver(group.reports[: checkpoints.first.reports])
         yield group.results[: checkpoints.final.results]
         with self._bad_records.remapping_earlier_records(), self._limiting_read_ahead(group):
@@ -168,7 +168,7 @@ class GroupSearch:
         number = checkpoints.last.record
         finished = checkpoints.get_finished_items(group.results)
         record = range(number, number + 1)
-        if not checkpoints.has_shared_results:
+        if not checkpoints.has_shared_output:
             yield from mapper.resume(record, finished)
             return
         # Results of other records must not make this record's buffer overflow. But a skip boundary

@@ -21,13 +21,14 @@ def make_pages(sizes, bad):
     return read_page
 
 
-def make_insert(path, returns=False):
+def make_insert(path, returns=False, counts=False):
     def check_and_write(batch):
         if not all(is_valid for *_, is_valid in batch):
             raise ValueError("an invalid row")
         with open(path, "a") as file:
             file.writelines(f"{page} {number}\n" for page, number, _ in batch)
-        counter("rows").add(len(batch))
+        if counts:
+            counter("rows").add(len(batch))
         return batch if returns else []
 
     path.touch()
@@ -68,18 +69,20 @@ def test_rows_are_written_once_if_some_are_bad(read, tmp_path, seed, between):
     assert not any("nothing is left" in str(warning.message) for warning in caught)
 
 
-@pytest.mark.parametrize("between", ["nothing", "equal batches"])
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize("between", ["nothing", "equal batches", "other batches"])
 @pytest.mark.parametrize("seed", range(4))
-def test_results_and_counts_of_bad_records_are_discarded(read, tmp_path, seed, between):
+def test_results_and_counts_of_bad_records_are_discarded(read, tmp_path, seed, between, returns):
     sizes, rows, bad = draw_case(seed)
     pages = read(range(len(sizes)), options=SKIPPING).flat_map(make_pages(sizes, bad))
-    insert = make_insert(tmp_path / "table", returns=True)
+    insert = make_insert(tmp_path / "table", returns, counts=True)
     run = BETWEEN[between](pages).map_batches(insert, size=10).start()
     with pytest.warns(MapReduceWarning):
         results = run.result()
     bad_pages = {page for page, _ in bad}
-    assert results == [(*row, True) for row in rows if row[0] not in bad_pages]
-    assert run.counters == {"pages": len(sizes) - len(bad_pages), "rows": len(results)}
+    kept = [(*row, True) for row in rows if row[0] not in bad_pages]
+    assert (sorted(results) if between == "other batches" else results) == kept * returns
+    assert run.counters == {"pages": len(sizes) - len(bad_pages), "rows": len(kept)}
 
 
 def test_batches_with_results_run_once_if_they_hold_one_record(read, tmp_path):
