@@ -1,0 +1,150 @@
+"""The programs of ``speed/databases``: read JSON lines, export a table, and load a table.
+
+python with_databases.py PROGRAM FOLDER URL
+
+Each program imports only what it needs, because its whole process is timed.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from lib import measure
+
+Row = dict[str, Any]
+Check = Callable[[], str]
+"""Computes a digest of a program's result, outside the measured time."""
+
+QUERY = "select * from orders"
+CHUNK_ROWS = 20_000
+
+
+def read_rows(path: str) -> Iterator[Row]:
+    with open(path, encoding="utf-8") as file:
+        for line in file:
+            yield json.loads(line)
+
+
+def enrich(row: Row) -> Row:
+    words = row["note"].split()
+    return {
+        "id": row["id"],
+        "customer": row["customer"].upper(),
+        "gross": round(row["amount"] * 1.22, 2),
+        "words": len(words),
+        "longest": max(words, key=len),
+    }
+
+
+def list_parts(folder: Path) -> list[str]:
+    return sorted(map(str, folder.glob("orders/*.jsonl")))
+
+
+def for_sqlalchemy(url: str) -> str:
+    return url.replace("://", "+psycopg://")
+
+
+def check_parquet(path: Path) -> Check:
+    def check() -> str:
+        import pyarrow.compute as pc
+        import pyarrow.parquet as pq
+
+        table = pq.read_table(path, columns=["id", "words"])
+        return str([len(table), *(pc.sum(column).as_py() for column in table.columns)])
+
+    return check
+
+
+def check_table(url: str) -> Check:
+    def check() -> str:
+        import psycopg
+
+        with psycopg.connect(url) as connection:
+            totals = "select count(*), sum(id), sum(hashtext(note)), max(amount) from loaded"
+            return str(connection.execute(totals).fetchone())
+
+    return check
+
+
+def read_with_source(folder: Path, url: str) -> Check:
+    from map_reduce import ServerInterface, Source
+
+    with ServerInterface("embedded", quiet=True) as server:
+        rows = server.read(Source(list_parts(folder), read_rows))
+        count = rows.filter(lambda row: row["amount"] > 50).count()
+    return lambda: str(count)
+
+
+def read_with_flat_map(folder: Path, url: str) -> Check:
+    from map_reduce import ServerInterface
+
+    with ServerInterface("embedded", quiet=True) as server:
+        rows = server.read(list_parts(folder)).flat_map(read_rows)
+        count = rows.filter(lambda row: row["amount"] > 50).count()
+    return lambda: str(count)
+
+
+def export_with_sql(folder: Path, url: str) -> Check:
+    from map_reduce import ServerInterface, Sql
+
+    with ServerInterface("embedded", quiet=True) as server:
+        rows = server.read(Sql(for_sqlalchemy(url), QUERY, split_by="id"))
+        rows.map(enrich).save(folder / "out/rows", format="parquet")
+    return check_parquet(folder / "out/rows")
+
+
+def export_with_cursor(folder: Path, url: str) -> Check:
+    import psycopg
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+    from psycopg.rows import dict_row
+
+    path = folder / "out/rows.parquet"
+    with psycopg.connect(url) as connection:
+        with connection.cursor("export", row_factory=dict_row) as cursor:
+            cursor.execute(QUERY)
+            chunks = iter(lambda: cursor.fetchmany(CHUNK_ROWS), [])
+            tables = (pa.Table.from_pylist([*map(enrich, chunk)]) for chunk in chunks)
+            first = next(tables)
+            with pq.ParquetWriter(path, first.schema) as writer:
+                writer.write_table(first)
+                for table in tables:
+                    writer.write_table(table)
+    return check_parquet(path)
+
+
+def load_with_to_sql(folder: Path, url: str) -> Check:
+    from map_reduce import JsonLines, ServerInterface
+
+    with ServerInterface("embedded", quiet=True) as server:
+        server.read(JsonLines(*list_parts(folder))).to_sql(for_sqlalchemy(url), "loaded")
+    return check_table(url)
+
+
+def load_with_pandas(folder: Path, url: str) -> Check:
+    import pandas as pd
+    import sqlalchemy as sa
+
+    with sa.create_engine(for_sqlalchemy(url)).begin() as connection:
+        for path in list_parts(folder):
+            frame = pd.read_json(path, lines=True, engine="pyarrow")
+            frame.to_sql("loaded", connection, if_exists="append", index=False, chunksize=CHUNK_ROWS)
+    return check_table(url)
+
+
+PROGRAMS = {
+    "Source": read_with_source,
+    "flat_map": read_with_flat_map,
+    "Sql": export_with_sql,
+    "cursor": export_with_cursor,
+    "to_sql": load_with_to_sql,
+    "pandas": load_with_pandas,
+}
+
+if __name__ == "__main__":
+    name, folder, url = sys.argv[1:]
+    measure.report_digest(PROGRAMS[name](Path(folder), url))
