@@ -66,6 +66,7 @@ def warn_of_repeats(labels: Iterable[StepLabel]) -> None:
         warn(
             f"To skip a bad record, items of successful batches were passed to {label.text} again. "
             "If that step writes, for example to a database, these rows were written twice. To "
-            "repeat only failed batches, put rebalance() before and after the step",
+            "repeat only failed batches, use write() or to_sql(), or put rebalance() before and "
+            "after the step",
             subject=f"repeated batches of {label.text}",
         )
