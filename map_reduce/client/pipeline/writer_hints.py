@@ -17,7 +17,7 @@ _WRITER_HINTS = {
     "text": 'save("out", format="lines")',
     "mode": 'save("out", format="parquet", mode="overwrite")',
     "partitionBy": 'save("out", format="parquet", partition_by="year")',
-    "jdbc saveAsTable insertInto": "write(function), with a function that inserts a batch",
+    "jdbc saveAsTable insertInto": 'to_sql(url, "table")',
 }
 """Maps the methods of Spark's ``DataFrameWriter`` to the equivalent pipeline code."""
 
