@@ -34,7 +34,7 @@ def postgres_server() -> Iterator[str]:
             os.chown(folder, user, -1)
 
         def run(program: str, *arguments: str) -> None:
-            command = [programs / program, "--pgdata=data", *arguments]
+            command = [str(programs / program), "--pgdata=data", *arguments]
             subprocess.run(command, cwd=folder, user=user, stdout=subprocess.DEVNULL, check=True)
 
         run("initdb", "--username=bench", "--auth=trust", "--no-locale", "--encoding=UTF8")

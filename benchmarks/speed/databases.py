@@ -49,7 +49,10 @@ def make_inputs(folder: Path, url: str, rows: int) -> None:
         for part in range(PARTS):
             numbers = range(rows * part // PARTS, rows * (part + 1) // PARTS)
             path = folder / f"orders/{part}.jsonl"
-            with open(path, "w") as file, connection.cursor().copy("copy orders from stdin") as copy:
+            with (
+                open(path, "w") as file,
+                connection.cursor().copy("copy orders from stdin") as copy,
+            ):
                 for row in make_rows(numbers):
                     print(json.dumps(row), file=file)
                     copy.write_row([*row.values()])

@@ -104,16 +104,18 @@ def export_with_cursor(folder: Path, url: str) -> Check:
     from psycopg.rows import dict_row
 
     path = folder / "out/rows.parquet"
-    with psycopg.connect(url) as connection:
-        with connection.cursor("export", row_factory=dict_row) as cursor:
-            cursor.execute(QUERY)
-            chunks = iter(lambda: cursor.fetchmany(CHUNK_ROWS), [])
-            tables = (pa.Table.from_pylist([*map(enrich, chunk)]) for chunk in chunks)
-            first = next(tables)
-            with pq.ParquetWriter(path, first.schema) as writer:
-                writer.write_table(first)
-                for table in tables:
-                    writer.write_table(table)
+    with (
+        psycopg.connect(url) as connection,
+        connection.cursor("export", row_factory=dict_row) as cursor,
+    ):
+        cursor.execute(QUERY)
+        chunks = iter(lambda: cursor.fetchmany(CHUNK_ROWS), [])
+        tables = (pa.Table.from_pylist([*map(enrich, chunk)]) for chunk in chunks)
+        first = next(tables)
+        with pq.ParquetWriter(path, first.schema) as writer:
+            writer.write_table(first)
+            for table in tables:
+                writer.write_table(table)
     return check_parquet(path)
 
 
@@ -132,7 +134,9 @@ def load_with_pandas(folder: Path, url: str) -> Check:
     with sa.create_engine(for_sqlalchemy(url)).begin() as connection:
         for path in list_parts(folder):
             frame = pd.read_json(path, lines=True, engine="pyarrow")
-            frame.to_sql("loaded", connection, if_exists="append", index=False, chunksize=CHUNK_ROWS)
+            frame.to_sql(
+                "loaded", connection, if_exists="append", index=False, chunksize=CHUNK_ROWS
+            )
     return check_table(url)
 
 

@@ -39,8 +39,8 @@ _UNVERSIONED_FILE = (
     f"{_CALL_LIMIT_HINT}"
 )
 _UNVERSIONED_PART = (
-    "a part of it has no version, so its records may have changed. If you can determine that, pass "
-    f"version= to Source(). {_CALL_LIMIT_HINT}"
+    "a part of it has no version, so its records may have changed. A query never has one. To a "
+    f"Source() of your own, you can pass version=. {_CALL_LIMIT_HINT}"
 )
 _UNREADABLE_FILE = f"a file cannot be read. Repair that file, or omit it. {_CALL_LIMIT_HINT}"
 
