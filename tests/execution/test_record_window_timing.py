@@ -82,8 +82,10 @@ def test_release_thresholds():
     }.items():
         assert should_release(*arguments) == expected, arguments
     for arguments, expected in {
-        (RATE_KNOWN_S, 1, 99, 0): True,
-        (RATE_KNOWN_S * 0.99, 1, 99, 0): False,
+        (RATE_KNOWN_S, 1, 9, 0): True,
+        (RATE_KNOWN_S * 0.99, 1, 9, 0): False,
+        (FIRST_CHECK_S, 1, 99, 0): True,
+        (FIRST_CHECK_S * 0.99, 1, 99, 0): False,
         (1, 0, 99, 0): False,
         (1, 1, 99, 1.1): False,
         (2, 2, SHARED_S_MIN + 2, 1): True,

@@ -36,6 +36,9 @@ FIRST_CHECK_S = 0.02
 RATE_KNOWN_S = 0.1
 """Mapping time after which the rate of fast records is reliable enough to predict the rest."""
 
+CLEARLY_LONG_S = 3 * SHARED_S_MIN
+"""Predicted remaining time that justifies sharing even if the rate is still unreliable."""
+
 STUCK_S = 0.1
 """Time after which the current record counts as slow, even if many fast records preceded it."""
 
@@ -155,9 +158,10 @@ def is_worth_sharing(spent_s: float, started: int, left: float, reading_s: float
     reading gains nothing, and half of the remaining work must take longer than the reading.
     :func:`should_release` describes the other arguments.
     """
-    if not started or spent_s < max(RATE_KNOWN_S, reading_s):
+    if not started or spent_s < max(FIRST_CHECK_S, reading_s):
         return False
-    return left * spent_s / started >= SHARED_S_MIN + 2 * reading_s
+    left_s_min = SHARED_S_MIN if spent_s >= RATE_KNOWN_S else CLEARLY_LONG_S
+    return left * spent_s / started >= left_s_min + 2 * reading_s
 
 
 def _is_record_batch(batch: Batch) -> bool:

@@ -726,14 +726,13 @@ class JobScheduler:
         )
 
     def _offer_slots(self, attempt: Attempt) -> bool:
-        """Update how many slots can share an attempt's work. Return whether to notify it (rule
-        3)."""
-        before = attempt.slots_offered
-        slots = self.divider.slots_for(attempt.task, self.nodes.slots_total)
-        # Never reduce the number of slots offered to an attempt. Otherwise, the tasks split off
+        """Update the number of parts for an attempt's work. Return whether to notify it."""
+        before = attempt.parts_offered
+        parts = self.divider.count_parts_of(attempt.task, self.nodes.slots_total)
+        # Never reduce the number of parts offered to an attempt. Otherwise, the tasks split off
         # from the first attempt would use up the slots that were offered to the others.
-        attempt.slots_offered = max(before, slots)
-        return slots > 0 and not before
+        attempt.parts_offered = max(before, parts)
+        return parts > 0 and not before
 
     def _get_skip_rules(self, task: Task, node: NodeState) -> Skipping | None:
         """Return which records the next attempt can skip, and whether it is a probe (rule 5)."""
@@ -772,7 +771,7 @@ class JobScheduler:
                 self._drop(other, stop=True)
         self._offer_slots(attempt)
         record_release(task, rest)
-        self.divider.requeue_released(task, rest, self.map_queue, attempt.slots_offered)
+        self.divider.requeue_released(task, rest, self.map_queue, attempt.parts_offered)
         attempt.size_bytes = task.size_bytes
         return True
 

@@ -1,11 +1,11 @@
 """Divides map tasks whose attempts release records, or whose records are slow.
 
 This implements rule 3 in ``scheduler.py``. If slots are idle, the attempts are notified, and those
-with much work left release their remaining records. These records are immediately split into one
-*long part* per slot::
+with much work left release their remaining records. These records are immediately split into
+*long parts*, usually one per slot::
 
     one task          |·······································>    a file's record count is unknown,
-    after 0.1 s       |··|········|········|········|·········>    so the last part is open-ended
+    after 20 ms       |··|········|········|········|·········>    so the last part is open-ended
 
 A part can be divided again, so misestimating the record count only costs time: either the last part
 is too long, or some parts are empty. ``task_sizer.py`` sizes the tasks for slow records.
@@ -23,10 +23,38 @@ from map_reduce.scheduling.jobs.task_queue import TaskQueue
 from map_reduce.scheduling.jobs.task_sizer import CHEAP_RECORD_S_MAX, PARTS_PER_SLOT, TaskSizer
 from map_reduce.scheduling.jobs.tasks import MapTask, Task
 
-SLOTS_PER_TASK_MIN = 1.5
-"""Minimum number of slots per unfinished task for dividing the tasks to be worthwhile."""
+SPEEDUP_MIN = 1.25
+"""Minimum speedup of a stage for which its tasks are divided."""
 
-PART_S_MIN = SHARED_S_MIN / 2
+WAVES_MAX = 3
+"""Maximum number of parts that a slot runs one after another. Each part seeks in its split."""
+
+BUSY_FRACTION = 0.85
+"""The fraction of busy slots that does not justify a further wave."""
+
+PART_S_MIN = 0.15
+"""Minimum duration of a part, which has to justify the start of a worker."""
+
+SHORT_REMAINDER_S = 1.0
+"""Maximum duration of a file's remainder that is divided by its estimated record count."""
+
+
+def count_parts(tasks: int, slots: int) -> int:
+    """Return into how many parts to divide each of several equal tasks, or 0 for no division.
+
+    The parts run in *waves* of one part per slot. Halving 44 tasks gains nothing on 64 slots,
+    because the halves need two waves. Quarters need only three, and so save a quarter of the time.
+    """
+    best_parts = 0
+    best_speedup = 0.0
+    for waves in range(1, WAVES_MAX + 1):
+        parts = slots * waves // tasks
+        if parts / waves > best_speedup:
+            best_parts = parts
+            best_speedup = parts / waves
+        if best_speedup >= BUSY_FRACTION * slots / tasks:
+            break
+    return best_parts if best_speedup >= SPEEDUP_MIN else 0
 
 
 class TaskDivider:
@@ -58,18 +86,15 @@ class TaskDivider:
             return False
         return not ledger.is_divided or ledger.count_divisions_left(task) > 0
 
-    def slots_for(self, task: Task, slots: int) -> int:
-        """Return how many of the job's ``slots`` can share a task, or 0 if too few are idle."""
-        tasks = self._ledger.maps_missing or self._ledger.finals_missing
-        if slots < SLOTS_PER_TASK_MIN * tasks:
-            return 0
+    def count_parts_of(self, task: Task, slots: int) -> int:
+        """Return into how many parts to divide a task, or 0 if too few ``slots`` are idle."""
         calls = self._ledger.stage.calls
         if calls is not None and (calls.concurrency or calls.rate_per_s):
             # The call limits determine the throughput, so more slots would not help.
             return 0
         if isinstance(task, MapTask) and not self._can_divide(task):
             return 0
-        return max(2, slots // tasks)
+        return count_parts(self._ledger.maps_missing or self._ledger.finals_missing, slots)
 
     def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
         """Shorten a task before it is assigned, if the job's records are slow to process.
@@ -202,7 +227,7 @@ class TaskDivider:
         # The first record alone proves nothing, since it may include loading a model.
         is_slow = rest.record_s > HEAVY_S and rest.first > 1
         end = rest.known
-        is_short = 0 < (rest.expected - end) * rest.record_s < PARTS_PER_SLOT * PART_S_MIN
+        is_short = 0 < (rest.expected - end) * rest.record_s < SHORT_REMAINDER_S
         if is_slow and is_short and rest.record_s <= CHEAP_RECORD_S_MAX and stage.calls is None:
             # Each open-ended attempt would read the split again, only to release it after a few
             # records. So let the sizer divide a short remainder, although its end is an estimate.

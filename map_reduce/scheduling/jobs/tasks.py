@@ -126,8 +126,8 @@ class Attempt(msgspec.Struct, eq=False):
     piece_skips: int = 0
     piece_items: int = 0
     report: Running | None = None  # latest heartbeat status
-    # Number of slots that can share the attempt's records. 0 until it is notified of idle slots.
-    slots_offered: int = 0
+    # Number of parts for the records that it releases. 0 until it is notified of idle slots.
+    parts_offered: int = 0
     # The round in which the attempt was sent (connectivity.py).
     round: int = 0
 

@@ -191,7 +191,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
     # The cases use start(), and their functions modify a module. Both would prevent task division.
     monkeypatch.setattr(runner.PipelineRunner, "start", start_dividing)
     monkeypatch.setattr(random_pipelines, "counted", sharing)
-    monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
+    monkeypatch.setattr(task_divider, "count_parts", lambda tasks, slots: max(2, slots // tasks))
     monkeypatch.setattr(task_divider, "PART_S_MIN", 1e-6)
     monkeypatch.setattr(task_divider.TaskDivider, "requeue_released", record_returned_records)
     with ServerInterface("embedded", slots=slots, quiet=True) as server:

@@ -38,6 +38,7 @@ from map_reduce.messages import (
 )
 from map_reduce.scheduling.jobs.effects import Commit, Finish, Share, Start, Stop
 from map_reduce.scheduling.jobs.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
+from map_reduce.scheduling.jobs.task_divider import count_parts
 from map_reduce.scheduling.jobs.task_sizer import TaskSizer
 from simulation.jobs.checks import SchedulerCheck
 
@@ -294,6 +295,26 @@ def test_long_task_is_divided_once_to_use_all_slots(text, splits, nodes):
     cluster = Cluster([[0.0005] * (32_000 // splits)] * splits, 16 // nodes, nodes, text)
     assert cluster.run() <= 1.2
     assert cluster.scheduler.ledger.maps_total == splits + 16
+
+
+@pytest.mark.parametrize(("splits", "slots"), [(11, 16), (3, 4), (6, 16)])
+def test_tasks_are_divided_if_only_some_slots_are_idle(splits, slots):
+    cluster = Cluster([[0.0005] * 6000] * splits, slots, text=True)
+    assert cluster.run() <= 1.2 * 3 * splits / slots
+
+
+def test_short_round_is_shared_at_the_first_check():
+    cluster = Cluster([[0.0005] * 4000] * 3, 64)
+    assert cluster.run() <= 0.2
+
+
+def test_division_never_adds_more_waves_than_it_saves():
+    for slots, tasks in itertools.product(range(1, 70), repeat=2):
+        parts = count_parts(tasks, slots)
+        if parts:
+            assert math.ceil(parts * tasks / slots) / parts <= 0.8
+        else:
+            assert slots < 4 / 3 * tasks
 
 
 @pytest.mark.parametrize("estimate", [0.5, 3.0])
