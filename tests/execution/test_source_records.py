@@ -90,6 +90,23 @@ def test_reader_that_alternates_between_buffers_is_detected():
     assert [*copy_reused_records(read())] == [[number] for number in range(100)]
 
 
+def test_reused_buffer_of_a_video_frame_is_copied():
+    def read():
+        frame = bytearray(1920 * 1080 * 3)
+        for number in range(12):
+            frame[0] = number
+            yield {"frame": frame}
+
+    records = [*copy_reused_records(read())]
+    assert [record["frame"][0] for record in records] == [*range(12)]
+
+
+def test_record_that_refers_to_a_large_document_is_not_copied():
+    document = [f"{number:100}" for number in range(50_000)]
+    [record] = copy_reused_records(iter([{"document": document}]))
+    assert record["document"] is document
+
+
 @pytest.mark.parametrize("keeps_all", [True, False])
 def test_history_restores_records_and_rereads_only_the_missing_ones(
     tmp_path, monkeypatch, keeps_all

@@ -63,6 +63,13 @@ class RecordPickler:
             self._buffer.truncate()
 
 
+def count_objects(record: Any) -> int:
+    """Return the number of objects in a record that can be copied. Numbers are not counted."""
+    pickler = _FaithfulPickler(io.BytesIO(), pickle.HIGHEST_PROTOCOL)
+    pickler.dump(record)
+    return len(pickler.memo.copy())
+
+
 class _FaithfulPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if value is _find_shared_object:

@@ -13,17 +13,28 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from map_reduce.execution.sources.copies import RecordPickler
+from map_reduce.execution.sources.copies import RecordPickler, count_objects
 
 WATCHED_RECORDS = 8
 
 RECORD_BYTES_MAX = 4 << 20
-"""Maximum size of a copied record. A larger one probably refers to its whole document."""
+"""Maximum size of a copied record of many objects. A larger one probably refers to its document."""
+
+BUFFER_BYTES_MAX = 32 << 20
+"""Maximum size of a copied record of few objects, such as a video frame."""
+
+BUFFER_OBJECTS_MAX = 1000
 
 
 def copy_reused_records(records: Iterator[Any]) -> Iterator[Any]:
     """Return the records, or copies of them if their reader changes them."""
     return chain.from_iterable(_iter_runs(records))
+
+
+def _is_too_large(record: Any, size_bytes: int) -> bool:
+    if size_bytes <= RECORD_BYTES_MAX:
+        return False
+    return size_bytes > BUFFER_BYTES_MAX or count_objects(record) > BUFFER_OBJECTS_MAX
 
 
 def _iter_runs(records: Iterator[Any]) -> Iterator[Iterable[Any]]:
@@ -32,7 +43,7 @@ def _iter_runs(records: Iterator[Any]) -> Iterator[Iterable[Any]]:
 
     def copy(record: Any) -> Any:
         data = pickler.dump(record)
-        if data is None or len(data) > RECORD_BYTES_MAX:
+        if data is None or _is_too_large(record, len(data)):
             return record
         if len(watched) < WATCHED_RECORDS:
             watched.append((record, data))
