@@ -13,8 +13,10 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
-from map_reduce import ServerInterface, Source
+from map_reduce.client.server_interface import ServerInterface
+from map_reduce.source import Source
 
 PART_ROWS = 12_000
 """The size of a part, which is several of the load's batches."""
@@ -22,7 +24,7 @@ PART_ROWS = 12_000
 POLL_S = 0.005
 
 
-def main(node: str, folder: str, table: str, mode: str, rows: str, pause_row: str) -> None:
+def main(node: str, folder: str, table: str, mode: Any, rows: str, pause_row: str) -> None:
     """Run the load, and print the number of rows."""
     paused = Path(folder, "paused")
     resume = Path(folder, "resume")
