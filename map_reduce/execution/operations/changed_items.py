@@ -223,10 +223,16 @@ class HeldItemWatch:
 
     ``sources/reuse.py`` prevents that for most readers. The watch does not read ahead, because the
     holder needs the origin of each item.
+
+    Attributes:
+        get_record: returns the record that the steps are processing.
     """
 
     def __init__(self) -> None:
+        self.get_record: Callable[[], Any] = lambda: None
         self._streams = 0
+        # Whether a held item has contained a mutable object of its record.
+        self._holds_records = False
 
     def __call__(self, items: Iterable[Any]) -> Iterator[Any]:
         """Return the same items. The first ones are inspected, at growing intervals."""
@@ -235,22 +241,39 @@ class HeldItemWatch:
         is_due = self._streams.bit_count() == 1
         return chain(self._inspect_first(remaining), remaining) if is_due else remaining
 
+    def report_late_change(self, record: Any) -> None:
+        """Warn of a change that was noticed too late, unless the steps convert the records."""
+        if self._holds_records:
+            _warn_of_held_object(record)
+
     def _inspect_first(self, items: Iterator[Any]) -> Iterator[Any]:
         sample = _Sample(has_steps=False)
         changed = None
         for item in islice(items, ITEMS_PER_SAMPLE):
+            if not self._holds_records:
+                self._holds_records = bool(_inspect(_share_objects, item, self.get_record()))
             if changed is None:
                 changed = _inspect(sample.add, item)
             if changed is None:
                 changed = _inspect(sample.find_emptied)
             yield item
         if changed is not None:
-            warn(
-                f"an object of type {type(changed).__name__} changes while a later step or the "
-                "result holds it, which then gets its last state. If the Source's read() reuses or "
-                "clears its records, yield copies, or convert them in the first map",
-                subject="changed items of a Source",
-            )
+            _warn_of_held_object(changed)
+
+
+def _share_objects(item: Any, record: Any) -> bool:
+    """Return whether an item and a record have a mutable object in common on their first levels."""
+    parts = {id(part): part for part, _ in _iter_snapshots(record)}
+    return any(id(part) in parts for part, _ in _iter_snapshots(item))
+
+
+def _warn_of_held_object(changed: Any) -> None:
+    warn(
+        f"an object of type {type(changed).__name__} changes while a later step or the "
+        "result holds it, which then gets its last state. If the Source's read() reuses or "
+        "clears its records, yield copies, or convert them in the first map",
+        subject="changed items of a Source",
+    )
 
 
 def watch_completion(items: Generator[Any, None, None], step: str) -> Iterator[Any]:

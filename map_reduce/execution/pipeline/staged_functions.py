@@ -14,6 +14,7 @@ from map_reduce.execution.tracking.progress import (
 from map_reduce.execution.user_code.functions import LoadedFunctions
 
 if TYPE_CHECKING:
+    from map_reduce.execution.operations.changed_items import HeldItemWatch
     from map_reduce.execution.pipeline.step_meter import StepMeter
 
 
@@ -31,7 +32,7 @@ class StageTask(NamedTuple):
         side_ends: the names of the blocks that describe the finished stages behind the side inputs.
             The names change if these stages run again.
         has_idle_slots: returns whether other slots could take over part of the task's work.
-        reads_source: whether the records come straight from the function of a ``Source``.
+        held_items: watches the held items, if the records come straight from a ``Source``.
     """
 
     stage: int
@@ -46,7 +47,7 @@ class StageTask(NamedTuple):
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()
     has_idle_slots: Callable[[], bool] = lambda: False
-    reads_source: bool = False
+    held_items: HeldItemWatch | None = None
 
 
 class StagedFunctions:

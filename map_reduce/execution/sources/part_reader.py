@@ -41,6 +41,7 @@ class PartReader:
     ) -> None:
         self.split = split
         self._tracker = tracker
+        self._held_items = functions.held_items
         self._stream = RecordStream(self._open_at)
         self._records = PartRecords(split, block, functions, tracker)
         self._second_read = PartRecords(split, block, functions, tracker)
@@ -90,7 +91,12 @@ class PartReader:
             self._history.close()
 
     def _open_at(self, first: int) -> Iterator[Any]:
-        records = copy_reused_records(self._records.open_at(first))
+        records = self._records.open_at(first)
+        if (watch := self._held_items) is None:
+            records = copy_reused_records(records)
+        else:
+            watch.get_record = lambda: self._stream.current
+            records = copy_reused_records(records, watch.report_late_change)
         if self._can_spool:
             records = self._spooler.watch(records, first)
         return records if self._history is None else self._history.record(records, first)

@@ -9,7 +9,7 @@ that this misses.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
@@ -26,9 +26,15 @@ BUFFER_BYTES_MAX = 32 << 20
 BUFFER_OBJECTS_MAX = 1000
 
 
-def copy_reused_records(records: Iterator[Any]) -> Iterator[Any]:
-    """Return the records, or copies of them if their reader changes them."""
-    return chain.from_iterable(_iter_runs(records))
+def copy_reused_records(
+    records: Iterator[Any], on_late_change: Callable[[Any], None] = lambda record: None
+) -> Iterator[Any]:
+    """Return the records, or copies of them if their reader changes them.
+
+    Args:
+        on_late_change: receives a changed record, if others were already returned without a copy.
+    """
+    return chain.from_iterable(_iter_runs(records, on_late_change))
 
 
 def _is_too_large(record: Any, size_bytes: int) -> bool:
@@ -37,7 +43,9 @@ def _is_too_large(record: Any, size_bytes: int) -> bool:
     return size_bytes > BUFFER_BYTES_MAX or count_objects(record) > BUFFER_OBJECTS_MAX
 
 
-def _iter_runs(records: Iterator[Any]) -> Iterator[Iterable[Any]]:
+def _iter_runs(
+    records: Iterator[Any], on_late_change: Callable[[Any], None]
+) -> Iterator[Iterable[Any]]:
     pickler = RecordPickler()
     watched: list[tuple[Any, bytes]] = []
 
@@ -49,12 +57,21 @@ def _iter_runs(records: Iterator[Any]) -> Iterator[Iterable[Any]]:
             watched.append((record, data))
         return pickle.loads(data)
 
+    def list_changed() -> list[Any]:
+        return [original for original, data in watched if pickler.dump(original) != data]
+
     yield map(copy, islice(records, WATCHED_RECORDS))
     # The checks become rarer, because a reader that reuses a buffer usually does so early.
     length = WATCHED_RECORDS
+    is_late = False
     for record in records:
-        if any(pickler.dump(original) != data for original, data in watched):
+        if changed := list_changed():
+            if is_late:
+                on_late_change(changed[0])
             yield map(copy, chain([record], records))
             return
         yield chain([record], islice(records, length))
         length *= 2
+        is_late = True
+    if is_late and (changed := list_changed()):
+        on_late_change(changed[0])

@@ -161,6 +161,29 @@ def test_holding_a_reused_uncopyable_record_warns(read):
         read(Source([100], reuse_handle)).map_batches(lambda batch: [len(batch)]).collect()
 
 
+def change_header_late(changed_at):
+    header = {"section": 0}
+    for number in range(200):
+        header["section"] = int(number >= changed_at)
+        yield {"number": number, "header": header}
+
+
+@pytest.mark.parametrize("changed_at", [100, 199])
+@pytest.mark.parametrize("options", [None, SKIP, CACHE], ids=["plain", "skipping", "cached"])
+def test_holding_records_that_change_late_warns(read, changed_at, options):
+    source = Source([changed_at], change_header_late, version=abs)
+    headers = read(source, options=options).map(lambda record: [record["header"]])
+    with pytest.warns(MapReduceWarning, match="type dict changes while a later step"):
+        headers.collect()
+
+
+@never_warns
+def test_converting_records_that_change_late_does_not_warn(read):
+    records = read(Source([100], change_header_late))
+    sections = records.map(lambda record: [record["header"]["section"]])
+    assert sections.collect() == [[0]] * 100 + [[1]] * 100
+
+
 def test_origin_names_the_part_and_the_record(read):
     url = "https://ada:secret@host/x"  # pragma: allowlist secret
     parts = ["a", (1, 2), Handle, "a", url, object()]
