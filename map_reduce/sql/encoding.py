@@ -7,6 +7,7 @@ numbers, strings and bytes, which every driver can bind. Neither depends on the 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
 from typing import Any
 
 from map_reduce.sql.conversion import format_scalar
@@ -41,12 +42,19 @@ def _escape(text: str) -> str:
     return text.replace("\\", r"\\").replace("\t", r"\t").replace("\n", r"\n").replace("\r", r"\r")
 
 
+def _format_interval(value: timedelta) -> str:
+    # PostgreSQL keeps days apart from hours. The explicit sign suits every IntervalStyle.
+    return f"{value.days} days +{value.seconds}.{value.microseconds:06} seconds"
+
+
 def _format_element(value: Any) -> str:
     """Format an array, or one of its elements."""
     if value is None:
         return "NULL"
     if type(value) is tuple:
         return "{" + ",".join(map(_format_element, value)) + "}"
+    if type(value) is timedelta:
+        value = _format_interval(value)
     text = rf"\x{value.hex()}" if type(value) is bytes else format_scalar(value)
     return '"' + text.replace("\\", r"\\").replace('"', r"\"") + '"'
 
@@ -57,5 +65,6 @@ _COPY_FORMATS: dict[type, Callable[[Any], str]] = {
     float: repr,
     str: _escape,
     bytes: lambda value: rf"\\x{value.hex()}",
+    timedelta: _format_interval,
     tuple: lambda value: _escape(_format_element(value)),
 }

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from itertools import pairwise
 
 from map_reduce.errors import ConfigError
 from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
@@ -30,7 +31,7 @@ def prepare_query(query: str, names: Collection[str], backend: str) -> str:
         names: the names of the parameters. All other colons are escaped.
 
     Raises:
-        ConfigError: the query is not one statement, or does not use one of the names.
+        ConfigError: the query is not one statement, or its parameters differ from the names.
     """
     tokens = _tokenize(query, backend)
     while tokens and (tokens[-1]["blank"] or tokens[-1][0] == ";"):
@@ -41,11 +42,21 @@ def prepare_query(query: str, names: Collection[str], backend: str) -> str:
     for name in names:
         if name not in used:
             raise ConfigError(f"params has {name!r}, but the query does not contain :{name}")
+    for before, token in pairwise(tokens):
+        # A colon can also be part of an array slice, as in "items[1:last]".
+        can_be_value = before["blank"] or before[0] in "=<>(,"
+        if can_be_value and (token["name"] or "").isidentifier() and token["name"] not in names:
+            raise ConfigError(f"the query contains {token[0]}, but params has no {token['name']!r}")
     # Without the spaces, SQLAlchemy would not recognize the parameter in ":day::date".
     return "".join(
         f" {token[0]} " if token["name"] in names else token[0].replace(":", r"\:")
         for token in tokens
     )
+
+
+def find_list_parameters(prepared: str) -> set[str]:
+    """Return the parameters that follow ``in``, in a result of :func:`prepare_query`."""
+    return {*re.findall(r"(?i)\bin\s+:(\w+)", prepared)}
 
 
 def double_percent_operators(query: str) -> str:

@@ -20,7 +20,7 @@ import sqlalchemy as sa
 from map_reduce.sql.boundaries import find_boundaries
 from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, Database
 from map_reduce.sql.failures import ReadError, report_as
-from map_reduce.sql.query_text import double_percent_operators
+from map_reduce.sql.query_text import double_percent_operators, find_list_parameters
 from map_reduce.sql.sessions import disable_idle_timeouts
 from map_reduce.sql.sqlite_file import SqliteFile
 from map_reduce.util.native import compiled
@@ -123,10 +123,12 @@ class Query:
 
     def _get_text(self, connection: sa.Connection, params: dict[str, Any]) -> sa.TextClause:
         """Return the query, for a statement that has the given parameters."""
+        text = self.text
         # SQLAlchemy escapes % for all other drivers. pg8000 needs that only with parameters.
         if connection.dialect.driver == "pg8000" and params:
-            return sa.text(double_percent_operators(self.text))
-        return sa.text(self.text)
+            text = double_percent_operators(text)
+        lists = (sa.bindparam(name, expanding=True) for name in find_list_parameters(text))
+        return sa.text(text).bindparams(*lists)
 
     def _select(self, connection: sa.Connection, part: Range) -> sa.CursorResult[Any]:
         """Start the statement that selects a range's rows."""

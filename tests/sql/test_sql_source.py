@@ -157,6 +157,17 @@ def test_postgres_syntax_is_kept(server, db, split_by):
 
 
 @on_every_driver
+@pytest.mark.parametrize("split_by", [None, "id"])
+@pytest.mark.parametrize("ids", [[0, 2], (1,), []])
+def test_list_parameter_after_in_is_expanded(server, db, split_by, ids):
+    db.fill("int", [5, 6, 7])
+    source = Sql(
+        db.url, "select id from t where id in :ids", params={"ids": ids}, split_by=split_by
+    )
+    assert sorted(row["id"] for row in server.read(source).collect()) == [*ids]
+
+
+@on_every_driver
 def test_date_and_decimal_parameters_are_compared_by_value(server, db):
     db.fill("timestamp", ["2024-01-01 00:00:00", "2024-01-02 00:00:00", "2024-01-03 00:00:00"])
     params = {"start": datetime(2024, 1, 2), "most": Decimal("1.5")}
@@ -277,6 +288,7 @@ def test_other_machines_file_of_the_same_name_is_not_read(db):
         ("sqlite:///a.db", "-- nothing", None, "single statement"),
         ("sqlite:///a.db", "select ?", [1], "params must be a dict"),
         ("sqlite:///a.db", "select ':a'", {"a": 1}, "does not contain :a"),
+        ("sqlite:///a.db", "select 1 where 1 = :n", None, "params has no 'n'"),
         ("postgres://127.0.0.1/a", "select 1", None, "no dialect.*postgresql"),
         ("mssql+pyodbc://127.0.0.1/a", "select 1", None, "pip install pyodbc"),
     ],

@@ -108,6 +108,13 @@ def test_dicts_and_lists_are_stored_as_json(round_trip, db):
 
 
 @on_postgres
+def test_postgres_interval_keeps_its_days(round_trip, db):
+    values = [timedelta(days=1), timedelta(days=-1, seconds=3, microseconds=5)]
+    assert round_trip(values) == values
+    assert db.run("select v::text from t where id = 0") == [("1 day",)]
+
+
+@on_postgres
 def test_postgres_types_are_unchanged(round_trip, db):
     for values in [AWARE], [ID], [time(1, 2, 3, 4)], [math.inf, -math.inf], [timedelta(hours=-1)]:
         assert round_trip(values) == values
