@@ -23,6 +23,12 @@ MANY_OBJECTS = 10_000
 Scanning fewer objects takes less than a millisecond.
 """
 
+HAS_GENERATIONS = "free-threading" not in sys.version
+"""Whether the garbage collector has generations, which makes ``gc.freeze`` a cheap operation.
+
+On free-threaded Python, it visits every object.
+"""
+
 USES_PER_COLLECTION = 100
 _uses = itertools.count(1)
 _seen_frozen = threading.Event()
@@ -42,7 +48,7 @@ def gc_paused() -> Iterator[None]:
     finally:
         if collecting:
             # Skip this if the program has frozen objects itself, since unfreeze() would undo that.
-            if gc.get_count()[0] > MANY_OBJECTS and not _has_frozen_objects():
+            if HAS_GENERATIONS and gc.get_count()[0] > MANY_OBJECTS and not _has_frozen_objects():
                 if next(_uses) % USES_PER_COLLECTION == 0:
                     # Each freeze postpones Python's own full collection, so run one occasionally.
                     gc.collect()

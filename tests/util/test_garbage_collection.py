@@ -71,3 +71,14 @@ def test_frozen_objects_stay_frozen():
         assert gc.get_freeze_count() >= frozen - 100  # Some frozen objects may have been freed.
     finally:
         gc.unfreeze()
+
+
+def test_pause_does_not_freeze_objects_on_free_threaded_python(monkeypatch):
+    freezes = []
+    monkeypatch.setattr(gc_pause, "HAS_GENERATIONS", False)
+    monkeypatch.setattr(gc, "freeze", lambda: freezes.append(1))
+    with gc_paused():
+        knots = [Knot() for _ in range(2 * MANY_OBJECTS)]
+    assert knots
+    assert not freezes
+    assert gc.isenabled()
