@@ -394,6 +394,7 @@ class ServerInterface:
                 input accepted by :meth:`startup` works too.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
+        self._session.expect_pipelines()
         from map_reduce.client.pipeline import pipeline
 
         return pipeline.read(self._pipelines(), data, options)

@@ -155,6 +155,9 @@ class EnginePool:
     def expect(self, tasks: int | None = None) -> None:
         """Do nothing, because the engine manages its own workers."""
 
+    def expect_pipelines(self) -> None:
+        """Do nothing, because the engine manages its own workers."""
+
     def stop(self, job_id: str, *further: str | int) -> None:
         """Cancel the matching attempts. If only a job id is given, also release the job's data."""
         with self._lock:

@@ -617,6 +617,11 @@ class Session:
         """Whether the cluster is an embedded node, which runs and exits with this process."""
         return self._node is not None
 
+    def expect_pipelines(self) -> None:
+        """Import the pipeline modules for the embedded node's workers, in the background."""
+        if self._node is not None:
+            self._node.workers.pool.expect_pipelines()
+
     def expect_tables(self) -> None:
         """Preload pyarrow for the embedded node's workers, while the script is importing it too."""
         spawner = None if self._node is None else self._node.workers.spawner

@@ -21,6 +21,9 @@ FORK_WITH_PIPELINES = b"P"
 IMPORT = b"I"
 """Asks a fork server to preload modules, whose names follow."""
 
+IMPORT_PIPELINES = b"L"
+"""Asks a fork server to import this library's pipeline modules now. There is no reply."""
+
 SERVING = b"S"
 """Sent by the fork server when its imports are done, in reply to the options and each ``IMPORT``.
 """

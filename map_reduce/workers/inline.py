@@ -199,6 +199,9 @@ class InlinePool:
     def expect(self, tasks: int | None = None) -> None:
         """Do nothing, because this pool has no processes to start."""
 
+    def expect_pipelines(self) -> None:
+        """Do nothing, because this pool has no processes to start."""
+
     def running(self) -> tuple[Running, ...]:
         with self._lock:
             return tuple(

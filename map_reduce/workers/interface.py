@@ -82,6 +82,9 @@ class NodePool(WorkerPool, Protocol):
     def expect(self, tasks: int | None = None) -> None:
         """Prepare to receive ``tasks`` tasks soon. None means one task per slot."""
 
+    def expect_pipelines(self) -> None:
+        """Prepare to receive the tasks of pipelines."""
+
 
 LAST_LINES = 20
 """Number of trailing output lines to include in a failed attempt's error message."""

@@ -47,6 +47,7 @@ from map_reduce.workers.forkserver_protocol import (
     FORK_WITH_PIPELINES,
     FORKED,
     IMPORT,
+    IMPORT_PIPELINES,
     MESSAGE_BYTES_MAX,
     OOM_KILLED,
     OPTIONS_BYTES_MAX,
@@ -206,6 +207,11 @@ class ForkServerLoop:
             self.preload(message[1:].decode())
             gc.freeze()
             self._requests.send(SERVING)
+            return True
+        if message == IMPORT_PIPELINES:
+            import_optional_modules()
+            import_pipeline_modules()
+            gc.freeze()
             return True
         if message not in (FORK, FORK_WITH_PIPELINES):
             return False

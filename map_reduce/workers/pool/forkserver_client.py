@@ -41,6 +41,7 @@ from map_reduce.workers.forkserver_protocol import (
     FORK_WITH_PIPELINES,
     FORKED,
     IMPORT,
+    IMPORT_PIPELINES,
     KILL,
     MESSAGE_BYTES_MAX,
     OOM_KILLED,
@@ -127,6 +128,12 @@ class ForkServer:
             self._requests.send(IMPORT + " ".join(names).encode())
             self._pending_imports += 1
             self.modules = self.modules | dict.fromkeys(names)
+
+    def import_pipelines(self) -> None:
+        """Request that the library's pipeline modules are imported before the next fork."""
+        # If the request cannot be sent, workers import the modules themselves.
+        with contextlib.suppress(OSError):
+            self._requests.send(IMPORT_PIPELINES)
 
     @property
     def is_importing(self) -> bool:

@@ -303,6 +303,12 @@ class IdleWorkers:
         self._refill_s = 0.0
         self._changed.notify()
 
+    def renew_spares(self) -> None:
+        """Replace the spares now, because new ones would start with more modules."""
+        self._retiring += self._spares
+        self._spares = []
+        self.expect(1)
+
     def _request_spares(self, processes: int) -> None:
         if not self._spawner.is_slow:
             processes = min(processes, FORKED_SPARES_MAX)

@@ -216,6 +216,12 @@ class ProcessWorkerPool:
             if not self._closed:
                 self._idle.expect(self.slots if tasks is None else min(tasks, self.slots))
 
+    def expect_pipelines(self) -> None:
+        """Make the fork server import the pipeline modules, while the script is importing them."""
+        with self._lock:
+            if not self._closed and self._spawner.preload_pipelines():
+                self._idle.renew_spares()
+
     def stop(self, job_id: str, *further: str | int) -> None:
         """Cancel the matching attempts, without waiting for callbacks that are already running.
 

@@ -135,6 +135,7 @@ class WorkerSpawner:
         self._fresh_for: JobKey | None = None
         self._retired: set[ForkServer] = set()  # replaced servers that still have workers
         self._possible = HAS_FORK_SERVER
+        self._has_announced_pipelines = False
         self._failures = 0  # number of preloading fork servers that have failed
         self._interpreters: set[InterpreterProcess] = set()
         # The packages for spare interpreters to preload, or None if preloading has failed.
@@ -162,6 +163,19 @@ class WorkerSpawner:
             self._record_packages(packages)
             if packages and self._in_script and not self._servers_with_packages():
                 self._preloaded_server(" ".join(packages).encode())
+
+    def preload_pipelines(self) -> bool:
+        """Make the general fork server import the pipeline modules. Return whether it was asked."""
+        with self._lock:
+            server = self._fork_server
+            if server is None or self._has_announced_pipelines:
+                return False
+            self._has_announced_pipelines = True
+            # A script with preloaded packages forks its workers from another server.
+            if self._servers_with_packages():
+                return False
+            server.import_pipelines()
+            return True
 
     def _record_packages(self, packages: Sequence[str]) -> None:
         """Add packages to the list that an embedded node's spare interpreters preload."""
