@@ -84,6 +84,9 @@ install_programs() (
             install_python $version
         fi
     done
+    if is_chosen free-threaded && ! command -v python3.14t >/dev/null; then
+        [ -n "$(python_for_step 3.14t)" ] || install_python 3.14t python-freethreading=3.14
+    fi
     if is_chosen python-3.10 && [ "$FIRST" != python-3.10 ]; then install_optimized_python 3.10; fi
 )
 
@@ -121,12 +124,13 @@ install_ssh_server() {
     mkdir -p /etc/ssh && touch /etc/ssh/sshd_not_to_be_run && apt_install openssh-server
 }
 
-# Install from conda-forge, because few distributions package the newest Python versions yet.
+# install_python VERSION [PACKAGE]: install from conda-forge, because few distributions package the
+# newest Python versions yet.
 install_python() {
     command -v micromamba >/dev/null || return 1
     say "Installing with micromamba: Python $1"
     timeout 300 micromamba create --yes --quiet --prefix "$STATE/python-$1" \
-        --override-channels --channel conda-forge "python=$1" 2>&1 | tail -n 15 | mask_addresses
+        --override-channels --channel conda-forge "${2:-python=$1}" 2>&1 | tail -n 15 | mask_addresses
 }
 
 # Replace pyenv's build of a version with conda-forge's, which runs the tests a quarter faster.
