@@ -19,6 +19,7 @@ from map_reduce.util.scratch import ScratchFolder
 from map_reduce.workers.confinement import DEFAULT_LIMITS, Limits
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.spawner import WorkerSpawner
+from map_reduce.workers.preload_setting import read_named_modules
 from map_reduce.workers.user import WorkerUser
 
 if TYPE_CHECKING:
@@ -89,8 +90,10 @@ def start_workers_early(
         own_variables: environment variables that are set only in the workers.
 
     Raises:
-        ConfigError: the workers' user does not exist, or this process cannot switch to it.
+        ConfigError: the workers' user does not exist, or this process cannot switch to it, or
+            the modules in ``MAP_REDUCE_PRELOAD`` cannot be preloaded.
     """
+    named = read_named_modules()
     scratch = ScratchFolder()
     try:
         # Workers that run as another user must not inherit the script's environment.
@@ -100,10 +103,16 @@ def start_workers_early(
     except BaseException:
         scratch.close()
         raise
-    spawner.prepare(prestarted)
+    starting = StartingWorkers(scratch, spawner)
+    try:
+        spawner.prepare(prestarted)
+        spawner.preload_named(named)
+    except BaseException:
+        starting.close()
+        raise
     if in_script:
         spawner.preload(list_preloadable_packages())
-    return StartingWorkers(scratch, spawner)
+    return starting
 
 
 def open_pool(

@@ -51,9 +51,19 @@ A worker starts with exactly those that its job requests (:func:`request_configu
 ``tests/workers/test_preloadable_modules.py`` tests each entry.
 """
 
-_LISTED_PACKAGES = {name.partition(".")[0] for name in PRELOADABLE_MODULES | CONFIGURABLE_MODULES}
+PYDANTIC_PLUGIN_LOADER = "pydantic.plugin._loader"
 
-_NEUTRAL_PACKAGES = _LISTED_PACKAGES.union(
+PYDANTIC_MODULES = frozenset(
+    {"pydantic", "pydantic.fields", "pydantic.main", PYDANTIC_PLUGIN_LOADER}
+)
+"""The modules that pydantic imports to define a model. ``pydantic_imports.py`` requests them."""
+
+REQUESTED_MODULES = CONFIGURABLE_MODULES | PYDANTIC_MODULES
+"""All modules that are preloaded only for the jobs that request them."""
+
+LISTED_PACKAGES = {name.partition(".")[0] for name in PRELOADABLE_MODULES | CONFIGURABLE_MODULES}
+
+NEUTRAL_PACKAGES = LISTED_PACKAGES.union(
     """
     PIL aiohttp annotated_types backoff botocore bs4 cycler dateutil dotenv httpx httpx2 jinja2
     joblib loguru mpl_toolkits orjson pydantic pydantic_core pytz requests rich tenacity tiktoken
@@ -62,7 +72,7 @@ _NEUTRAL_PACKAGES = _LISTED_PACKAGES.union(
 )
 """Common packages that do not configure any of the ``CONFIGURABLE_MODULES`` on import."""
 
-_PREPARATION_MODULE = "map_reduce.workers.preparation"
+PREPARATION_MODULE = "map_reduce.workers.preparation"
 """A module whose presence in a job's pickle shows that the job can have an initializer."""
 
 _REQUEST_MARKER = b" configurable: "
@@ -73,7 +83,7 @@ LARGE_PACKAGE_MODULES = 20
 Preloadable packages always count as large.
 """
 
-_THREADED_PACKAGES = frozenset({"polars", "duckdb"})
+THREADED_PACKAGES = frozenset({"polars", "duckdb"})
 """Packages that start threads on import, so user code must be able to configure them first."""
 
 _ALWAYS_IMPORTED = sys.stdlib_module_names | DEPENDENCIES | {THIS_LIBRARY, "cffi", "_cffi_backend"}
@@ -111,24 +121,36 @@ def request_configurable(used: UsedModules, worker_modules: Iterable[str], priva
         worker_modules: the result of :func:`list_modules_for_workers`, on an embedded node.
         private: whether workers get all of the script's environment variables.
     """
-    patched = {name.partition(".")[0] for name in used.patched}
-    if used.own or used.installed - _NEUTRAL_PACKAGES or patched - _LISTED_PACKAGES:
+    names = _select_configurable(used, worker_modules, private)
+    if "pydantic.main" in sys.modules:
+        # Imported lazily, because only scripts that use pydantic need it.
+        from map_reduce.shipping.pydantic_imports import select_pydantic_modules
+
+        names |= select_pydantic_modules(used, worker_modules, private)
+    if not names:
         return b""
+    return _REQUEST_MARKER + " ".join(sorted(names)).encode() + digest_environment(private)
+
+
+def _select_configurable(
+    used: UsedModules, worker_modules: Iterable[str], private: bool
+) -> set[str]:
+    patched = {name.partition(".")[0] for name in used.patched}
+    if used.own or used.installed - NEUTRAL_PACKAGES or patched - LISTED_PACKAGES:
+        return set()
     names = {
         name.rsplit(".", levels)[0]
         for name in used.pickled
         for levels in range(name.count(".") + 1)
     }
-    if _PREPARATION_MODULE not in names:
+    if PREPARATION_MODULE not in names:
         names.update(worker_modules)
     names &= CONFIGURABLE_MODULES
     # Matplotlib reads its settings, styles and font list on import, so a fork server would miss
     # later changes. A cluster's fork servers outlive the script, which cannot inspect their files.
     if names & _PLOTTING_MODULES and (not private or _has_matplotlib_settings()):
         names -= _PLOTTING_MODULES
-    if not names:
-        return b""
-    return _REQUEST_MARKER + " ".join(sorted(names)).encode() + digest_environment(private)
+    return names
 
 
 def _has_matplotlib_settings() -> bool:
@@ -154,7 +176,7 @@ def split_request(imports: bytes) -> tuple[bytes, bytes]:
 def find_requested_modules(imports: bytes) -> set[str]:
     """Return the configurable modules that ``Functions.imports`` requests."""
     words = imports.split()
-    return {name for name in CONFIGURABLE_MODULES if name.encode() in words}
+    return {name for name in REQUESTED_MODULES if name.encode() in words}
 
 
 def find_job_packages(functions: bytes, installed: set[str], own: set[str]) -> set[str]:
@@ -183,7 +205,7 @@ def list_modules_for_workers(job_packages: set[str]) -> list[str]:
     sizes = Counter(loaded.values())
     large = {
         root
-        for root in (roots | _find_script_packages()) - _ALWAYS_IMPORTED - _THREADED_PACKAGES
+        for root in (roots | _find_script_packages()) - _ALWAYS_IMPORTED - THREADED_PACKAGES
         if (sizes[root] >= LARGE_PACKAGE_MODULES or root in PRELOADABLE_MODULES)
         and not is_user_module(sys.modules.get(root))
     }

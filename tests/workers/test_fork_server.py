@@ -201,6 +201,21 @@ def test_pipeline_modules_are_preloaded_after_first_pipeline() -> None:
     assert printed.split() == ["False", "True"]
 
 
+FIRST_LOOP_AFTER_READ = """
+import sys
+from map_reduce import ServerInterface
+
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    server.read([0])
+    print(*server.map(lambda name: name in sys.modules, ["map_reduce.execution.pipeline.folding"]))
+"""
+
+
+def test_read_preloads_pipeline_modules_for_the_first_worker() -> None:
+    printed = subprocess.check_output([sys.executable, "-c", FIRST_LOOP_AFTER_READ], text=True)
+    assert printed.split() == ["True"]
+
+
 def test_orphaned_worker_exits_when_pool_closes(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch) as pool:
         start(pool, order(telling(gate, forever), [0]))

@@ -286,7 +286,11 @@ class JobControl(StoredInput):
 
         status = self._monitor.status(tally=True)
         return explain.explain_from_metrics(
-            status.figures, status.progress, combines=self._combines, tally=status.tally
+            status.figures,
+            status.progress,
+            combines=self._combines,
+            tally=status.tally,
+            job_id=status.job_id,
         )._with_types(self._inferred_types)
 
     def logs(self) -> list[LogLine]:

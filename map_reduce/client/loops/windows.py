@@ -121,6 +121,7 @@ class WindowBar(ProgressBar):
         self._length = length
         self._start_s = time.monotonic()
         self._summary = RunSummary()
+        self._last_job_id = ""
 
     def show(self, progress: Progress) -> None:
         window = self.window
@@ -137,12 +138,14 @@ class WindowBar(ProgressBar):
     def add_job(self, job: JobStatus, time_s: float) -> None:
         """Add a window's finished job to the summary."""
         self._summary = self._summary.plus(RunSummary.of(job, time_s))
+        self._last_job_id = job.job_id
         if job.failure is not None:
             self.summarize_all(is_done=False)
 
     def summarize_all(self, *, is_done: bool) -> None:
         if self.is_due(time_s := time.monotonic() - self._start_s):
             print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
+            self._print_import_hint(self._last_job_id)
 
 
 class WindowLoop:

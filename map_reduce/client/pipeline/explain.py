@@ -108,7 +108,9 @@ def with_last_run(planned: PlanText, last: LastRun | None) -> PlanText:
         return planned
     from map_reduce.client.explain import explain_from_metrics
 
-    run = explain_from_metrics(status.figures, status.progress, combines=None, tally=status.tally)
+    run = explain_from_metrics(
+        status.figures, status.progress, combines=None, tally=status.tally, job_id=status.job_id
+    )
     job_s = status.progress.elapsed_s
     heading = (
         f"last run, {status.progress.phase} after {format_duration(last.preparation_s + job_s)}: "

@@ -157,6 +157,12 @@ class ProgressBar:
             from map_reduce.client.reporting.summary import RunSummary
 
             print_line(RunSummary.of(job, time_s, rows).describe(noun, is_done=job.failure is None))
+            self._print_import_hint(job.job_id)
+
+    def _print_import_hint(self, job_id: str) -> None:
+        from map_reduce.client.reporting.import_hint import take_summary_hint
+
+        print_line(take_summary_hint(job_id))
 
     def erase(self) -> None:
         """Erase the bar from the terminal until the next redraw, so that the script can print."""

@@ -4,7 +4,7 @@ Functions can depend on a module that only the script imports, if that import re
 as ``sklearn.experimental.enable_iterative_imputer`` does. ``shipping/installed_imports.py`` selects
 these modules. They are imported as late as possible, so that the user's code can patch first::
 
-    1. the submodules of preloaded packages
+    1. the submodules of preloaded packages, unless they are postponed
     2. the job's functions, with the user's modules
     3. the submodules of the packages that step 2 has imported
     4. the initializer of a pool or an executor
@@ -20,7 +20,7 @@ import importlib
 import sys
 import warnings
 import zlib
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from map_reduce.pickling import PROCESS, process_settings
 
@@ -28,6 +28,12 @@ IMPORT_S_MAX = 300.0
 """Extra time that a worker gets for the script's imports before its attempt times out."""
 
 _pending: list[str] = []
+_postponed: set[str] = set()
+
+
+def postpone_packages(packages: Iterable[str]) -> None:
+    """Import the other submodules of these preloaded packages only after the user's modules."""
+    _postponed.update(packages)
 
 
 def add_pending(compressed_names: bytes) -> None:
@@ -48,7 +54,7 @@ def function_loading_scope() -> Iterator[None]:
         yield
         return
     with _extended_deadline():
-        _import_pending(new_packages=False)
+        _import_pending(new_packages=False, skipped=_postponed)
         yield
         _import_pending(new_packages=not PROCESS.defers_imports)
 
@@ -69,12 +75,13 @@ def _extended_deadline() -> Iterator[None]:
         PROCESS.restart_timeout(0.0)
 
 
-def _import_pending(*, new_packages: bool) -> None:
+def _import_pending(*, new_packages: bool, skipped: Container[str] = ()) -> None:
     """Import the pending modules whose top-level package is already loaded.
 
-    If ``new_packages`` is true, import all pending modules.
+    If ``new_packages`` is true, import all pending modules. Packages in ``skipped`` stay pending.
     """
     names = [name for name in _pending if new_packages or name.partition(".")[0] in sys.modules]
+    names = [name for name in names if name.partition(".")[0] not in skipped]
     if not names:
         return
     selected = set(names)

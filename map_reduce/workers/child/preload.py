@@ -3,9 +3,9 @@
 Each job has its own workers, and importing pandas or torch costs seconds of CPU time in each of
 them. A separate fork server therefore imports such packages once, and forks the workers of the jobs
 that need them (``pool/spawner.py``). Forks share any resource that an import has opened, so only
-the modules that are listed in ``shipping/installed_imports.py`` are preloaded. On a cluster, jobs
-share a fork server only if their scripts imported the same packages and set the same environment
-variables, because packages can read these on import.
+the modules that are listed in ``shipping/installed_imports.py`` or in ``MAP_REDUCE_PRELOAD`` are
+preloaded. On a cluster, jobs share listed packages only if their scripts imported the same packages
+and set the same environment variables, because packages can read these on import.
 
 A fork copies only the calling thread, so a lock held by another thread would never be released.
 Numeric libraries start threads on import, but stop them before each fork. If other threads remain,
@@ -21,6 +21,7 @@ import sys
 from collections.abc import Sequence
 
 from map_reduce.execution.shuffle.memory import choose_memory_probe
+from map_reduce.execution.user_code.script_imports import postpone_packages
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.redaction import redact_links
 
@@ -34,12 +35,39 @@ def preload_modules(names: Sequence[str]) -> int:
     A failed import must terminate the process. It leaves submodules behind, which would break the
     job's own import even if user code patched the cause first.
     """
+    # Imported lazily, because most fork servers preload nothing.
+    from map_reduce.shipping.installed_imports import LISTED_PACKAGES, PYDANTIC_PLUGIN_LOADER
+
     measure = choose_memory_probe()
     before_bytes = measure()
     for name in names:
-        if importlib.util.find_spec(name.partition(".")[0]) is not None:
+        package = name.partition(".")[0]
+        if importlib.util.find_spec(package) is None:
+            continue
+        known = {*sys.modules}
+        if name == PYDANTIC_PLUGIN_LOADER:
+            _search_pydantic_plugins(name)
+        else:
             importlib.import_module(name)
+        if package not in LISTED_PACKAGES:
+            # User code must still be able to configure these before their other submodules load.
+            postpone_packages(sys.modules.keys() - known - LISTED_PACKAGES)
     return max(0, measure() - before_bytes)
+
+
+def _search_pydantic_plugins(loader_name: str) -> None:
+    """Make pydantic cache that it has no plugins, for which it reads every package's metadata.
+
+    If there are plugins, each worker loads them itself, because they might not be fork-safe.
+    """
+    from importlib.metadata import entry_points
+
+    # Plugins were added in pydantic 2.4.
+    if importlib.util.find_spec("pydantic.plugin") is None:
+        return
+    loader = importlib.import_module(loader_name)
+    if not entry_points(group="pydantic"):
+        loader.get_plugins()
 
 
 def stop_library_threads() -> None:

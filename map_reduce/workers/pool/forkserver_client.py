@@ -56,6 +56,8 @@ FORK_WAIT_S = 20.0
 IMPORT_WAIT_S = 600.0
 """Start timeout for a worker whose fork server is still importing packages."""
 
+STATUS_CHECK_S = 0.2
+
 ERROR_BYTES_MAX = 2000
 
 
@@ -155,6 +157,18 @@ class ForkServer:
                 while self._pending_imports and self._requests.recv(MESSAGE_BYTES_MAX):
                     self._pending_imports -= 1
             return self._process.last_message == SERVING and not self._pending_imports
+
+    def await_imports(self, within_s: float) -> bool:
+        """Wait for a new server's imports. Return False if it exits or the timeout expires."""
+        poller = select.poll()
+        poller.register(self._requests, select.POLLIN)
+        deadline_s = time.monotonic() + within_s
+        # A child process of an import can keep the socket open, so check the status too.
+        while not self.is_serving and self.status is None and time.monotonic() < deadline_s:
+            if poller.poll(1000 * STATUS_CHECK_S) and not self.is_serving:
+                self.await_end()
+                break
+        return self.is_serving
 
     @property
     def status(self) -> int | None:

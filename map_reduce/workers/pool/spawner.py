@@ -6,10 +6,13 @@ unchanged since the fork server started. If one of them changes, for example bec
 variable between two jobs, a new fork server is started. The old one exits with its last worker.
 
 If jobs repeatedly need the same packages, a separate fork server preloads them and forks those
-jobs' workers (``workers/child/preload.py``). Only ``PRELOADABLE_MODULES`` and
-``CONFIGURABLE_MODULES`` qualify, and each worker imports all other modules itself. A job never uses
-a server with a configurable module that the job has not requested. A node keeps a few of these
-servers, and evicts the least recently used one if they exceed a fraction of its memory.
+jobs' workers (``workers/child/preload.py``). Only ``PRELOADABLE_MODULES`` and ``REQUESTED_MODULES``
+qualify, and each worker imports all other modules itself. A job never uses a server with one of the
+latter that the job has not requested. A node keeps a few of these servers, and evicts the least
+recently used one if they exceed a fraction of its memory.
+
+The modules that the user names in ``MAP_REDUCE_PRELOAD`` count as needed by every job, so every
+preloading server has them. Only jobs with a worker limit or GPUs then use the general server.
 
 On an embedded node, jobs list their packages, so these are imported before the first fork. The
 first preloading server starts immediately with the packages that the script mentions, or else when
@@ -32,11 +35,14 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Iterable, Sequence
 
+from map_reduce.errors import ConfigError
 from map_reduce.shipping.installed_imports import (
-    CONFIGURABLE_MODULES,
     PRELOADABLE_MODULES,
+    REQUESTED_MODULES,
+    THREADED_PACKAGES,
     digest_environment,
     find_requested_modules,
     select_preloadable,
@@ -44,13 +50,15 @@ from map_reduce.shipping.installed_imports import (
 )
 from map_reduce.system.machine import CgroupMemory, read_process_limits, read_process_memory
 from map_reduce.system.processes import HAS_FORK_SERVER, Lifeline
-from map_reduce.workers.exit_status import describe_exit
+from map_reduce.workers.exit_status import EXIT_HAS_THREADS, describe_exit
 from map_reduce.workers.frames import Imported
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.interpreter import PrestartedInterpreter
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.forkserver_client import ForkedProcess, ForkServer
+from map_reduce.workers.pool.import_costs import IMPORT_COSTS
 from map_reduce.workers.pool.interpreter_process import InterpreterProcess
+from map_reduce.workers.preload_setting import PRELOAD_VARIABLE
 from map_reduce.workers.process import SpawnedProcess
 
 log = logging.getLogger(__name__)
@@ -72,6 +80,9 @@ AWAITED_FAILURES_MAX = 2
 
 This leaves a slot one more try to start its worker.
 """
+
+NAMED_IMPORTS_S_MAX = 120.0
+"""Timeout for the first import of the modules in ``MAP_REDUCE_PRELOAD``."""
 
 IMPORT_SETS_MAX = 32
 """Maximum number of distinct import lists for which a node tracks the modules that jobs load."""
@@ -108,13 +119,23 @@ def _list_modules(packages: Sequence[str]) -> list[str]:
 
 def _list_packages(imports: bytes) -> list[str]:
     """Return the names in an embedded job's import list that a fork server can preload."""
-    listed = PRELOADABLE_MODULES | CONFIGURABLE_MODULES
+    listed = PRELOADABLE_MODULES | REQUESTED_MODULES
     return [name for name in imports.decode().split() if name in listed]
 
 
 def _is_allowed(server: ForkServer, requested: Iterable[str]) -> bool:
     """Return whether a job has requested all of the server's configurable modules."""
-    return CONFIGURABLE_MODULES.intersection(server.modules).issubset(requested)
+    return REQUESTED_MODULES.intersection(server.modules).issubset(requested)
+
+
+def _describe_failed_import(server: ForkServer) -> str:
+    """Return the reason why a new fork server is not serving."""
+    status = server.status
+    if status is None:
+        return f"the import did not finish within {NAMED_IMPORTS_S_MAX:g} s"
+    if status == EXIT_HAS_THREADS:
+        return "the import starts threads, which forked workers would not have"
+    return f"the importing process {describe_exit(status)}\n{server.error_output()}".strip()
 
 
 class WorkerSpawner:
@@ -136,6 +157,7 @@ class WorkerSpawner:
         self._retired: set[ForkServer] = set()  # replaced servers that still have workers
         self._possible = HAS_FORK_SERVER
         self._has_announced_pipelines = False
+        self._named: Sequence[str] = ()  # the modules in MAP_REDUCE_PRELOAD
         self._failures = 0  # number of preloading fork servers that have failed
         self._interpreters: set[InterpreterProcess] = set()
         # The packages for spare interpreters to preload, or None if preloading has failed.
@@ -153,6 +175,27 @@ class WorkerSpawner:
         # A failure is reported later, when a worker is needed.
         with self._lock, contextlib.suppress(OSError):
             self._general_server(prestarted)
+
+    def preload_named(self, modules: Sequence[str]) -> None:
+        """Import the modules of ``MAP_REDUCE_PRELOAD`` for all later workers, and wait for that.
+
+        Raises:
+            ConfigError: the modules cannot be imported, or are not fork-safe.
+        """
+        if not modules:
+            return
+        with self._lock:
+            self._named = modules
+            self._preloaded_server(b"")
+            servers = self._servers_with_packages()
+        # There is no server if the system cannot fork. Workers then import the modules themselves.
+        for server in servers:
+            if not server.await_imports(NAMED_IMPORTS_S_MAX):
+                raise ConfigError(
+                    f"{PRELOAD_VARIABLE}={os.environ.get(PRELOAD_VARIABLE)} cannot be preloaded. "
+                    "Correct the names, or remove the module that fails: "
+                    + _describe_failed_import(server)
+                )
 
     def preload(self, packages: Sequence[str]) -> None:
         """Start preloading packages that the script's workers will probably need.
@@ -239,7 +282,7 @@ class WorkerSpawner:
         if is_spare and self._in_script and self._fork_server is None:
             # No job is waiting, so a converted general server need not be replaced yet.
             for server in self._servers_with_packages():
-                if _is_allowed(server, ()):
+                if _is_allowed(server, self._named):
                     return server
         return self._general_server()
 
@@ -256,6 +299,14 @@ class WorkerSpawner:
                 living = [*self._interpreters]
             guard.check(living)
 
+    def start_job(self, job: JobKey) -> None:
+        """Record that a job gets a new worker, if preloading could make that faster."""
+        if self._in_script and self._possible and not job.is_limited:
+            IMPORT_COSTS.start_job(job.job_id, time.monotonic())
+
+    def end_job(self, job_id: str) -> None:
+        IMPORT_COSTS.end_job(job_id, time.monotonic())
+
     def record_slow_imports(self, job: JobKey, imported: Imported) -> None:
         """Record the modules that a job was slow to import.
 
@@ -264,13 +315,21 @@ class WorkerSpawner:
         """
         if job.is_limited or not (self._in_script or job.imports):
             return
+        # The setting cannot help with packages that start threads, or that are preloaded anyway.
+        others = {*PRELOADABLE_MODULES, *self._named}
+        seconds = {
+            name: import_s
+            for name, import_s in imported.seconds.items()
+            if name not in others and name.partition(".")[0] not in THREADED_PACKAGES
+        }
+        IMPORT_COSTS.record(job.job_id, seconds)
         allowed = select_preloadable(imported.names) if self._in_script else PRELOADABLE_MODULES
         requested = find_requested_modules(job.imports)
         names = [name for name in imported.names if name in allowed or name in requested]
         with self._lock:
             preload = self._preloads.setdefault(job.imports, _Preload())
             if self._in_script and (
-                present := self._find_ready_server(_list_packages(job.imports))
+                present := self._find_ready_server(self._list_needed(job.imports))
             ):
                 preload.repeated.update(present.modules)
             repeated = [
@@ -284,13 +343,14 @@ class WorkerSpawner:
                 server is entry.loading or server.has(repeated)
                 for entry in usable
                 for server in entry.fork_servers()
-                if _is_allowed(server, requested)
+                if _is_allowed(server, [*requested, *self._named])
             )
             if repeated and not is_covered and preload.is_possible and self._possible:
                 variables = None if self._in_script else imported.variables
+                modules = [*dict.fromkeys([*preload.repeated, *self._named])]
                 # If the server cannot start, workers import the packages themselves.
                 with contextlib.suppress(OSError):
-                    preload.loading = ForkServer(self.launch, None, [*preload.repeated], variables)
+                    preload.loading = ForkServer(self.launch, None, modules, variables)
             self._free_memory()
 
     def has_packages(self, imports: bytes) -> bool:
@@ -310,10 +370,29 @@ class WorkerSpawner:
             self._preloads[imports] = self._preloads.pop(imports)
         if self._in_script:
             return self._choose_server_for_script(imports)
-        if (preload := self._preloads.get(imports)) is None:
-            return None
+        if imports and (preload := self._preloads.get(imports)) is not None:
+            self._refresh(preload)
+            if preload.fork_server is not None:
+                return preload.fork_server
+        return self._named_server() if self._named else None
+
+    def _named_server(self) -> ForkServer | None:
+        """Return a cluster node's server with only the named modules, or start it and return None.
+
+        Call with the lock held.
+        """
+        preload = self._preloads.pop(b"", None) or _Preload()
+        self._preloads[b""] = preload
         self._refresh(preload)
+        if not preload.fork_servers() and preload.is_possible and self._possible:
+            # If the server cannot start, workers import the modules themselves.
+            with contextlib.suppress(OSError):
+                preload.loading = ForkServer(self.launch, None, self._named, {})
         return preload.fork_server
+
+    def _list_needed(self, imports: bytes) -> list[str]:
+        """Return the modules that the fork server of an embedded node's job should have."""
+        return [*_list_packages(imports), *self._named]
 
     def _refresh(self, preload: _Preload) -> None:
         """Promote a preloading server that is ready, and retire dead or outdated servers."""
@@ -348,14 +427,14 @@ class WorkerSpawner:
         # Fork servers have the script's current environment, which can differ from the job's.
         if request and not (own.is_possible and request.endswith(digest_environment(private=True))):
             return self._choose_server_for_script(base)
-        packages = _list_packages(imports)
+        packages = self._list_needed(imports)
         if (serving := self._find_ready_server(packages)) is not None or not packages:
             return serving
         if own.is_possible and self._possible and self._failures < AWAITED_FAILURES_MAX:
             # If the server cannot start, workers import the packages themselves.
             with contextlib.suppress(OSError):
                 return own.loading or self._load(own, packages)
-        return self._find_ready_server(())
+        return self._find_ready_server(self._named)
 
     def _find_ready_server(self, packages: Sequence[str]) -> ForkServer | None:
         """Return a ready fork server that has preloaded these packages, or None.
