@@ -72,12 +72,11 @@ def time_case(
     results = set()
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "shop.py").write_text(case.module)
+        variables = {**env, "PYTHONPATH": folder, "MAP_REDUCE_PRELOAD": case.preload}
         for number in range(rounds):
             print(f"round {number + 1}/{rounds}: {case.name}", file=sys.stderr, flush=True)
             for name, command in commands.items():
-                output = measure.run(
-                    [*command, folder], {**env, "MAP_REDUCE_PRELOAD": case.preload}
-                )
+                output = measure.run(command, variables)
                 report = json.loads(output.splitlines()[-1])
                 results.add(repr(report["results"]))
                 for action, median_s in report["medians_s"].items():

@@ -111,7 +111,9 @@ def digest_of_imports() -> bytes:
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
 
 
-def request_configurable(used: UsedModules, worker_modules: Iterable[str], private: bool) -> bytes:
+def request_configurable(
+    used: UsedModules, worker_modules: Iterable[str], private: bool, pydantic: Iterable[str] = ()
+) -> bytes:
     """Return the suffix of ``Functions.imports`` that requests configurable modules, or ``b""``.
 
     A job requests only modules that its workers would import anyway before they run user code.
@@ -120,13 +122,9 @@ def request_configurable(used: UsedModules, worker_modules: Iterable[str], priva
     Args:
         worker_modules: the result of :func:`list_modules_for_workers`, on an embedded node.
         private: whether workers get all of the script's environment variables.
+        pydantic: the modules of pydantic to request as well (``pydantic_imports.py``).
     """
-    names = _select_configurable(used, worker_modules, private)
-    if "pydantic.main" in sys.modules:
-        # Imported lazily, because only scripts that use pydantic need it.
-        from map_reduce.shipping.pydantic_imports import select_pydantic_modules
-
-        names |= select_pydantic_modules(used, worker_modules, private)
+    names = _select_configurable(used, worker_modules, private).union(pydantic)
     if not names:
         return b""
     return _REQUEST_MARKER + " ".join(sorted(names)).encode() + digest_environment(private)

@@ -42,9 +42,6 @@ _HARMLESS_CALLS = frozenset(
 )
 """Functions and decorators that are common at a module's top level, and that patch nothing."""
 
-_POOL_MODULE = "map_reduce.workers.pool_calls"
-"""A module whose presence in a pickle shows that workers can receive further functions."""
-
 
 class _Outcome(enum.Enum):
     """The first relevant event during an import of user modules."""
@@ -66,7 +63,7 @@ def select_pydantic_modules(
 
     The arguments are those of ``installed_imports.request_configurable``.
     """
-    if not used.pickled.isdisjoint({PREPARATION_MODULE, _POOL_MODULE}):
+    if PREPARATION_MODULE in used.pickled:
         return set()
     # Workers set up Django and rebuild modules without a source before they import user modules.
     if "django" in used.installed or any(map(_is_patched_early, used.patched)):

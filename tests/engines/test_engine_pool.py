@@ -48,6 +48,25 @@ def test_calls_lost_by_engine_are_retried():
         assert job.result(WAIT_S) == {0: 22, 1: 21, 2: 21}
 
 
+@pytest.mark.long
+def test_misspelled_preload_setting_of_engine_workers_fails_the_job(monkeypatch):
+    host.HOST.leave()
+    monkeypatch.setenv("MAP_REDUCE_PRELOAD", "urlib3")
+    with ServerInterface(Threads(), quiet=True) as server:
+        job = server.startup(range(4), to_itself, count)
+        with pytest.raises(ClusterError, match="MAP_REDUCE_PRELOAD names 'urlib3'"):
+            job.result(WAIT_S)
+
+
+@pytest.mark.long
+@pytest.mark.linux
+def test_engine_workers_preload_named_modules(monkeypatch):
+    host.HOST.leave()
+    monkeypatch.setenv("MAP_REDUCE_PRELOAD", "wave")
+    with ServerInterface(Threads(), quiet=True) as server:
+        assert list(server.map(eval, ["'wave' in __import__('sys').modules"])) == [True]
+
+
 def test_job_fails_if_engine_loses_every_call():
     with ServerInterface(Losing(1000), quiet=True) as server:
         job = server.startup(range(64), to_itself, count)

@@ -175,6 +175,8 @@ assert run(lambda _: Order(quantity="7").quantity and is_preloaded())
 # A pool's workers can get any other function first.
 with Pool(1) as pool:
     assert not pool.apply(lambda: orders and is_preloaded())
+with Pool(1, lambda: orders) as pool:
+    assert not pool.apply(is_preloaded)
 """
     run_program({"script.py": script}, tmp_path)
 

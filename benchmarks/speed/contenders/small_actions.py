@@ -1,8 +1,8 @@
 """Run tiny actions with a function from the module ``shop``, and print their median times.
 
-    python small_actions.py ours|pool ACTIONS FOLDER
+    python small_actions.py ours|pool ACTIONS
 
-``speed/further_actions`` writes ``shop`` into FOLDER.
+``speed/further_actions`` writes ``shop`` into a folder on ``PYTHONPATH``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from collections.abc import Callable
 SLOTS = 2
 WARM_UPS = 2
 
-sys.path.insert(0, sys.argv[3])
 scale = importlib.import_module("shop").scale
 
 Actions = dict[str, Callable[[], object]]

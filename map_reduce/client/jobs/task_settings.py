@@ -47,12 +47,20 @@ def describe_imports(
     item_packages: Iterable[str] = (),
     *,
     has_limits: bool = False,
+    is_pool_call: bool = False,
 ) -> tuple[bytes, bytes]:
-    """Return the values of ``Functions.imports`` and ``Functions.modules`` for a job or plan."""
+    """Return the values of ``Functions.imports`` and ``Functions.modules`` for a job or plan.
+
+    Args:
+        is_pool_call: whether the functions are those of a ``Pool`` call. Its workers can run other
+            functions first, which could configure pydantic.
+    """
     if not session.is_private or session.inline is not None:
         if session.is_embedded:
             return b"", b""
-        return digest_of_imports() + request_configurable(used, (), private=False), b""
+        pydantic = set() if is_pool_call else _select_pydantic(used, (), private=False)
+        request = request_configurable(used, (), private=False, pydantic=pydantic)
+        return digest_of_imports() + request, b""
     code = without_buffers(pickled)
     named = find_job_packages(code, used.installed, used.own)
     named.update(item_packages)
@@ -76,9 +84,19 @@ def describe_imports(
     if session.reads_tables:
         packages.add("pyarrow")
     names = list_modules_for_workers(named | packages)
-    request = request_configurable(used, names, private=True)
+    pydantic = set() if is_pool_call else _select_pydantic(used, names, private=True)
+    request = request_configurable(used, names, private=True, pydantic=pydantic)
     modules = " ".join(names).encode()
     return " ".join(sorted(packages)).encode() + request, modules and zlib.compress(modules, 1)
+
+
+def _select_pydantic(used: UsedModules, modules: Iterable[str], private: bool) -> set[str]:
+    if "pydantic.main" not in sys.modules:
+        return set()
+    # Imported lazily, because only scripts that use pydantic need it.
+    from map_reduce.shipping.pydantic_imports import select_pydantic_modules
+
+    return select_pydantic_modules(used, modules, private)
 
 
 def find_embedded_secrets(pickled: bytes, is_private: bool) -> Secrets:

@@ -32,6 +32,7 @@ def pickle_code(
         function: the function that is called for every item.
         item_packages: the packages that workers need to unpickle the items.
         separate: if given, receives the buffers, which are then excluded from the pickled code.
+            Only the calls of a ``Pool`` have this argument.
 
     Raises:
         FunctionError: the functions cannot be pickled.
@@ -66,5 +67,7 @@ def pickle_code(
         for part in pickles
         for secret in find_embedded_secrets(part, session.is_private)
     }
-    imports, modules = describe_imports(session, data, used, job, item_packages)
+    imports, modules = describe_imports(
+        session, data, used, job, item_packages, is_pool_call=separate is not None
+    )
     return CodeBytes(data, imports, tuple(secrets), modules), avoided
