@@ -135,7 +135,12 @@ def _describe_failed_import(server: ForkServer) -> str:
         return f"the import did not finish within {NAMED_IMPORTS_S_MAX:g} s"
     if status == EXIT_HAS_THREADS:
         return "the import starts threads, which forked workers would not have"
-    return f"the importing process {describe_exit(status)}\n{server.error_output()}".strip()
+    lines = server.error_output().splitlines()
+    frames = [number for number, line in enumerate(lines) if line.startswith("  ")]
+    if status == 1 and frames:
+        # Omit the traceback's frames, which are indented and precede the exception.
+        return "\n".join(lines[frames[-1] + 1 :] or lines)
+    return "\n".join([f"the importing process {describe_exit(status)}", *lines])
 
 
 class WorkerSpawner:
