@@ -214,7 +214,7 @@ def test_nodes_with_other_package_versions_are_avoided_only_if_another_remains(m
     monkeypatch.setattr(functions, "UsedModules", Mock)
     monkeypatch.setattr(functions, "pickle_functions", pickle_functions)
     monkeypatch.setattr(functions, "find_embedded_secrets", lambda part, _: part.decode())
-    monkeypatch.setattr(functions, "describe_imports", lambda *given: (given[4], b"modules"))
+    monkeypatch.setattr(functions, "describe_imports", lambda *given, **_: (given[4], b"modules"))
     monkeypatch.setattr(required_modules, "list_function_modules", Mock())
     monkeypatch.setattr(package_check, "require_modules", lambda *_: {"missing"})
     monkeypatch.setattr(package_check, "check_packages", lambda *_: {"older"})

@@ -52,6 +52,7 @@ class Handle:
 
 def make_status(records, failure=None):
     return SimpleNamespace(
+        job_id="job",
         progress=Progress(records=records),
         figures=Figures(calls_started=2),
         tally=Tally(records_skipped=1),
