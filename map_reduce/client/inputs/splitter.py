@@ -27,6 +27,7 @@ from map_reduce.client.inputs.kinds import (
     SourceInput,
     collect_converters,
 )
+from map_reduce.client.inputs.shared_parts import store_joined_splits
 from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
@@ -237,7 +238,7 @@ class InputSplitter:
 
                 contents += part_contents.describe_parts(source)
         elif isinstance(source, RingInput):
-            splits = source.splits
+            splits = tuple(store_joined_splits(source, self._put))
             if self._stable:
                 from map_reduce.client.inputs.stable import stored_contents
 

@@ -10,6 +10,7 @@ from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
+from map_reduce.client.inputs.shared_parts import join_shared_parts
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.jobs.result_reader import PREVIEW_BYTES_MAX
 from map_reduce.client.reporting.progress_bar import ProgressBar
@@ -17,7 +18,7 @@ from map_reduce.client.reporting.tracebacks import ShortTraceback, with_short_tr
 from map_reduce.client.results.fetch import prefetch_parts, read_part_lists, saved_format
 from map_reduce.client.results.ready_parts import PartOrder, pop_ready_parts
 from map_reduce.errors import ConfigError, JobError
-from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
+from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
@@ -253,7 +254,7 @@ class PipelineHandle(JobControl, Generic[T]):
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))
             parts = self._reader.parts(self._await_items(start_s, None))
-            return RingInput(parts_to_splits(parts, as_items=True), (), self.fetch_block)
+            return RingInput(join_shared_parts(parts), (), self.fetch_block)
 
     def _take_table(self, names: Sequence[str] | None) -> Any:
         """Like :meth:`to_arrow`, but build the table from the columns that the tasks produced.

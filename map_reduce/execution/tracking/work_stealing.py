@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import length_hint
 from typing import Any, NamedTuple
@@ -184,6 +184,8 @@ class RecordWindow:
         has_frames: whether each record is a frame of rows.
         shows_borders: whether results can depend on the boundaries between tasks. If so, records
             are not released merely because slots are idle.
+        can_join: set if the script joins the outputs of shared records. Given the mapping time, it
+            returns whether that is possible and cheap.
         paused_until_s: the time at which the last pause ended. Infinite during a pause.
     """
 
@@ -200,6 +202,7 @@ class RecordWindow:
         self.batch_records = 1
         self.has_frames = False
         self.shows_borders = False
+        self.can_join: Callable[[float], bool] | None = None
         # Records before this number are never released.
         self._kept_before: float = 0
         self._first = first
@@ -497,7 +500,7 @@ class RecordWindow:
             slow_s = self._slow_threshold(part, spent_s, is_preempted=is_preempted)
             is_slow = should_release(spent_s, started, left, slow_s, current_record_s)
             is_due = is_slow or (is_full and left)
-            can_share = has_idle_slots and not splits_batch and not self.shows_borders
+            can_share = has_idle_slots and not splits_batch and self.can_share(spent_s)
             is_shared = can_share and is_worth_sharing(spent_s, started, left, self._reading_s)
             if not (is_due or is_shared):
                 return None
@@ -505,6 +508,10 @@ class RecordWindow:
             return self._release_unstarted(
                 part, granularity, record_s, expected, is_for_idle_slots=not is_due
             )
+
+    def can_share(self, spent_s: float) -> bool:
+        """Return whether idle slots can take fast records, after ``spent_s`` seconds of mapping."""
+        return not self.shows_borders and (self.can_join is None or self.can_join(spent_s))
 
     def _time_current_record(self, started: int, now_s: float) -> float:
         """Return the time since a check first saw that ``started`` records had started."""
@@ -515,6 +522,9 @@ class RecordWindow:
 
     def _slow_threshold(self, part: RecordRange, spent_s: float, *, is_preempted: bool) -> float:
         """Return the time per record above which the remaining records are released."""
+        if self.has_frames and self.can_join is not None:
+            # The script joins only the outputs of records that were released for idle slots.
+            return math.inf
         if is_preempted and self._reading_s <= max(CHEAP_READING_S, spent_s):
             return 0.0
         if self.has_frames or _is_record_batch(part.batch):

@@ -772,6 +772,8 @@ class JobScheduler:
                 self._drop(other, stop=True)
         self._offer_slots(attempt)
         record_release(task, rest)
+        if rest.is_for_idle_slots:
+            self.ledger.shared_splits.add(task.index)
         self.divider.requeue_released(task, rest, self.map_queue, attempt.slots_offered)
         attempt.size_bytes = task.size_bytes
         return True

@@ -17,6 +17,7 @@ from typing import Any
 
 from map_reduce.client.inputs.files.text_splits import TextBlock
 from map_reduce.client.inputs.kinds import RingInput
+from map_reduce.client.inputs.shared_parts import read_pieces
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
 from map_reduce.client.inputs.stable.file_splits import describe_block
 from map_reduce.fingerprints import fingerprint_items
@@ -42,7 +43,9 @@ def describe_stored_splits(source: RingInput) -> Iterator[SplitContent | None]:
     """Fetch each split's block, and yield its content description. Raises ClusterError."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
         for split in source.splits:
-            if (ref := get_split_block(split)) is None:
+            if isinstance(split, PartItems) and split.pieces:
+                yield _describe(split, b"".join(read_pieces(split, source)))
+            elif (ref := get_split_block(split)) is None:
                 yield _describe(split, b"")
             elif source.fetch_block is None:
                 yield None
