@@ -124,7 +124,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
         span: only set if the stage streams, or if its tasks are divided and their parts are joined.
         batched_items: the number of items in the part's records, if those are batches for calls.
         joining: see :data:`Joining`.
-        is_shared: whether ``joining`` is set, and idle slots have taken records of the part's split.
+        is_shared: whether ``joining`` is set, and idle slots have shared the part's split.
     """
 
     records: int

@@ -41,7 +41,7 @@ class FixedRowGroups:
     def _append(self, table: Any) -> None:
         self._tables.append(table)
         self._rows += len(table)
-        self._memory_bytes += table.get_total_buffer_size()
+        self._memory_bytes += _estimate_memory(table)
 
     def _take_all(self) -> list[Any]:
         tables = self._tables
@@ -68,9 +68,17 @@ class FixedRowGroups:
         return _make_contiguous(waiting[:rows])
 
 
+def _estimate_memory(table: Any) -> int:
+    try:
+        return int(table.nbytes)
+    except TypeError:
+        # pyarrow cannot compute the size of a slice of a view type.
+        return int(table.get_total_buffer_size())
+
+
 def _make_contiguous(table: Any) -> Any:
     """Return a table whose columns have one chunk, because Parquet pages end with a chunk."""
-    # Pyarrow cannot unify the dictionaries of every type, and the writer accepts any chunks.
+    # pyarrow cannot unify the dictionaries of every type, and the writer accepts any chunks.
     try:
         return table.combine_chunks()
     except pa.ArrowException:

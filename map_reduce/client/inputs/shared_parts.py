@@ -5,16 +5,13 @@ Later jobs then have the same tasks, batches and cache keys, however the task wa
 
 from __future__ import annotations
 
-import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from itertools import groupby
-from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.messages import BlockRef, OutputPart, PartItems, Split, parts_to_splits
-from map_reduce.system.files import delete_file
 
 INLINE_BYTES_MAX = 64 << 10
 """Maximum size of a joined split's inline data, which every order for the split contains."""
@@ -23,7 +20,7 @@ INLINE_BYTES_MAX = 64 << 10
 def join_shared_parts(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
     """Convert a pipeline's output parts to splits, with one split for each shared task.
 
-    Workers share only tasks whose items would be a separate split (``execution/outputs/sharing.py``).
+    Workers share a task only if its items would be a separate split (``outputs/sharing.py``).
     """
     parts = [*parts]
     shared = {part.span.split for part in parts if part.is_shared and part.span}
@@ -45,33 +42,16 @@ def join_shared_parts(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
     return tuple(splits)
 
 
-def store_joined_splits(
-    source: RingInput, put: Callable[[bytes], BlockRef]
-) -> Iterator[Split]:
-    """Yield a source's splits, and copy those with much inline data to blocks.
-
-    Raises ClusterError.
-    """
-    for split in source.splits:
-        if isinstance(split, PartItems) and _count_inline_bytes(split) > INLINE_BYTES_MAX:
-            data = b"".join(read_pieces(split, source))
-            yield replace(split, ref=put(data), pieces=())
-        else:
-            yield split
-
-
-def _count_inline_bytes(split: PartItems) -> int:
-    return sum(len(piece) for piece in split.pieces if isinstance(piece, bytes))
-
-
-def read_pieces(split: PartItems, source: RingInput) -> Iterator[bytes]:
-    """Yield the data of a joined split's pieces. Raises ClusterError."""
-    assert source.fetch_block is not None
-    with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
-        for piece in split.pieces:
-            if isinstance(piece, bytes):
-                yield piece
-            else:
-                path = source.fetch_block(piece, Path(folder, "block"))
-                yield path.read_bytes()
-                delete_file(path)
+def store_inline_pieces(
+    split: Split, put: Callable[[bytes], BlockRef], bytes_max: int = INLINE_BYTES_MAX
+) -> Split:
+    """Move a joined split's inline pieces to blocks, if they exceed ``bytes_max`` together."""
+    if not isinstance(split, PartItems):
+        return split
+    if sum(len(piece) for piece in split.pieces if isinstance(piece, bytes)) <= bytes_max:
+        return split
+    pieces: list[bytes | BlockRef] = []
+    for kind, neighbours in groupby(split.pieces, type):
+        run: list[Any] = [*neighbours]
+        pieces += [put(b"".join(run))] if kind is bytes else run
+    return replace(split, pieces=tuple(pieces))

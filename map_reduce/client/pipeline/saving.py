@@ -145,7 +145,7 @@ def save_parts(
 
 def _with_spans(parts: list[OutputPart]) -> list[OutputPart]:
     """Return the parts with spans if they are all joined, even if no task was divided."""
-    if sum(part.joining == "all" and part.records > 0 for part in parts) < 2:
+    if not any(part.joining == "all" for part in parts):
         return parts
     return [
         part if part.span else replace(part, span=PartSpan(number, 0, 0))
@@ -181,7 +181,9 @@ def _open_files(
     from map_reduce.client.results.small_files import JoinRule
 
     limits = partitions.get_file_size_limits(filled)
-    joining = FileLayoutDestination.for_divided_tasks(destination, format, limits, JoinRule.of(parts))
+    joining = FileLayoutDestination.for_divided_tasks(
+        destination, format, limits, JoinRule.of(parts)
+    )
     files = NewFiles(joining, format, header, rule)
     files.on_add = joining.record_part
     return files

@@ -8,6 +8,7 @@ file: it publishes the new files, and then deletes the replaced ones (``publishi
 from __future__ import annotations
 
 import math
+import shutil
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -20,10 +21,12 @@ from map_reduce.client.results.publishing import PART, Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.small_files import JoinRule, TaskFile, group_by_source
 from map_reduce.client.results.staged_files import Outlines, StagedFileHandle
+from map_reduce.client.results.unchanged_files import differ_only_in_bytes
 from map_reduce.errors import OutputError
 from map_reduce.messages import OutputPart
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import delete_file
+from map_reduce.writers.chunking import has_fixed_chunks
 from map_reduce.writers.file_limits import FileLimits
 from map_reduce.writers.formats import file_extension, is_join_byte_identical, look_up_format
 
@@ -103,6 +106,8 @@ class FileLayoutDestination:
             self._check_extensions()
         try:
             files, replaced = self._plan_file_changes()
+            if self._options.mode == "overwrite" and has_fixed_chunks():
+                files = self._keep_unchanged_files(files)
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
                 path.replace(self._location.new(name))
                 self._location.complete(name, staged=self._outlines.get(path))
@@ -135,6 +140,36 @@ class FileLayoutDestination:
                 raise self._append_error(f"one of its files is damaged ({error})") from error
         return self._files, self._location.earlier
 
+    def _keep_unchanged_files(self, files: PendingFiles) -> PendingFiles:
+        """Replace new files with copies of the existing files that have the same rows."""
+        existing: defaultdict[str, list[Path]] = defaultdict(list)
+        for name, path in self._location.list_local_files():
+            if self._options.single_file or name.endswith(f".{file_extension(self._format)}"):
+                existing[_folder_prefix(name)].append(path)
+        counts = Counter(folder for folder, _ in files)
+        numbers: Counter[str] = Counter()
+        kept: PendingFiles = []
+        for folder, path in files:
+            old = existing[folder]
+            if len(old) == counts[folder]:
+                old = [old[numbers[folder]]]
+            elif counts[folder] > 1 or any(self._limits) or not self._rule.joins_all:
+                old = []
+            numbers[folder] += 1
+            kept += ((folder, one) for one in self._choose_version(old, path))
+        return kept
+
+    def _choose_version(self, old: list[Path], new: Path) -> list[Path]:
+        """Return copies of the ``old`` files if they have the rows of ``new``, or else ``new``."""
+        format = self._format
+        if not old or (len(old) == 1 and is_join_byte_identical(format)):
+            return [new]
+        self._outlines.fetch(new)
+        scratch = self._location.scratch()
+        if not differ_only_in_bytes(old, new, format, scratch, has_header=self._has_header):
+            return [new]
+        return [shutil.copyfile(path, self._location.scratch()) for path in old]
+
     def _describe_files(self) -> Iterator[TaskFile]:
         is_parquet = look_up_format(self._format).kind == "parquet"
         for number, (folder, path) in enumerate(self._files):
@@ -157,7 +192,7 @@ class FileLayoutDestination:
         is_required = rule.joins_all or group[0].task[0] in rule.shared_splits
         if not (is_exact or is_required or small_files.is_small(group)):
             return paths
-        if not (rule.has_fixed_chunks and any(self._limits)):
+        if not (has_fixed_chunks() and any(self._limits)):
             runs = small_files.pack_within_limits(group, self._limits)
             return [*chain.from_iterable(map(self._merge_files, runs))]
         return paths if group[0].task == group[-1].task else self._cut_files(group)

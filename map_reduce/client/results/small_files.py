@@ -30,12 +30,10 @@ class JoinRule(NamedTuple):
     """How a run's files are merged.
 
     Attributes:
-        has_fixed_chunks: see ``writers/chunking.py``.
         joins_all: whether the files of different splits are merged.
         shared_splits: the splits whose files are merged, however large they are.
     """
 
-    has_fixed_chunks: bool = False
     joins_all: bool = False
     shared_splits: frozenset[int] = frozenset()
 
@@ -43,7 +41,6 @@ class JoinRule(NamedTuple):
     def of(cls, parts: Sequence[OutputPart]) -> JoinRule:
         """Return the rule that a run's output parts request."""
         return cls(
-            any(part.joining for part in parts),
             any(part.joining == "all" for part in parts),
             frozenset(part.span.split for part in parts if part.is_shared and part.span),
         )

@@ -21,7 +21,7 @@ CONCURRENT_SPLITS_MAX = 16
 def is_cheap_to_join(work: MapWork, writer: ResultWriter, spent_s: float) -> bool:
     """Return whether a task writes so slowly that joining its output would be cheap."""
     splits = min(work.splits or CONCURRENT_SPLITS_MAX, CONCURRENT_SPLITS_MAX)
-    return work.first > 0 or writer.encoded_bytes * splits <= JOINED_BYTES_PER_S_MAX * spent_s
+    return writer.encoded_bytes * splits <= JOINED_BYTES_PER_S_MAX * spent_s
 
 
 def can_join_items(work: MapWork, writer: ResultWriter, spent_s: float) -> bool:
