@@ -130,6 +130,20 @@ def test_shared_save_with_a_killed_worker_writes_the_same_files(server, numbers,
 
 
 @pytest.mark.long
+def test_shared_frames_write_the_same_files(server, numbers, pids):
+    def copy_slowly(frame):
+        take_time(0.05)
+        Path(pids, str(os.getpid())).touch()
+        return frame
+
+    [path] = server.read(numbers).map(describe).save(pids.parent / "table", "parquet")
+    rows = server.read(Parquet(path))
+    fast_rows = rows.map_batches(lambda frame: frame, size=200, format="arrow")
+    slow_rows = rows.map_batches(copy_slowly, size=200, format="arrow")
+    check_same_files(SAVES["parquet"], fast_rows, slow_rows, pids)
+
+
+@pytest.mark.long
 def test_shared_source_writes_the_same_files(server, slow, pids):
     rows = server.read(Source([ROWS], read_part))
     check_same_files(SAVES["gzip"], rows.map(describe), rows.map(slow), pids)

@@ -15,7 +15,13 @@ from map_reduce.client.pipeline.saving import save_parts
 from map_reduce.client.results import file_merging
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.client.results.small_files import SMALL_FILE_BYTES, TaskFile, group_by_source, is_small, pack_within_limits
+from map_reduce.client.results.small_files import (
+    SMALL_FILE_BYTES,
+    TaskFile,
+    group_by_source,
+    is_small,
+    pack_within_limits,
+)
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.messages import PartSpan
