@@ -127,8 +127,8 @@ class Query:
         # SQLAlchemy escapes % for all other drivers. pg8000 needs that only with parameters.
         if connection.dialect.driver == "pg8000" and params:
             text = double_percent_operators(text)
-        lists = (sa.bindparam(name, expanding=True) for name in find_list_parameters(text))
-        return sa.text(text).bindparams(*lists)
+        names = find_list_parameters(text)
+        return sa.text(text).bindparams(*(sa.bindparam(name, expanding=True) for name in names))
 
     def _select(self, connection: sa.Connection, part: Range) -> sa.CursorResult[Any]:
         """Start the statement that selects a range's rows."""

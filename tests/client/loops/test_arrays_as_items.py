@@ -56,6 +56,7 @@ def test_matrix_is_saved_as_nested_list_in_parquet(server, tmp_path):
         (pd.DataFrame({"a": [1]}, ["mean"]), [{"index": "mean", "a": 1}], None),
     ],
 )
+@pytest.mark.filterwarnings("ignore:a NumPy record is converted")
 def test_numpy_and_pandas_cells_are_converted_to_lists_and_dicts(cell, in_table, in_json):
     assert items_to_table([{"cell": cell}])["cell"].to_pylist() == [in_table]
     assert json.loads(json_encoder()(cell)) == (in_json or in_table)

@@ -265,8 +265,9 @@ def steps_since_0_9_0():
     yield "column after a broadcast join, calls", sorted(asked, key=repr)
 
 def steps_since_0_10_0():
-    from map_reduce import Source
+    from map_reduce import Source, Sql
     from map_reduce.errors import WorkerBrokenError
+    from map_reduce.util.sealed_text import SealedText
 
     def checked(item):
         if item is None:
@@ -278,6 +279,10 @@ def steps_since_0_10_0():
     parts = Source(["ab", "c"], lambda part: map(called, part), version=len)
     yield "parts of a source", server.read(parts, options=CACHE).map(called).collect()
     yield "steps before a write", numbers.map(called).write(len, commit=sum)
+    yield "new classes", numbers.map(refer_to((Source, SealedText("key", b"")))).collect()
+    numbers.map(lambda number: {"n": number}).to_sql("sqlite:///rows.db", "t", mode="overwrite")
+    rows = server.read(Sql("sqlite:///rows.db", "select n from t"), options=CACHE)
+    yield "rows of a query, calls", rows.map(called, retry=1).collect()
 
 GENERATOR = random.Random(1)
 
