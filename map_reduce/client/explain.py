@@ -17,7 +17,6 @@ import msgspec
 
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.reporting.formatting import format_duration, format_size
-from map_reduce.client.reporting.import_hint import find_import_hint
 from map_reduce.client.reporting.stage_table import format_stage_lines
 from map_reduce.client.reporting.step_table import (
     SAMPLED_S_MIN,
@@ -444,15 +443,14 @@ def explain_from_metrics(
     *,
     combines: bool | None,
     tally: Tally = NO_TALLY,
-    job_id: str = "",
+    import_hint: str = "",
 ) -> Explanation:
     """Build a job's explanation from its measured metrics and its tally.
 
     Args:
         combines: whether the job has a combiner, or None if that is unknown.
-        job_id: identifies a job of this script, for the hint about repeated imports.
+        import_hint: the advice about repeated imports, if any.
     """
-    import_hint = find_import_hint(job_id)
     explanation = build_explanation(
         "measured" if progress.phase == "done" else "so far",
         "",

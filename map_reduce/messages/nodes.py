@@ -54,6 +54,22 @@ class FileVisibility(Response, frozen=True, tag="FilesSeen"):
     """
 
 
+class GetRepeatedImports(ClientRequest, frozen=True):
+    """Ask which imports slowed down a job and the preceding jobs. Response: RepeatedImports."""
+
+    job_id: str
+
+
+class RepeatedImports(Response, frozen=True):
+    """The modules that each of several jobs imported, and their fraction of those jobs' time.
+
+    There are no modules if the imports were fast.
+    """
+
+    modules: tuple[str, ...] = ()
+    fraction: float = 0.0
+
+
 class GetPackages(ClientRequest, frozen=True):
     """Ask which of these top-level modules the node's workers can import. Response: NodePackages.
 

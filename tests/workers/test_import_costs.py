@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 from installed_scripts import run_with_packages
 
-from map_reduce.workers.pool.import_costs import ImportCosts, RepeatedImports
+from map_reduce.messages import RepeatedImports
+from map_reduce.workers.pool.import_costs import ImportCosts
 
 SLOW = {"a.b": 0.4, "c": 0.2, "d": 0.01}
 
 
-def find_repeated(jobs: Sequence[tuple[float, Mapping[str, float]]]) -> RepeatedImports | None:
+def find_repeated(jobs: Sequence[tuple[float, Mapping[str, float]]]) -> RepeatedImports:
     """Record jobs with these durations and import times, each with two workers."""
     costs = ImportCosts()
     for number, (time_s, seconds) in enumerate(jobs):
@@ -25,7 +26,7 @@ def find_repeated(jobs: Sequence[tuple[float, Mapping[str, float]]]) -> Repeated
 
 
 def test_slowest_modules_of_three_jobs_are_reported() -> None:
-    assert find_repeated([(1.0, SLOW)] * 3) == (("a.b", "c"), pytest.approx(0.61))
+    assert find_repeated([(1.0, SLOW)] * 3) == RepeatedImports(("a.b", "c"), pytest.approx(0.61))
 
 
 @pytest.mark.parametrize(
@@ -40,7 +41,7 @@ def test_slowest_modules_of_three_jobs_are_reported() -> None:
     ],
 )
 def test_healthy_jobs_are_not_reported(jobs: list[tuple[float, Mapping[str, float]]]) -> None:
-    assert find_repeated(jobs) is None
+    assert find_repeated(jobs) == RepeatedImports()
 
 
 BUSY = """
@@ -51,15 +52,23 @@ while time.process_time() < start_s + 0.5:
 """
 
 SCRIPT = """
-import shop
+import atexit, os, shop
 from map_reduce import ServerInterface
-with ServerInterface("embedded", slots=1, progress=True) as server:
+from map_reduce.testing import ChaosCluster
+if os.environ.get("ON_RING"):
+    ring = ChaosCluster(2)
+    atexit.register(ring.close)
+    server = ServerInterface(str(ring.running[0].address), progress=True)
+else:
+    server = ServerInterface("embedded", slots=1, progress=True)
+with server:
     pipeline = server.read([1]).map(shop.scale)
     pipeline.collect()
     for _ in range(3):
         list(server.map(shop.scale, [1]))
     pipeline.collect()
     print("EXPLANATION", pipeline.explain(), flush=True)
+pipeline.explain()
 """
 
 
@@ -77,9 +86,19 @@ def run_actions(folder: Path, top_level: str, **variables: str) -> list[str]:
 @pytest.mark.long
 @pytest.mark.linux
 @pytest.mark.real_time("the hint compares durations")
-def test_summary_and_explain_name_the_package_and_the_setting(tmp_path: Path) -> None:
-    summaries, explanation = run_actions(tmp_path, "import heavy.part")
-    hint = "importing heavy. To import only once, set MAP_REDUCE_PRELOAD=heavy.part,"
+@pytest.mark.parametrize(
+    ("on_ring", "remedy"),
+    [
+        ("", "set MAP_REDUCE_PRELOAD=heavy.part"),
+        ("1", "add heavy.part to each node's MAP_REDUCE_PRELOAD"),
+    ],
+    ids=["embedded", "ring"],
+)
+def test_summary_and_explain_name_the_package_and_the_setting(
+    tmp_path: Path, on_ring: str, remedy: str
+) -> None:
+    summaries, explanation = run_actions(tmp_path, "import heavy.part", ON_RING=on_ring)
+    hint = f"importing heavy. To import only once, {remedy},"
     assert summaries.count(hint) == 1
     assert hint in explanation
 
@@ -95,6 +114,7 @@ def test_summary_and_explain_name_the_package_and_the_setting(tmp_path: Path) ->
         pytest.param("import numpy", "", id="preloaded package"),
     ],
 )
-def test_healthy_run_has_no_hint(top_level: str, names: str, tmp_path: Path) -> None:
-    output = run_actions(tmp_path, top_level, MAP_REDUCE_PRELOAD=names)
+@pytest.mark.parametrize("on_ring", ["", "1"], ids=["embedded", "ring"])
+def test_healthy_run_has_no_hint(top_level: str, names: str, on_ring: str, tmp_path: Path) -> None:
+    output = run_actions(tmp_path, top_level, MAP_REDUCE_PRELOAD=names, ON_RING=on_ring)
     assert "MAP_REDUCE_PRELOAD" not in "".join(output)

@@ -290,7 +290,7 @@ class JobControl(StoredInput):
             status.progress,
             combines=self._combines,
             tally=status.tally,
-            job_id=status.job_id,
+            import_hint=self._monitor.find_import_hint(),
         )._with_types(self._inferred_types)
 
     def logs(self) -> list[LogLine]:
@@ -543,7 +543,7 @@ class JobControl(StoredInput):
         time_s = self._monitor.timer.duration_s(status.progress)
         bar = self._monitor.new_bar()
         if self._summarize is None:
-            bar.summarize(status, time_s, noun, rows)
+            bar.summarize(status, time_s, noun, rows, self._session)
         else:
             self._summarize(status, time_s)
         if log.isEnabledFor(logging.INFO) and not bar.is_due(time_s):

@@ -39,6 +39,7 @@ from map_reduce.job import Options, Skip
 from map_reduce.messages import InlineItems
 from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 from map_reduce.messages.tally import Failures
+from map_reduce.session.cluster import Session
 from map_reduce.util.plurals import format_count
 from map_reduce.util.user_warnings import warning_scope
 
@@ -106,7 +107,7 @@ def map_in_windows(
         )
     rate_per_s = policy.rate_per_s if policy else 0.0
     loop = WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
-    new_bar = partial(WindowBar, name, runner.show_progress, length)
+    new_bar = partial(WindowBar, name, runner.show_progress, length, runner.session)
     # Appending to a list invalidates its last cached chunk, so keep chunks as short as possible.
     chunk_items = runner.session.cluster.items_per_chunk if policy else 1
     return loop.results(iterables, chunk_items, new_bar, ordered)
@@ -115,8 +116,11 @@ def map_in_windows(
 class WindowBar(ProgressBar):
     """A progress bar that spans all of a loop's windows, and prints a single summary."""
 
-    def __init__(self, name: str, shown: bool | None, length: int | None) -> None:
+    def __init__(
+        self, name: str, shown: bool | None, length: int | None, session: Session | None = None
+    ) -> None:
         super().__init__(name, shown)
+        self._session = session
         self.window = range(0)
         self._length = length
         self._start_s = time.monotonic()
@@ -145,7 +149,7 @@ class WindowBar(ProgressBar):
     def summarize_all(self, *, is_done: bool) -> None:
         if self.is_due(time_s := time.monotonic() - self._start_s):
             print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
-            self._print_import_hint(self._last_job_id)
+            self._print_import_hint(self._session, self._last_job_id)
 
 
 class WindowLoop:

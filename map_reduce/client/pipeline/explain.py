@@ -109,7 +109,11 @@ def with_last_run(planned: PlanText, last: LastRun | None) -> PlanText:
     from map_reduce.client.explain import explain_from_metrics
 
     run = explain_from_metrics(
-        status.figures, status.progress, combines=None, tally=status.tally, job_id=status.job_id
+        status.figures,
+        status.progress,
+        combines=None,
+        tally=status.tally,
+        import_hint=last.monitor.find_import_hint(),
     )
     job_s = status.progress.elapsed_s
     heading = (

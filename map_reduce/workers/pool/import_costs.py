@@ -1,4 +1,4 @@
-"""Tracks the time that a script's jobs lose to repeated imports, for a performance hint."""
+"""Tracks the time that a node's jobs lose to repeated imports, for a performance hint."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import threading
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
+from map_reduce.messages import RepeatedImports
 from map_reduce.system import processes
 
 COMPARED_JOBS = 3
@@ -22,13 +22,6 @@ IMPORT_S_MIN = 0.05
 
 NAMED_FRACTION_MIN = 0.1
 """Minimum fraction of the import time for a module to be named."""
-
-
-class RepeatedImports(NamedTuple):
-    """The modules that each of several jobs imported, and their fraction of those jobs' time."""
-
-    modules: tuple[str, ...]
-    fraction: float
 
 
 @dataclass
@@ -70,15 +63,15 @@ class ImportCosts:
             if job is not None and job.ended_s is None:
                 job.ended_s = now_s
 
-    def find_repeated(self, job_id: str, now_s: float) -> RepeatedImports | None:
+    def find_repeated(self, job_id: str, now_s: float) -> RepeatedImports:
         """Return the imports that slowed down this job and the preceding ones, if there are any."""
         with self._lock:
             if job_id not in self._jobs:
-                return None
+                return RepeatedImports()
             count = [*self._jobs].index(job_id) + 1
             jobs = [*self._jobs.values()][:count][-COMPARED_JOBS:]
         if len(jobs) < COMPARED_JOBS:
-            return None
+            return RepeatedImports()
         packages = set.intersection(*({*map(_package_of, job.seconds)} for job in jobs))
         totals = Counter[str]()
         for job in jobs:
@@ -86,7 +79,7 @@ class ImportCosts:
         import_s = sum(totals.values())
         jobs_s = sum((job.ended_s or now_s) - job.started_s for job in jobs)
         if import_s <= max(TIME_FRACTION_HIGH * jobs_s, IMPORT_S_MIN * len(jobs)):
-            return None
+            return RepeatedImports()
         named_s_min = min(NAMED_FRACTION_MIN * import_s, max(totals.values()))
         modules = sorted(name for name, seconds in totals.items() if seconds >= named_s_min)
         return RepeatedImports(tuple(modules), import_s / max(jobs_s, import_s))
@@ -97,6 +90,6 @@ def _package_of(module: str) -> str:
 
 
 IMPORT_COSTS = ImportCosts()
-"""The costs on all embedded nodes of this process. A new node repeats the same imports."""
+"""The costs on all nodes of this process. A new embedded node repeats the same imports."""
 
 processes.at_fork(after_in_child=IMPORT_COSTS.reset)

@@ -306,7 +306,7 @@ class WorkerSpawner:
 
     def start_job(self, job: JobKey) -> None:
         """Record that a job gets a new worker, if preloading could make that faster."""
-        if self._in_script and self._possible and not job.is_limited:
+        if self._possible and not job.is_limited:
             IMPORT_COSTS.start_job(job.job_id, time.monotonic())
 
     def end_job(self, job_id: str) -> None:
@@ -318,8 +318,6 @@ class WorkerSpawner:
         If another job with the same import list has loaded them too, start a fork server that
         preloads them.
         """
-        if job.is_limited or not (self._in_script or job.imports):
-            return
         # The setting cannot help with packages that start threads, or that are preloaded anyway.
         others = {*PRELOADABLE_MODULES, *self._named}
         seconds = {
@@ -328,6 +326,8 @@ class WorkerSpawner:
             if name not in others and name.partition(".")[0] not in THREADED_PACKAGES
         }
         IMPORT_COSTS.record(job.job_id, seconds)
+        if job.is_limited or not (self._in_script or job.imports):
+            return
         allowed = select_preloadable(imported.names) if self._in_script else PRELOADABLE_MODULES
         requested = find_requested_modules(job.imports)
         names = [name for name in imported.names if name in allowed or name in requested]

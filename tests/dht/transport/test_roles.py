@@ -35,7 +35,7 @@ CLIENTS_ASK = {
     *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob", "MarkFetched"),
     *("SendLoopOrders", "GetLoopEvents", "GetLoopData", "KeepLoopAlive", "AwaitLoopResultsCached"),
     *("UseCachedLoopData", "BuildBlocks", "KeepPartsAlive"),
-    *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
+    *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages", "GetRepeatedImports"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
     *("ReadCached", "DeleteCached", "GetCacheState"),
 }
