@@ -13,7 +13,8 @@ from __future__ import annotations
 import math
 import pickle
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,9 @@ CONCLUSIVE_S = 2.0
 RECORD_S_MIN = 30e-6
 """Minimum time of the steps per record for which copying the record pays off."""
 
+RUN_RECORDS = 8
+"""Number of fast records that are timed together, and so delay the detection of slow ones."""
+
 BYTE_S = 10e-9
 """Approximate time to copy, store and load one byte of a record."""
 
@@ -59,11 +63,8 @@ class Spooler:
         self._spooled: PartItems | None = None
 
     def watch(self, records: Iterator[Any], first: int) -> Iterator[Any]:
-        """Yield the records, which start at number ``first``, until the rest is spooled."""
-        slow = yield from self._yield_until_slow(records, first)
-        if slow is not None:
-            yield from self._spool(records, *slow)
-            yield from records
+        """Return the records, which start at number ``first``, until the rest is spooled."""
+        return chain.from_iterable(self._iter_runs(records, first))
 
     def hand_over(self) -> PartItems | None:
         """Pass the spool to the node, and return its description. Return None if there is none."""
@@ -82,9 +83,15 @@ class Spooler:
             self._tracker.window.take_back_unread()
             self.discard()
 
+    def _iter_runs(self, records: Iterator[Any], first: int) -> Iterator[Iterable[Any]]:
+        slow = yield from self._yield_until_slow(records, first)
+        if slow is not None:
+            yield self._spool(records, *slow)
+            yield records
+
     def _yield_until_slow(
         self, records: Iterator[Any], first: int
-    ) -> Generator[Any, None, tuple[int, float] | None]:
+    ) -> Generator[Iterable[Any], None, tuple[int, float] | None]:
         """Return the next record's number and the steps' time per record, or None at the end."""
         now = time.perf_counter
         tracker = self._tracker
@@ -93,11 +100,23 @@ class Spooler:
         period_end_s = 0.0 if self._is_urgent else period_start_s + PERIOD_S
         steps_s = 0.0
         was_slow = False
-        for number, record in enumerate(records, first + 1):
+        number = first
+        run_start_s = first_start_s
+        for record in records:
             start_s = now()
-            yield record
+            yield (record,)
             end_s = now()
             steps_s += end_s - start_s
+            number += 1
+            if not self._is_urgent and not (number - first) % RUN_RECORDS:
+                if end_s - run_start_s < RUN_RECORDS * RECORD_S_MIN:
+                    number += yield from _yield_while_fast(records)
+                    end_s = period_start_s = now()
+                    period_end_s = end_s + PERIOD_S
+                    period_first = number
+                    steps_s = 0.0
+                    was_slow = False
+                run_start_s = end_s
             if end_s < period_end_s or (number - first) % tracker.window.batch_records:
                 continue
             record_s = steps_s / (number - period_first)
@@ -165,6 +184,26 @@ class Spooler:
                 "or add rebalance() after a map that creates them",
                 subject="records of a Source",
             )
+
+
+def _yield_while_fast(records: Iterator[Any]) -> Generator[Iterable[Any], None, int]:
+    """Yield runs of records until a period has been slow, and return the number of records.
+
+    Timing each record would add a tenth to the cost of parsing it.
+    """
+    count = period_first = 0
+    period_start_s = time.perf_counter()
+    for record in records:
+        yield (record,)
+        yield islice(records, RUN_RECORDS - 1)
+        count += RUN_RECORDS
+        now_s = time.perf_counter()
+        if now_s - period_start_s >= PERIOD_S:
+            if now_s - period_start_s > (count - period_first) * RECORD_S_MIN:
+                break
+            period_first = count
+            period_start_s = now_s
+    return count
 
 
 class _SpoolWriter:
