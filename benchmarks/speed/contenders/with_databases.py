@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -48,13 +49,18 @@ def for_sqlalchemy(url: str) -> str:
     return url.replace("://", "+psycopg://")
 
 
-def check_parquet(path: Path) -> Check:
+def check_parquet(folder: Path) -> Check:
     def check() -> str:
         import pyarrow.compute as pc
         import pyarrow.parquet as pq
 
-        table = pq.read_table(path, columns=["id", "words"])
-        return str([len(table), *(pc.sum(column).as_py() for column in table.columns)])
+        # Read in batches, because the peak memory of this process is measured until it exits.
+        totals = Counter[str]()
+        for file in folder.rglob("*.parquet"):
+            for batch in pq.ParquetFile(file).iter_batches(columns=["id", "words"]):
+                totals["rows"] += len(batch)
+                totals.update({name: pc.sum(batch[name]).as_py() for name in batch.column_names})
+        return str(totals)
 
     return check
 
@@ -94,7 +100,7 @@ def export_with_sql(folder: Path, url: str) -> Check:
     with ServerInterface("embedded", quiet=True) as server:
         rows = server.read(Sql(for_sqlalchemy(url), QUERY, split_by="id"))
         rows.map(enrich).save(folder / "out/rows", format="parquet")
-    return check_parquet(folder / "out/rows")
+    return check_parquet(folder / "out")
 
 
 def export_with_cursor(folder: Path, url: str) -> Check:
@@ -116,7 +122,7 @@ def export_with_cursor(folder: Path, url: str) -> Check:
             writer.write_table(first)
             for table in tables:
                 writer.write_table(table)
-    return check_parquet(path)
+    return check_parquet(folder / "out")
 
 
 def load_with_to_sql(folder: Path, url: str) -> Check:
