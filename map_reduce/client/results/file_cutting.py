@@ -5,9 +5,10 @@ The result is the files that an undivided task writes (``execution/pipeline/part
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import accumulate, chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -32,14 +33,15 @@ def cut_files(
     has_header: bool,
 ) -> list[Path]:
     """Write the rows of files that have the same columns to new files. Raises OSError."""
-    total = sum(file.rows for file in files)
+    offsets = [*accumulate((file.rows for file in files), initial=0)]
+    total = offsets[-1]
     is_parquet = look_up_format(format).kind == "parquet"
     copy = _copy_tables if is_parquet else partial(_copy_text, format, has_header)
     paths: list[Path] = []
     first = 0
 
     def write(count: int) -> int:
-        copy([*_find_ranges(files, first, first + count)], paths[-1])
+        copy([*_find_ranges(files, offsets, first, first + count)], paths[-1])
         return paths[-1].stat().st_size
 
     count = FIRST_GUESS_ROWS
@@ -50,15 +52,17 @@ def cut_files(
     return paths
 
 
-def _find_ranges(files: Sequence[TaskFile], start: int, stop: int) -> Iterator[RowRange]:
-    """Yield the part of each file that lies in a range of all their rows."""
-    for file in files:
-        if start < file.rows:
-            yield file.path, max(0, start), min(file.rows, stop)
-        start -= file.rows
-        stop -= file.rows
-        if stop <= 0:
-            return
+def _find_ranges(
+    files: Sequence[TaskFile], offsets: Sequence[int], start: int, stop: int
+) -> Iterator[RowRange]:
+    """Yield the part of each file that lies in a range of all their rows.
+
+    ``offsets`` has the number of rows before each file.
+    """
+    for index in range(bisect_right(offsets, start) - 1, bisect_left(offsets, stop)):
+        file = files[index]
+        offset = offsets[index]
+        yield file.path, max(0, start - offset), min(file.rows, stop - offset)
 
 
 def _copy_tables(ranges: Sequence[RowRange], target: Path) -> None:

@@ -19,8 +19,10 @@ from waiting import take_time
 from map_reduce import JsonLines, Options, Parquet, ServerInterface, Source, reducers
 from map_reduce.client.inputs.shared_parts import join_shared_parts, store_inline_pieces
 from map_reduce.client.pipeline.planning import task_division
+from map_reduce.client.results.file_cutting import cut_files
 from map_reduce.messages import BlockRef, OutputPart, PartSpan, get_split_bytes
 from map_reduce.testing import ChaosCluster
+from map_reduce.writers.file_limits import FileLimits
 
 ROWS = 12_000
 
@@ -205,6 +207,24 @@ def test_later_jobs_read_shared_items_like_undivided_items(server, numbers, slow
         assert calls.read_text() == "xx"
         job = server.startup(handle, lambda _, row: [(row["n"], 1)], reducers.sum, sort=True)
         assert [*job.result()] == [*range(ROWS)]
+
+
+def test_cutting_does_not_inspect_all_earlier_files_for_each_new_file(tmp_path):
+    class CountedFile:
+        reads = 0
+        path = tmp_path / "old"
+
+        @property
+        def rows(self):
+            CountedFile.reads += 1
+            return 3
+
+    CountedFile.path.write_text("1\n2\n3\n")
+    new_paths = (tmp_path / str(number) for number in range(300))
+    files = [CountedFile()] * 200
+    paths = cut_files(files, "jsonl", FileLimits(2), new_paths.__next__, has_header=False)
+    assert [path.read_text() for path in paths] == ["1\n2\n", "3\n1\n", "2\n3\n"] * 100
+    assert CountedFile.reads < 10 * len(files)
 
 
 def test_parts_of_a_shared_task_form_one_split():
