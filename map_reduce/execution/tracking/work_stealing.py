@@ -45,6 +45,9 @@ STUCK_S = 0.1
 HEAVY_RECORD_BATCH_S = 0.25
 """Minimum time for a record batch or frame to count as slow, since it holds thousands of rows."""
 
+JOINABLE_WAIT_S = 0.5
+"""Time that a task of slow frames waits for its output to become joinable, before it is divided."""
+
 REST_S_MIN = 0.05
 """Minimum amount of remaining work that is worth releasing to another worker."""
 
@@ -527,13 +530,22 @@ class RecordWindow:
     def _slow_threshold(self, part: RecordRange, spent_s: float, *, is_preempted: bool) -> float:
         """Return the time per record above which the remaining records are released."""
         if self.has_frames and self.can_join is not None:
-            # The script joins only the outputs of records that were released for idle slots.
-            return math.inf
+            return self._slow_frame_threshold(part.read, spent_s)
         if is_preempted and self._reading_s <= max(CHEAP_READING_S, spent_s):
             return 0.0
         if self.has_frames or _is_record_batch(part.batch):
             return max(self._slow_record_s, HEAVY_RECORD_BATCH_S)
         return self._slow_record_s
+
+    def _slow_frame_threshold(self, read: _BatchPosition, spent_s: float) -> float:
+        """Return the time per frame above which frames are released, although they can be joined.
+
+        The script joins only the outputs of records that were released for idle slots. So prefer
+        that, and otherwise divide only a task that has several slow record batches.
+        """
+        if spent_s < JOINABLE_WAIT_S or self.can_share(spent_s) or self._estimate_unread(read) < 1:
+            return math.inf
+        return HEAVY_RECORD_BATCH_S / read.records
 
     def _release_unstarted(
         self,
