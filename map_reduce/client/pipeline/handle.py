@@ -253,8 +253,10 @@ class PipelineHandle(JobControl, Generic[T]):
         with self._waiting(None) as start_s:
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))
-            parts = self._reader.parts(self._await_items(start_s, None))
-            return RingInput(join_shared_parts(parts), (), self.fetch_block)
+            parts = [*self._reader.parts(self._await_items(start_s, None))]
+            varies = any(part.joining for part in parts)
+            splits = join_shared_parts(parts)
+            return RingInput(splits, (), self.fetch_block, has_varying_chunks=varies)
 
     def _take_table(self, names: Sequence[str] | None) -> Any:
         """Like :meth:`to_arrow`, but build the table from the columns that the tasks produced.

@@ -227,6 +227,21 @@ def test_cutting_does_not_inspect_all_earlier_files_for_each_new_file(tmp_path):
     assert CountedFile.reads < 10 * len(files)
 
 
+@pytest.mark.long
+def test_unshared_save_of_shared_items_writes_the_same_files(server, numbers, slow, tmp_path):
+    def save(handle, out):
+        rows = server.read(handle)
+        stateful = rows.map(lambda row, seen=[]: seen.append(0) or row)
+        paths = stateful.save(out / "state", "csv.gz")
+        paths += server.read(handle, options=Options(cache=True)).save(out / "cache", "csv.gz")
+        paths += rows.save(out / "limit", "csv.gz", bytes_per_file=100_000)
+        return list_contents(paths, out)
+
+    shared = start_shared(server.read(numbers).map(slow))
+    undivided = server.read(numbers).map(describe).start()
+    assert save(shared, tmp_path / "shared") == save(undivided, tmp_path / "undivided")
+
+
 def test_parts_of_a_shared_task_form_one_split():
     def part(split, first, data, **fields):
         return OutputPart(len(data), data, None, span=PartSpan(split, first, 0), **fields)
