@@ -28,7 +28,8 @@ def save(format, *, is_url=False, is_private=True, **options):
 
 
 def decide(pipeline, action, *, uses_engine=False, size="medium", **options):
-    output = WriteFiles(action["save"].format) if "save" in action else StoreItems()
+    target = action.get("save")
+    output = WriteFiles(target.format, limits=target.options.limits) if target else StoreItems()
     planned = plan_pipeline(pipeline._step, ACTION, output)._replace(**action)
     return decide_division(planned, Options(**options), uses_engine=uses_engine, size=size)
 
@@ -76,6 +77,9 @@ def test_stages_that_can_leave_slots_idle_report_a_reason(pipeline, action, expe
         (read([1]).sort(), save("parquet"), {"size": "small"}, "split"),
         (ITEMS.sort(), PERSIST, {"size": "small"}, ""),
         (ITEMS, save("csv"), {}, ""),
+        (ITEMS, save("csv", rows_per_file=5), {}, "split"),
+        (ITEMS, save("csv", bytes_per_file=500), {}, ""),
+        (ITEMS.sort(), save("parquet", bytes_per_file=500), {"size": "small"}, ""),
         (ITEMS, save("parquet"), {"size": "large"}, ""),
         (ITEMS, save("parquet"), {"cache": True}, ""),
         (ITEMS, save("parquet"), {"divide_by_time": True}, ""),

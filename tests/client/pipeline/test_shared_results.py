@@ -99,8 +99,8 @@ SAVES = {
     "single file": lambda rows, out: rows.save(out, "parquet", single_file=True),
     "partitions": lambda rows, out: rows.save(out, "jsonl.gz", partition_by="k"),
     "row limit": lambda rows, out: rows.save(out, "csv", partition_by="k", rows_per_file=1500),
-    "gzip size limit": lambda rows, out: rows.save(out, "csv.gz", bytes_per_file=100_000),
-    "parquet size limit": lambda rows, out: rows.save(out, "parquet", bytes_per_file=200_000),
+    "gzip row limit": lambda rows, out: rows.save(out, "csv.gz", rows_per_file=2500),
+    "parquet row limit": lambda rows, out: rows.save(out, "parquet", rows_per_file=5000),
     "save_as": lambda rows, out: rows.start(save_as="jsonl.gz").save(out),
     "sort": lambda rows, out: rows.sort("text").save(out, "csv.gz"),
     "groups": lambda rows, out: rows.count_by("text").save(out, "jsonl.zst", rows_per_file=5000),
@@ -127,7 +127,7 @@ def test_shared_save_with_bad_records_writes_the_same_files(server, numbers, slo
 def test_shared_save_with_a_killed_worker_writes_the_same_files(server, numbers, slow, pids):
     rows = server.read(numbers)
     crashing = partial(crash_once, pids.parent / "crashed", slow)
-    check_same_files(SAVES["gzip size limit"], rows.map(describe), rows.map(crashing), pids)
+    check_same_files(SAVES["gzip row limit"], rows.map(describe), rows.map(crashing), pids)
     assert (pids.parent / "crashed").exists()
 
 
