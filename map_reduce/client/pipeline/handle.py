@@ -161,6 +161,7 @@ class PipelineHandle(JobControl, Generic[T]):
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save, save_options
         from map_reduce.execution.pipeline.partitions import get_file_size_limits, partition_names
+        from map_reduce.writers.chunking import fixed_chunks
 
         if format:
             check_format(format, TASK_FORMATS)
@@ -231,16 +232,19 @@ class PipelineHandle(JobControl, Generic[T]):
                 files = save.save((), destination, format, header=header)
             else:
                 items = self._read_items(status)
-                files = saving.save_items(
-                    items,
-                    destination,
-                    format,
-                    header,
-                    options.partition_by,
-                    self._find_schema,
-                    options.limits,
-                    metadata,
-                )
+                # These writers size their batches by pickles, which show how a task was shared.
+                uses_pickles = format == "parquet" or options.partition_by or any(options.limits)
+                with fixed_chunks(bool(uses_pickles) and _can_be_shared(status.parts)):
+                    files = saving.save_items(
+                        items,
+                        destination,
+                        format,
+                        header,
+                        options.partition_by,
+                        self._find_schema,
+                        options.limits,
+                        metadata,
+                    )
         self._finish_saving(status)
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
             # The files were staged in the destination and are now published, so the job has no data
@@ -254,7 +258,7 @@ class PipelineHandle(JobControl, Generic[T]):
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))
             parts = [*self._reader.parts(self._await_items(start_s, None))]
-            varies = any(part.joining for part in parts)
+            varies = _can_be_shared(parts)
             splits = join_shared_parts(parts)
             return RingInput(splits, (), self.fetch_block, has_varying_chunks=varies)
 
@@ -351,3 +355,8 @@ class PipelineHandle(JobControl, Generic[T]):
         parts = (part for part in status.parts if part.records and not part.form)
         small = takewhile(lambda part: part.size_bytes <= PREVIEW_BYTES_MAX, parts)
         return chain.from_iterable(self._read_batches(small))
+
+
+def _can_be_shared(parts: Sequence[OutputPart]) -> bool:
+    """Return whether idle slots could share the tasks of these parts, in this run or another."""
+    return any(part.joining for part in parts)

@@ -209,6 +209,19 @@ def test_later_jobs_read_shared_items_like_undivided_items(server, numbers, slow
         assert [*job.result()] == [*range(ROWS)]
 
 
+@pytest.mark.long
+def test_handle_of_shared_items_saves_the_same_files(server, numbers, slow, tmp_path):
+    def widen(row):
+        return row | {"constant": "constant" * 50, "text": row["text"] * 80}
+
+    def save(handle, out):
+        return list_contents(handle.save(out, "parquet", bytes_per_file=300_000), out)
+
+    shared = start_shared(server.read(numbers).map(slow).map(widen))
+    undivided = server.read(numbers).map(describe).map(widen).start()
+    assert save(shared, tmp_path / "shared") == save(undivided, tmp_path / "undivided")
+
+
 def test_cutting_does_not_inspect_all_earlier_files_for_each_new_file(tmp_path):
     class CountedFile:
         reads = 0
