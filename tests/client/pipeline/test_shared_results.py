@@ -19,8 +19,10 @@ from waiting import take_time
 from map_reduce import JsonLines, Options, Parquet, ServerInterface, Source, reducers
 from map_reduce.client.inputs.shared_parts import join_shared_parts, store_inline_pieces
 from map_reduce.client.pipeline.planning import task_division
+from map_reduce.client.results.file_cutting import cut_files
 from map_reduce.messages import BlockRef, OutputPart, PartSpan, get_split_bytes
 from map_reduce.testing import ChaosCluster
+from map_reduce.writers.file_limits import FileLimits
 
 ROWS = 12_000
 
@@ -97,8 +99,8 @@ SAVES = {
     "single file": lambda rows, out: rows.save(out, "parquet", single_file=True),
     "partitions": lambda rows, out: rows.save(out, "jsonl.gz", partition_by="k"),
     "row limit": lambda rows, out: rows.save(out, "csv", partition_by="k", rows_per_file=1500),
-    "gzip size limit": lambda rows, out: rows.save(out, "csv.gz", bytes_per_file=100_000),
-    "parquet size limit": lambda rows, out: rows.save(out, "parquet", bytes_per_file=200_000),
+    "gzip row limit": lambda rows, out: rows.save(out, "csv.gz", rows_per_file=2500),
+    "parquet row limit": lambda rows, out: rows.save(out, "parquet", rows_per_file=5000),
     "save_as": lambda rows, out: rows.start(save_as="jsonl.gz").save(out),
     "sort": lambda rows, out: rows.sort("text").save(out, "csv.gz"),
     "groups": lambda rows, out: rows.count_by("text").save(out, "jsonl.zst", rows_per_file=5000),
@@ -125,7 +127,7 @@ def test_shared_save_with_bad_records_writes_the_same_files(server, numbers, slo
 def test_shared_save_with_a_killed_worker_writes_the_same_files(server, numbers, slow, pids):
     rows = server.read(numbers)
     crashing = partial(crash_once, pids.parent / "crashed", slow)
-    check_same_files(SAVES["gzip size limit"], rows.map(describe), rows.map(crashing), pids)
+    check_same_files(SAVES["gzip row limit"], rows.map(describe), rows.map(crashing), pids)
     assert (pids.parent / "crashed").exists()
 
 
@@ -205,6 +207,52 @@ def test_later_jobs_read_shared_items_like_undivided_items(server, numbers, slow
         assert calls.read_text() == "xx"
         job = server.startup(handle, lambda _, row: [(row["n"], 1)], reducers.sum, sort=True)
         assert [*job.result()] == [*range(ROWS)]
+
+
+@pytest.mark.long
+def test_handle_of_shared_items_saves_the_same_files(server, numbers, slow, tmp_path):
+    def widen(row):
+        return row | {"constant": "constant" * 50, "text": row["text"] * 80}
+
+    def save(handle, out):
+        return list_contents(handle.save(out, "parquet", bytes_per_file=300_000), out)
+
+    shared = start_shared(server.read(numbers).map(slow).map(widen))
+    undivided = server.read(numbers).map(describe).map(widen).start()
+    assert save(shared, tmp_path / "shared") == save(undivided, tmp_path / "undivided")
+
+
+def test_cutting_does_not_inspect_all_earlier_files_for_each_new_file(tmp_path):
+    class CountedFile:
+        reads = 0
+        path = tmp_path / "old"
+
+        @property
+        def rows(self):
+            CountedFile.reads += 1
+            return 3
+
+    CountedFile.path.write_text("1\n2\n3\n")
+    new_paths = (tmp_path / str(number) for number in range(300))
+    files = [CountedFile()] * 200
+    paths = cut_files(files, "jsonl", FileLimits(2), new_paths.__next__, has_header=False)
+    assert [path.read_text() for path in paths] == ["1\n2\n", "3\n1\n", "2\n3\n"] * 100
+    assert CountedFile.reads < 10 * len(files)
+
+
+@pytest.mark.long
+def test_unshared_save_of_shared_items_writes_the_same_files(server, numbers, slow, tmp_path):
+    def save(handle, out):
+        rows = server.read(handle)
+        stateful = rows.map(lambda row, seen=[]: seen.append(0) or row)
+        paths = stateful.save(out / "state", "csv.gz")
+        paths += server.read(handle, options=Options(cache=True)).save(out / "cache", "csv.gz")
+        paths += rows.save(out / "limit", "csv.gz", bytes_per_file=100_000)
+        return list_contents(paths, out)
+
+    shared = start_shared(server.read(numbers).map(slow))
+    undivided = server.read(numbers).map(describe).start()
+    assert save(shared, tmp_path / "shared") == save(undivided, tmp_path / "undivided")
 
 
 def test_parts_of_a_shared_task_form_one_split():
