@@ -6,11 +6,13 @@ import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 
 from map_reduce import Options, PipelineHandle
 from map_reduce.client.pipeline import upstream_runs
+from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError
 from map_reduce.job import TTL_S_MAX
 from map_reduce.testing import ChaosCluster
@@ -95,6 +97,39 @@ def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
     kept.release()
     assert kept.collect() == [0, 1, 2, 3]
     assert calls.count("map") == 8
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [Options(), Options(seed=1), Options(cache=True)])
+def test_count_that_persists_the_items_runs_only_one_job(read, options, monkeypatch):
+    numbers = read(range(100), options=options)
+    pipelines = [
+        (numbers.flat_map(lambda n: [n, n]), 200),
+        (numbers.filter(lambda n: n < 0), 0),
+        (numbers.count_by(lambda n: n % 7), 7),
+        (numbers.count_by(lambda n: n % 7).filter(lambda pair: pair[0] > 1), 5),
+        (numbers.sort(reverse=True), 100),
+        (numbers.join(numbers.filter(lambda n: n % 2), on=int), 50),
+    ]
+    start = create_autospec(PipelineRunner.start, side_effect=PipelineRunner.start)
+    monkeypatch.setattr(PipelineRunner, "start", start)
+    for pipeline, expected in pipelines:
+        kept = pipeline.persist()
+        start.reset_mock()
+        assert (kept.count(), start.call_count) == (expected, 1)
+        assert "last run, " in kept.explain()
+        # Only a job can detect that the items have been lost since then.
+        assert (kept.count(), start.call_count) == (expected, 2)
+        kept.release()
+        assert (kept.count(), start.call_count) == (expected, 3)
+
+
+@pytest.mark.long
+def test_count_that_persists_the_items_warns_once_about_bad_records(read):
+    kept = read(["1", "x", "3"], options=Options(on_bad_record="skip")).map(int).persist()
+    with pytest.warns(UserWarning, match="skipped") as caught:
+        assert kept.count() == 2
+    assert len(caught) == 1
 
 
 @pytest.mark.long
