@@ -123,9 +123,6 @@ def make_hashable(value: Any) -> Any:
     """
     if type(value) in FLAT:
         return value
-    if type(value) is tuple and FLAT.issuperset(map(type, value)):
-        # Pickle would write a shared tuple only once, which would change the stored size.
-        return (*value,)
     if type(value) is dict and FLAT.issuperset(map(type, value.values())):
         return dict, frozenset(value.items())
     if isinstance(value, tuple) and type(value).__eq__ is tuple.__eq__:
@@ -153,7 +150,7 @@ def make_flat_hashable(value: Any) -> Any:
     entries contain keys from :func:`make_hashable`, so a run that uses the cache cannot use
     flattened keys.
     """
-    if type(value) is tuple or (type(value) is not dict and not isinstance(value, Mapping)):
+    if type(value) is not dict and not isinstance(value, Mapping):
         return make_hashable(value)
     if (layout := _find_layout(tuple(value))) is None:
         return make_hashable(value)

@@ -17,7 +17,6 @@ from typing import Any
 from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.pipeline.side_inputs import read_sample
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.keys import FLAT
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.util.mirror_images import unmirror_key
 from map_reduce.util.ordering import IncomparableError, less
@@ -88,9 +87,6 @@ class RangeBound:
 def sortable(key: Any) -> Any:
     """Return a hashable key that sorts in the same order as ``key``."""
     kind: Any = type(key)
-    if kind is tuple and FLAT.issuperset(map(type, key)):
-        # Pickle would write a shared tuple only once, which would change the stored size.
-        return (*key,)
     if _is_ordered_scalar(kind) and not issubclass(kind, (tuple, list)):
         return key
     key = _without_lists(key)
