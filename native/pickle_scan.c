@@ -10,8 +10,8 @@
 
 enum { UNKNOWN, PUSH, COMBINE, MODIFY, CALL, STORE, FETCH, DISCARD };
 
-/* The flags of a stack entry, which its containers inherit. NOT_PLAIN marks objects that values.h cannot write. */
-enum { NESTED = 1, COSTLY = 2, MUST_LOAD = 4, NOT_PLAIN = 8 };
+/* The flags of a stack entry, which its containers inherit. */
+enum { NESTED = 1, COSTLY = 2, MUST_LOAD = 4 };
 
 #define TO_MARK 255
 
@@ -23,7 +23,8 @@ typedef struct {
     uint8_t is_length; /* whether the argument is the length of the data that follows it */
 } Effect;
 
-/* A set's order can change each time that it is loaded, so no load of a set can be skipped. */
+/* Each load can change a set's order. Task boundaries decide which items skip loads, so skipping the load of a set
+ * would make its order vary between runs. */
 static const Effect EFFECTS[256] = {
     [MARK] = {PUSH, 0, 0, 0, 0},
     [NONE] = {PUSH, 0, 0, 0, 0},
@@ -58,7 +59,7 @@ static const Effect EFFECTS[256] = {
     [ADDITEMS] = {MODIFY, TO_MARK, MUST_LOAD, 0, 0},
     [BUILD] = {MODIFY, 1, 0, 0, 0},
     [REDUCE] = {CALL, 2, COSTLY, 0, 0},
-    [NEWOBJ] = {CALL, 2, COSTLY | NOT_PLAIN, 0, 0},
+    [NEWOBJ] = {CALL, 2, COSTLY, 0, 0},
     [MEMOIZE] = {STORE, 0, 0, 0, 0},
     [BINPUT] = {STORE, 0, 0, 1, 0},
     [LONG_BINPUT] = {STORE, 0, 0, 4, 0},
@@ -68,11 +69,11 @@ static const Effect EFFECTS[256] = {
     [POP_MARK] = {DISCARD, TO_MARK, MUST_LOAD, 0, 0},
 };
 
-enum { CREATED = -1, IS_MARK = -2, IS_SINGLE = -3 };
+enum { CREATED = -1, IS_MARK = -2 };
 
 typedef struct {
     int32_t start, flags;
-    int32_t source; /* the definition that was fetched, CREATED, IS_MARK, or IS_SINGLE for a new 1-tuple */
+    int32_t source; /* the definition that was fetched, CREATED or IS_MARK */
 } Entry;
 
 typedef struct {
@@ -179,10 +180,6 @@ add_values(Scanner *scanner, int32_t first, int32_t end)
     const Entry *stack = scanner->stack.elements;
     /* Values with keys might be shuffled, and pairs.h shuffles plain tuples and lists faster than fragments. */
     int32_t required_flags = stack[0].flags & NESTED ? COSTLY : NESTED;
-    /* Groups of plain values are written without a memo. Fragments would make their items share strings. */
-    if (scanner->is_segment) {
-        required_flags = NOT_PLAIN;
-    }
     for (int32_t at = first; at < scanner->stack.count; at++, scan->value_count++) {
         int32_t start = stack[at].start, next = at + 1 < scanner->stack.count ? stack[at + 1].start : end;
         int is_separable =
@@ -234,7 +231,10 @@ merge_operands(Scanner *scanner, uint8_t opcode, int32_t offset)
         }
     }
     base -= effect->action == MODIFY;
-    int status = base < 0 ? 0 : base <= 1 + scanner->is_segment ? change_lists(scanner, opcode, base, offset) : 1;
+    if (base < 0) {
+        return 0;
+    }
+    int status = base <= 1 + scanner->is_segment ? change_lists(scanner, opcode, base, offset) : 1;
     if (status <= 0) {
         return status;
     }
@@ -253,15 +253,11 @@ merge_operands(Scanner *scanner, uint8_t opcode, int32_t offset)
         (opcode == BUILD && stack[top].source >= 0)) {
         flags |= MUST_LOAD;
     }
-    /* A call with one argument might create a date, which is plain. */
-    if (opcode == REDUCE && stack[top].source != IS_SINGLE) {
-        flags |= NOT_PLAIN;
-    }
     for (int32_t at = base; at <= top; at++) {
         flags |= stack[at].flags;
     }
     stack[base].flags = flags;
-    stack[base].source = opcode == TUPLE1 ? IS_SINGLE : CREATED;
+    stack[base].source = CREATED;
     scanner->stack.count = base + 1;
     return 1;
 }
@@ -338,20 +334,35 @@ read_frame(OutBuffer *code, PyObject *file)
 int
 scan_pickle(PickleScan *scan, PyObject *file, int is_segment)
 {
-    Scanner scanner = {.scan = scan, .is_segment = is_segment};
     char protocol[2];
     int status = read_exactly(file, protocol, sizeof protocol);
-    status = status <= 0 ? status : (uint8_t)protocol[0] == PROTO ? init_out_buffer(&scan->code) : 0;
+    if (status <= 0) {
+        return status;
+    }
+    if ((uint8_t)protocol[0] != PROTO) {
+        return 0;
+    }
     /* Allocate the uses even if there are none, so that callers can compute pointers into them. */
-    status = status <= 0 ? status : grow(&scan->uses, sizeof(MemoUse));
-    while (status > 0 && !scanner.has_stopped) {
+    if (init_out_buffer(&scan->code) < 0 || grow(&scan->uses, sizeof(MemoUse)) < 0) {
+        return -1;
+    }
+    Scanner scanner = {.scan = scan, .is_segment = is_segment};
+    while (!scanner.has_stopped) {
         int32_t offset = (int32_t)written_bytes(&scan->code);
         status = read_frame(&scan->code, file);
-        status = status <= 0 ? status : scan_frame(&scanner, offset);
+        if (status <= 0) {
+            goto cleanup;
+        }
+        status = scan_frame(&scanner, offset);
+        if (status <= 0) {
+            goto cleanup;
+        }
     }
+    status = scan->spans.count > 0;
+cleanup:
     PyMem_Free(scanner.stack.elements);
     PyMem_Free(scanner.memo.elements);
-    return status <= 0 ? status : scan->spans.count > 0;
+    return status;
 }
 
 void

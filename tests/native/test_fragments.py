@@ -155,10 +155,12 @@ def test_random_groups_equal_those_of_a_full_pass(seed, monkeypatch):
     assert describe(pickle.loads(actual), {}) == describe(pickle.loads(expected), {})
 
 
-def test_segment_of_plain_rows_is_not_split():
+def test_segment_of_plain_rows_is_split():
     rows = [{"day": date(2020, 1, day)} for day in range(1, 20)]
     segment = Segment.packed(dumps((["a"], [19], rows)))
-    assert split_segment(segment) is segment
+    kept = split_segment(segment).values
+    assert count_fragments(kept) == 18
+    assert load_fragments(kept) == rows
 
 
 @pytest.mark.parametrize("position", [0, 1])
