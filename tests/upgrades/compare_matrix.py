@@ -30,7 +30,7 @@ class Outcome(NamedTuple):
     """The outcome of one case with one version.
 
     Attributes:
-        lines: describes each item, row or file of the result, in order.
+        lines: describes each item or row of the result, in order.
         calls: the number of sampled items that a cached case has created.
         paths: the ``PATHS`` that the case has taken.
     """
@@ -41,12 +41,15 @@ class Outcome(NamedTuple):
     paths: Sequence[str] = ()
 
 
-def find_difference(old: Outcome, new: Outcome) -> str | None:
+def find_difference(old: Outcome, new: Outcome, *, is_ordered: bool = True) -> str | None:
     """Describe the first difference. Only a file format can reject a case's values."""
     if old.error and "cannot be written as" in old.error:
         return None
     if old.error or new.error:
         return f"old error: {old.error}\nnew error: {new.error}"
+    if not is_ordered:
+        old = old._replace(lines=sorted(old.lines))
+        new = new._replace(lines=sorted(new.lines))
     for number, lines in enumerate(zip_longest(old.lines, new.lines, fillvalue="nothing")):
         if lines[0] != lines[1]:
             subject = "order" if sorted(old.lines) == sorted(new.lines) else "result"
@@ -116,7 +119,7 @@ def check_matrix(
             paths.update(after.paths)
             paths["values that the release cannot save"] += before.error is not None
             paths["the release's cache"] += kind == UPGRADED_RUN and not after.calls
-            if difference := find_difference(before, after):
+            if difference := find_difference(before, after, is_ordered=case.is_ordered):
                 print(f"FAILED the {kind}. Repeat it with: {command} --case {case.number}")
                 print(case, difference, sep="\n", flush=True)
                 has_passed = False

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import combinations, product
 from typing import Any, NamedTuple
 
-from matrix_operations import ITEM_TYPES, RUNS, is_defined
+from matrix_operations import ITEM_TYPES, RUNS, UNORDERED, is_defined
 
 from matrix.keys import KEYS
 
@@ -24,6 +24,11 @@ class Case(NamedTuple):
     has_bad_records: bool
     size: int = 0
     number: int = 0
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the order must stay the same. With the cache, later calls can depend on it."""
+        return self.has_cache or self.operation not in UNORDERED
 
 
 CHOICES: list[Sequence[Any]] = [

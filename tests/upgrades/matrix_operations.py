@@ -10,7 +10,7 @@ from typing import Any
 from map_reduce import Pipeline, ServerInterface
 from matrix.items import ITEMS
 from matrix.keys import FORMS, KEYS
-from matrix.operations import OPERATIONS
+from matrix.operations import KEYED_OPERATIONS, OPERATIONS
 from matrix.workload import Workload
 
 ITEM_TYPES = ITEMS | {"dict with a key function": FORMS["function"]}
@@ -54,6 +54,9 @@ RUNS = {name: operation.run for name, operation in OPERATIONS.items()} | {
     "sort_and_subtract": sort_and_subtract,
     "shuffled_inner_and_save": partial(save_after, join),
 }
+
+UNORDERED = {*KEYED_OPERATIONS, "shuffled_inner_and_save"} - {"sort"}
+"""The operations whose order the manual leaves unspecified."""
 
 
 def is_defined(operation: str, item: str, key: str) -> bool:

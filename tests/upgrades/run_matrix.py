@@ -5,7 +5,7 @@ Reads the cases from stdin as JSON, and prints one JSON line with each case's ou
 
 from __future__ import annotations
 
-import hashlib
+import csv
 import json
 import os
 import shutil
@@ -23,6 +23,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+import pyarrow.parquet as pq
 from matrix_cases import Case
 from matrix_operations import ITEM_TYPES, RUNS
 from pydantic import BaseModel
@@ -47,21 +48,33 @@ def describe(value: Any) -> str:
         contents = ", ".join(map(describe, value))
     elif isinstance(value, SaleData | SaleObject | BaseModel):
         contents = describe(vars(value))
-    elif isinstance(value, Path):
-        data = value.read_bytes()
-        contents = f"{value.name}, {len(data)} bytes, {hashlib.sha256(data).hexdigest()}"
+    elif isinstance(value, set | frozenset):
+        contents = ", ".join(sorted(map(describe, value)))
     else:
         contents = repr(value)
     return f"{type(value).__name__}({contents})"
 
 
+def describe_file(path: Path) -> Iterator[str]:
+    """Yield a line for each row of a saved file. Its bytes and boundaries are unspecified."""
+    if path.suffix == ".parquet":
+        table = pq.read_table(path)
+        types = ", ".join(map(str, table.schema.types))
+        yield from (f"{describe(row)} as {types}" for row in table.to_pylist())
+        return
+    with open(path, encoding="utf-8", newline="") as file:
+        rows = csv.DictReader(file) if path.suffix == ".csv" else file
+        yield from (f"{describe(row)} in {path.suffix}" for row in rows)
+
+
 def describe_result(result: Any) -> Iterator[str]:
-    """Yield the type of an operation's result, and a line for each item, row or file."""
+    """Yield the type of an operation's result, and a line for each item or row."""
     yield type(result).__name__
     if isinstance(result, pd.DataFrame):
         yield repr(result.dtypes.to_dict())
         result = list(result.itertuples(name=None))
-    yield from map(describe, result if isinstance(result, list) else [result])
+    for item in result if isinstance(result, list) else [result]:
+        yield from describe_file(item) if isinstance(item, Path) else [describe(item)]
 
 
 def create_workload(case: Case, log: str) -> Workload:
@@ -95,10 +108,8 @@ def run_case(server: ServerInterface, case: Case) -> dict[str, Any]:
     outcome: dict[str, Any] = {"lines": [], "error": None}
     try:
         result = RUNS[case.operation](reader, create_workload(case, str(log)), folder / "saved")
-        outcome["lines"] = [
-            *describe_result(result),
-            *sorted(p.name for p in folder.glob("saved/*")),
-        ]
+        other_files = (path for path in folder.glob("saved/*") if path not in result)
+        outcome["lines"] = [*describe_result(result), *sorted(path.name for path in other_files)]
     except Exception as error:  # noqa: BLE001
         outcome["error"] = f"{type(error).__name__}: {error}"
     outcome["calls"] = log.stat().st_size

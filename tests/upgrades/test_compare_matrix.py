@@ -41,12 +41,23 @@ def test_changed_value_type_or_order_is_a_difference(old, new):
     assert find_difference(to_outcome(old), to_outcome(new))
 
 
-@pytest.mark.parametrize(("name", "text"), [("first", "b"), ("second", "a")])
-def test_changed_name_or_content_of_saved_file_is_a_difference(tmp_path, name, text):
-    (tmp_path / "first").write_text("a")
-    old = to_outcome([tmp_path / "first"])
-    (tmp_path / name).write_text(text)
-    assert find_difference(old, to_outcome([tmp_path / name]))
+def test_unspecified_order_is_not_a_difference():
+    old = to_outcome([1, {7, 15}])
+    assert find_difference(old, to_outcome([{15, 7}, 1]), is_ordered=False) is None
+    assert find_difference(old, to_outcome([{15, 7}, 1, 1]), is_ordered=False)
+
+
+def test_saved_files_are_compared_by_their_rows(tmp_path):
+    def save(*texts):
+        paths = [tmp_path / f"{number}.csv" for number in range(len(texts))]
+        for path, text in zip(paths, texts, strict=True):
+            path.write_text(text)
+        return to_outcome(paths)
+
+    old = save("a\n1\n2\n")
+    assert find_difference(old, save("a\n1\n", "a\n2\n")) is None
+    assert find_difference(old, save("a\n1\n3\n"))
+    assert find_difference(old, save("b\n1\n2\n"))
 
 
 def test_case_that_fails_with_both_versions_does_not_pass():
