@@ -33,6 +33,12 @@ from map_reduce.writers.formats import file_extension, is_join_byte_identical, l
 PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
 
+KEPT_PARTS_MAX = 16
+"""Maximum number of unchanged files that an overwrite keeps instead of one joined file.
+
+The tasks of a small input write fewer files. If there are more, the user wants to compact them.
+"""
+
 PendingFiles = list[tuple[str, Path]]
 """The partition folder ("" or, say, ``year=2026/``) and temporary path of each new file."""
 
@@ -151,9 +157,10 @@ class FileLayoutDestination:
         kept: PendingFiles = []
         for folder, path in files:
             old = existing[folder]
+            is_joined = counts[folder] == 1 and self._rule.joins_all and not any(self._limits)
             if len(old) == counts[folder]:
                 old = [old[numbers[folder]]]
-            elif counts[folder] > 1 or any(self._limits) or not self._rule.joins_all:
+            elif not is_joined or len(old) > KEPT_PARTS_MAX:
                 old = []
             numbers[folder] += 1
             kept += ((folder, one) for one in self._choose_version(old, path))

@@ -291,3 +291,9 @@ def test_overwrite_keeps_files_without_fixed_chunks_until_their_rows_change(
     changed = rows.assign(n=lambda row: min(row["n"], ROWS - 4))
     fresh = tmp_path / "fresh"
     assert list_contents(save(changed, out), out) == list_contents(save(changed, fresh), fresh)
+
+
+def test_overwrite_compacts_many_files_with_unchanged_rows(server, numbers, tmp_path):
+    rows = server.read(numbers).map(describe).sort("text")
+    assert len(rows.save(tmp_path / "out", "jsonl", rows_per_file=500)) == 24
+    assert len(rows.save(tmp_path / "out", "jsonl", mode="overwrite")) == 1
