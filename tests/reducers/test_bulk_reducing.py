@@ -62,3 +62,12 @@ def test_only_sums_of_ints_are_combined_in_bulk():
     assert reducers.sum.combine_at_once(groups) == [3, 2**70 + 1]
     assert reducers.sum.reduce_at_once([], groups) == [3, 2**70 + 1]
     assert reducers.sum.combine_at_once([[1e16, 1.0]]) is None
+
+
+@pytest.mark.parametrize("groups", ORDINARY)
+@pytest.mark.parametrize("reducer", [*RANKING, reducers.sum], ids=repr)
+def test_subclass_of_built_in_reducer_is_called_for_each_group(reducer, groups):
+    derived = object.__new__(type("Derived", (type(reducer),), {}))
+    vars(derived).update(vars(reducer))
+    assert derived.reduce_at_once([], groups) is None
+    assert derived.combine_at_once(groups) is None
