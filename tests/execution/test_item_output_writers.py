@@ -290,7 +290,10 @@ def test_failure_of_a_later_step_can_be_replayed(later_writer):
 
 
 def test_combiner_can_return_several_values(later_writer):
-    combiner = SimpleNamespace(combine=lambda key, values: MultiValueResult(values[:2]))
+    combiner = SimpleNamespace(
+        combine=lambda key, values: MultiValueResult(values[:2]),
+        _combine_at_once=lambda groups: None,
+    )
     part = write_values(later_writer(tuple, combiner), ["b0"], ["a1", "a2", "a3"])
     assert read_values(part)[1:] == [("a", "1"), ("a", "2")]
 

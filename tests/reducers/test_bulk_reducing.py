@@ -37,7 +37,7 @@ SPECIAL = [
 def test_bulk_ranking_equals_a_call_for_each_group(reducer, groups):
     expected = repr([reducer(0, values) for values in groups])
     assert repr(reducer.reduce_at_once([], groups)) == expected
-    combined = reducer.combine_at_once(groups)
+    combined = reducer._combine_at_once(groups)
     # The stored size determines the orders of cached runs.
     assert dumps(combined) == dumps([reducer.combine(0, values) for values in groups])
     assert repr(reducer.reduce_at_once([], [[part] for part in combined])) == expected
@@ -47,7 +47,7 @@ def test_bulk_ranking_equals_a_call_for_each_group(reducer, groups):
 @pytest.mark.parametrize("reducer", [*RANKING, reducers.sum], ids=repr)
 def test_nan_none_and_mixed_types_need_a_call_for_each_group(reducer, groups):
     assert reducer.reduce_at_once([], groups) is None
-    assert reducer.combine_at_once(groups) is None
+    assert reducer._combine_at_once(groups) is None
 
 
 def test_none_and_nan_in_tuples_keep_their_rank():
@@ -59,9 +59,9 @@ def test_none_and_nan_in_tuples_keep_their_rank():
 @pytest.mark.skipif(compiled is None, reason="needs the C extension")
 def test_only_sums_of_ints_are_combined_in_bulk():
     groups = [[1, 2], [2**70, 1]]
-    assert reducers.sum.combine_at_once(groups) == [3, 2**70 + 1]
+    assert reducers.sum._combine_at_once(groups) == [3, 2**70 + 1]
     assert reducers.sum.reduce_at_once([], groups) == [3, 2**70 + 1]
-    assert reducers.sum.combine_at_once([[1e16, 1.0]]) is None
+    assert reducers.sum._combine_at_once([[1e16, 1.0]]) is None
 
 
 @pytest.mark.parametrize("groups", ORDINARY)
@@ -70,4 +70,4 @@ def test_subclass_of_built_in_reducer_is_called_for_each_group(reducer, groups):
     derived = object.__new__(type("Derived", (type(reducer),), {}))
     vars(derived).update(vars(reducer))
     assert derived.reduce_at_once([], groups) is None
-    assert derived.combine_at_once(groups) is None
+    assert derived._combine_at_once(groups) is None

@@ -145,11 +145,12 @@ def test_report_is_logged_only_if_no_bar_was_shown(scheduler, monkeypatch, caplo
     monkeypatch.setattr(context, "ProgressBar", lambda name, shown: bar)
     monkeypatch.setattr(explain.JobReport, "of", lambda job, replicas: "report")
     job = replace(describe(scheduler), skipped=0)
+    session = Mock()
     for is_due, expected in [(True, []), (False, [f"job {JOB_ID}: report"])]:
         bar.is_due.return_value = is_due
-        context.LoopContext(Mock(), True, None, logging.ERROR).report_end(job, set())
+        context.LoopContext(session, True, None, logging.ERROR).report_end(job, set())
         assert caplog.messages == expected
-    assert bar.summarize.mock_calls == [call(job, 8, "item")] * 2
+    assert bar.summarize.mock_calls == [call(job, 8, "item", session=session)] * 2
 
 
 def test_timeout_is_disabled_unless_explicit():
