@@ -173,8 +173,13 @@ ROWS = [[number] for number in range(400)]
 
 @pytest.mark.parametrize(
     ("step_s", "mapped_max"),
-    [(lambda _: 0.01, 12), (lambda _: 60, 1), (lambda number: 0.01 * (number > 300), 325)],
-    ids=["slow", "very slow", "slow at the end"],
+    [
+        (lambda _: 0.01, 12),
+        (lambda _: 60, 1),
+        (lambda number: 0.01 * (number > 300), 325),
+        (lambda number: 0.03 * (number % 20 == 19), 130),
+    ],
+    ids=["slow", "very slow", "slow at the end", "some are slow"],
 )
 def test_slow_steps_leave_the_remaining_records_to_other_tasks(attempt, step_s, mapped_max):
     mapped, spooled = attempt.run(ROWS, step_s)

@@ -102,15 +102,18 @@ class Spooler:
         was_slow = False
         number = first
         run_start_s = first_start_s
+        checks_runs = not self._is_urgent
         for record in records:
             start_s = now()
             yield (record,)
             end_s = now()
             steps_s += end_s - start_s
             number += 1
-            if not self._is_urgent and not (number - first) % RUN_RECORDS:
+            if checks_runs and not (number - first) % RUN_RECORDS:
                 if end_s - run_start_s < RUN_RECORDS * RECORD_S_MIN:
                     number += yield from _yield_while_fast(records)
+                    # Only some records might be slow, so from now on a whole period must be fast.
+                    checks_runs = False
                     end_s = period_start_s = now()
                     period_end_s = end_s + PERIOD_S
                     period_first = number
@@ -128,6 +131,7 @@ class Spooler:
             is_allowed = math.isfinite(tracker.window.patience_s)
             if is_allowed and (self._is_urgent or (is_due and is_wanted)):
                 return number, record_s
+            checks_runs = record_s < RECORD_S_MIN and not self._is_urgent
             was_slow = is_slow
             period_first = number
             period_start_s = end_s
