@@ -269,4 +269,4 @@ def test_slow_steps_share_one_read_of_a_source(engine, tmp_path):
 
     handle = engine.read(Source([400], read)).map(step).start()
     assert handle.result(WAIT_S) == [*range(400)]
-    assert (len([*tmp_path.iterdir()]), handle.progress.map_tasks_total > 1) == (1, True)
+    assert (len([*tmp_path.iterdir()]), handle.progress.tasks_total > 1) == (1, True)
