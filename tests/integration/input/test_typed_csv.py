@@ -80,7 +80,7 @@ def test_converter_functions_run_in_workers_and_are_separate_per_input(
         with pytest.raises(FunctionError, match="attach"):
             server.read(server.attach(stored.id)).collect()
     unsendable = (row for row in ROWS)
-    with pytest.raises(FunctionError, match="a function in types= .* cannot be sent"):
+    with pytest.raises(FunctionError, match=r"a function in types= .* cannot be sent"):
         server.read(Csv(path, types={"City": lambda text: next(unsendable)})).collect()
 
 
