@@ -2,6 +2,7 @@
 
     entries-1/keys/KEY/NAME   an entry; the mtime of the folder KEY is the time of its last use
     entries-1/new/            entries that are being written
+    entries-1/joined-outputs  an empty marker (``legacy_layout.py``)
 
 The number in ``entries-1`` is the version of this format.
 """
@@ -31,6 +32,7 @@ from map_reduce.cache.folder_eviction import (
     suppress_missing,
     usable_bytes,
 )
+from map_reduce.cache.legacy_layout import FOLDER_MARKER
 from map_reduce.cache.store import (
     CacheListing,
     EntryOwner,
@@ -298,6 +300,10 @@ class FolderStore:
         if not (self._new.is_dir() and self._keys.is_dir()):
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
             _check_private(self._root)
+            if not self._keys.is_dir():
+                self._folder.mkdir(mode=0o700, exist_ok=True)
+                _check_private(self._folder)
+                (self._folder / FOLDER_MARKER).touch(mode=0o600)
             for folder in (self._folder, self._keys, self._new):
                 folder.mkdir(mode=0o700, exist_ok=True)
                 self._sync.add(folder.parent)

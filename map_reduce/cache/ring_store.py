@@ -18,6 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from map_reduce.cache.legacy_layout import GROUP_MARKER
 from map_reduce.cache.ring_ranges import BlockRanges, read_block_ranges
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import (
@@ -271,7 +272,7 @@ class RingStore:
             if group is not None and group.size_bytes + size_bytes <= self._group_bytes_max:
                 group.size_bytes += size_bytes
                 return group.id
-        group = _OpenGroup(names.cache_group(os.urandom(32)), size_bytes)
+        group = _OpenGroup(names.cache_group(GROUP_MARKER + os.urandom(32)), size_bytes)
         self._writer.put(names.cache_label(group.id), short_label(owner.label).encode())
         with self._lock:
             self._groups[owner.job_id, kind] = group

@@ -102,6 +102,13 @@ class PartSpan(msgspec.Struct, frozen=True, array_like=True):
         return (self.split, self.end) if self.end else (self.split + 1, 0)
 
 
+Joining = Literal["", "split", "all"]
+"""Which output parts the script joins, so that the result does not show how tasks were divided.
+
+These are none, the parts of each split, or all parts. Files that it joins have fixed chunks.
+"""
+
+
 class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     """One part of an ordered result, stored either inline or in a block.
 
@@ -114,8 +121,10 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
             row.
         is_as_job: whether a pipeline wrote this file in the way that a job would.
         is_staged: whether the part only lists files (``execution/pipeline/staging.py``).
-        span: only set if the stage streams, or if it writes files and its tasks are divided.
+        span: only set if the stage streams, or if its tasks are divided and their parts are joined.
         batched_items: the number of items in the part's records, if those are batches for calls.
+        joining: see :data:`Joining`.
+        is_shared: whether ``joining`` is set, and idle slots have shared the part's split.
     """
 
     records: int
@@ -129,6 +138,8 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     is_staged: bool = False
     span: PartSpan | None = None
     batched_items: Count = 0
+    joining: Joining = ""
+    is_shared: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -281,6 +292,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
             ``BatchProgressed``.
         has_fallback_node: whether the loop has another node to try if this node makes the attempt
             fail.
+        splits: the number of splits in the stage, or 0 if it is unknown.
     """
 
     split: Split
@@ -298,6 +310,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     checks_files: bool = False
     sends_early_results: bool = False
     has_fallback_node: bool = False
+    splits: Count = 0
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):

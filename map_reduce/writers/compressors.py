@@ -6,6 +6,10 @@ from typing import Any, Protocol
 
 from map_reduce.errors import ConfigError
 from map_reduce.util import hints
+from map_reduce.writers.chunking import has_fixed_chunks
+
+CHUNK_BYTES = 1 << 20
+"""Size of the fixed chunks in which text is compressed (``chunking.py``)."""
 
 _GZIP_WBITS = 16 + 15
 """The zlib ``wbits`` value for a gzip header (16) and the largest window (15)."""
@@ -19,13 +23,38 @@ class Compressor(Protocol):
     def flush(self) -> bytes: ...
 
 
+class _ChunkedCompressor:
+    """Passes data to another compressor in chunks of a fixed size."""
+
+    def __init__(self, compressor: Compressor) -> None:
+        self._compressor = compressor
+        self._waiting = bytearray()
+
+    def compress(self, data: bytes, /) -> bytes:
+        self._waiting += data
+        chunks = []
+        while len(self._waiting) >= CHUNK_BYTES:
+            chunks.append(self._compress_chunk())
+        return b"".join(chunks)
+
+    def flush(self) -> bytes:
+        last = self._compress_chunk() if self._waiting else b""
+        return last + self._compressor.flush()
+
+    def _compress_chunk(self) -> bytes:
+        chunk = bytes(self._waiting[:CHUNK_BYTES])
+        del self._waiting[:CHUNK_BYTES]
+        return self._compressor.compress(chunk)
+
+
 def make_compressor(packing: str) -> Compressor:
     """Return a compressor for one of ``formats.COMPRESSIONS``.
 
     Raise ConfigError if the required package is not installed.
     """
     if packing == "gz":
-        return _make_gzip_compressor()
+        gzip = _make_gzip_compressor()
+        return _ChunkedCompressor(gzip) if has_fixed_chunks() else gzip
     try:
         compressor: Compressor = import_zstd().ZstdCompressor()
     except ImportError:

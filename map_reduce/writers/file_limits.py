@@ -20,6 +20,9 @@ TARGET_FRACTION = 0.95
 ESTIMATES_MAX = 3
 """Maximum number of extrapolated row counts to try before switching to bisection."""
 
+FIRST_GUESS_ROWS = 1 << 10
+"""Number of rows to try first, if the files must depend only on their rows (``chunking.py``)."""
+
 
 class FileLimits(NamedTuple):
     """The maximum number of rows and bytes per file. None means unlimited."""

@@ -168,6 +168,24 @@ def test_fast_records_are_released_only_for_a_reason(clock):
     assert Task(clock, patience_s=9, read_s=3).map(4, 1).release(is_preempted=True)
 
 
+@pytest.mark.parametrize(
+    ("can_join", "frames", "frame_s", "is_released"),
+    [
+        (False, 4, 0.25, True),
+        (True, 4, 0.25, False),
+        (False, 1, 0.25, False),
+        (False, 59, 0.01, False),
+        (False, 44, 0.25, False),
+    ],
+    ids=["slow batches", "joinable", "too early", "fast batches", "last batch"],
+)
+def test_frames_that_cannot_be_joined_are_released_if_record_batches_are_slow(
+    clock, can_join, frames, frame_s, is_released
+):
+    task = Task(clock, has_frames=True, can_join=lambda _: can_join).map(frames, frame_s)
+    assert bool(task.release()) == is_released
+
+
 def test_current_batch_is_filled_unless_that_takes_too_long(clock):
     task = Task(clock, first=1, batch_records=6).map(7, 0.25)
     assert_fields(task.release(), first=13, known=19, kept_bytes=120)

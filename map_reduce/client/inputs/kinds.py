@@ -121,12 +121,16 @@ class RingInput(msgspec.Struct, frozen=True):
     A job with a cache needs the splits' ``contents``. If these were not recorded when the splits
     were stored, the job reads the blocks with ``fetch_block``, which writes a block to a given
     path.
+
+    ``has_varying_chunks`` is set for the items of a job whose tasks idle slots could share. The
+    splits are then the same in every run, but the number of items in each pickle is not.
     """
 
     splits: tuple[Split, ...]
     contents: tuple[SplitContent | None, ...] = ()
     fetch_block: Callable[[BlockRef, Path], Path] | None = None
     converters: Converters = MappingProxyType({})
+    has_varying_chunks: bool = False
 
 
 class SourceInput(RingInput, frozen=True):

@@ -27,6 +27,7 @@ from map_reduce.client.inputs.kinds import (
     SourceInput,
     collect_converters,
 )
+from map_reduce.client.inputs.shared_parts import store_inline_pieces
 from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
@@ -237,7 +238,7 @@ class InputSplitter:
 
                 contents += part_contents.describe_parts(source)
         elif isinstance(source, RingInput):
-            splits = source.splits
+            splits = tuple(store_inline_pieces(split, self._put) for split in source.splits)
             if self._stable:
                 from map_reduce.client.inputs.stable import stored_contents
 
@@ -313,7 +314,7 @@ class InputSplitter:
                     b"", self._put(piece.inline), piece.count, piece.first_index, piece.has_origins
                 )
             else:
-                yield self._store_large_part(piece)
+                yield store_inline_pieces(self._store_large_part(piece), self._put)
 
     def _store_large_part(self, split: Split) -> Split:
         """Move a large part of a ``Source`` to a block. Return any other split unchanged."""

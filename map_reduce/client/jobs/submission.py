@@ -47,6 +47,7 @@ from map_reduce.client.inputs.kinds import (
     collect_converters,
 )
 from map_reduce.client.inputs.pending_blocks import PendingBlocks
+from map_reduce.client.inputs.shared_parts import store_inline_pieces
 from map_reduce.client.inputs.splitter import (
     SPEC_INLINE_BYTES_MAX,
     InputSplitter,
@@ -77,6 +78,7 @@ from map_reduce.messages import (
     Functions,
     InlineItems,
     JobSpec,
+    PartItems,
     ReleaseJob,
     Split,
     Stage,
@@ -493,7 +495,7 @@ class _Submission:
         return tuple(
             split.in_block(self.put_input(split.data))
             if isinstance(split, InlineItems) and len(split.data) > bytes_max
-            else split
+            else store_inline_pieces(split, self.put_input, bytes_max)
             for split in sample
         )
 
@@ -628,11 +630,18 @@ class _Submission:
         self, splits: tuple[Split, ...], old_id: str, put: Callable[[bytes], BlockRef]
     ) -> tuple[Split, ...]:
         """Copy the blocks of job ``old_id`` to this job, and return the updated splits."""
+
+        def copy(chunk: bytes | BlockRef) -> bytes | BlockRef:
+            if isinstance(chunk, BlockRef) and names.get_job_id(chunk.name) == old_id:
+                return put(self._session.blocks.get(chunk))
+            return chunk
+
         copies = []
         for split in splits:
-            block = get_split_block(split)
-            if block is not None and names.get_job_id(block.name) == old_id:
-                split = msgspec.structs.replace(split, ref=put(self._session.blocks.get(block)))
+            if (block := get_split_block(split)) is not None:
+                split = msgspec.structs.replace(split, ref=copy(block))
+            elif isinstance(split, PartItems):
+                split = msgspec.structs.replace(split, pieces=tuple(map(copy, split.pieces)))
             copies.append(split)
         return tuple(copies)
 

@@ -10,6 +10,7 @@ from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
+from map_reduce.client.inputs.shared_parts import join_shared_parts
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.jobs.result_reader import PREVIEW_BYTES_MAX
 from map_reduce.client.reporting.progress_bar import ProgressBar
@@ -17,7 +18,7 @@ from map_reduce.client.reporting.tracebacks import ShortTraceback, with_short_tr
 from map_reduce.client.results.fetch import prefetch_parts, read_part_lists, saved_format
 from map_reduce.client.results.ready_parts import PartOrder, pop_ready_parts
 from map_reduce.errors import ConfigError, JobError
-from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
+from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
@@ -160,6 +161,7 @@ class PipelineHandle(JobControl, Generic[T]):
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save, save_options
         from map_reduce.execution.pipeline.partitions import get_file_size_limits, partition_names
+        from map_reduce.writers.chunking import fixed_chunks
 
         if format:
             check_format(format, TASK_FORMATS)
@@ -230,16 +232,19 @@ class PipelineHandle(JobControl, Generic[T]):
                 files = save.save((), destination, format, header=header)
             else:
                 items = self._read_items(status)
-                files = saving.save_items(
-                    items,
-                    destination,
-                    format,
-                    header,
-                    options.partition_by,
-                    self._find_schema,
-                    options.limits,
-                    metadata,
-                )
+                # These writers size their batches by pickles, which show how a task was shared.
+                uses_pickles = format == "parquet" or options.partition_by or any(options.limits)
+                with fixed_chunks(bool(uses_pickles) and _can_be_shared(status.parts)):
+                    files = saving.save_items(
+                        items,
+                        destination,
+                        format,
+                        header,
+                        options.partition_by,
+                        self._find_schema,
+                        options.limits,
+                        metadata,
+                    )
         self._finish_saving(status)
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
             # The files were staged in the destination and are now published, so the job has no data
@@ -252,8 +257,10 @@ class PipelineHandle(JobControl, Generic[T]):
         with self._waiting(None) as start_s:
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))
-            parts = self._reader.parts(self._await_items(start_s, None))
-            return RingInput(parts_to_splits(parts, as_items=True), (), self.fetch_block)
+            parts = [*self._reader.parts(self._await_items(start_s, None))]
+            varies = _can_be_shared(parts)
+            splits = join_shared_parts(parts)
+            return RingInput(splits, (), self.fetch_block, has_varying_chunks=varies)
 
     def _take_table(self, names: Sequence[str] | None) -> Any:
         """Like :meth:`to_arrow`, but build the table from the columns that the tasks produced.
@@ -348,3 +355,8 @@ class PipelineHandle(JobControl, Generic[T]):
         parts = (part for part in status.parts if part.records and not part.form)
         small = takewhile(lambda part: part.size_bytes <= PREVIEW_BYTES_MAX, parts)
         return chain.from_iterable(self._read_batches(small))
+
+
+def _can_be_shared(parts: Sequence[OutputPart]) -> bool:
+    """Return whether idle slots could share the tasks of these parts, in this run or another."""
+    return any(part.joining for part in parts)

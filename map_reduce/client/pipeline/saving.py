@@ -37,6 +37,7 @@ from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_url
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import warn, warning_scope
+from map_reduce.writers.chunking import fixed_chunks
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import (
@@ -113,16 +114,16 @@ def save_parts(
     If there are no items, write a single file with the known columns. Raises the same exceptions as
     ``save.save_task_files``.
     """
-    parts = [*parts]
+    parts = _with_spans([*parts])
     filled = [part for part in parts if part.records]
     if not filled:
         return save_items((), destination, format, header, (), find_schema, metadata=metadata)
     storage = Storage(options=encode_storage_options(storage_options))
-    files = _open_files(filled, destination, format, header)
+    files = _open_files(parts, destination, format, header)
     if metadata:
         files.on_aligned = metadata.warn_of_losses
     staging_folders: set[str] = set()
-    with files.saving():
+    with fixed_chunks(any(part.joining for part in parts)), files.saving():
         for part in prefetch_parts(filled, session):
             if not (part.is_staged or partitions.has_several_files(part)):
                 files.add_fetched(part, session)
@@ -140,6 +141,16 @@ def save_parts(
         remove_staging(folder, storage)
     _warn_if_many_small_files(published, filled)
     return published
+
+
+def _with_spans(parts: list[OutputPart]) -> list[OutputPart]:
+    """Return the parts with spans if they are all joined, even if no task was divided."""
+    if not any(part.joining == "all" for part in parts):
+        return parts
+    return [
+        part if part.span else replace(part, span=PartSpan(number, 0, 0))
+        for number, part in enumerate(parts)
+    ]
 
 
 def _warn_if_many_small_files(paths: list[Any], parts: list[OutputPart]) -> None:
@@ -161,14 +172,18 @@ def _open_files(
     parts: Sequence[OutputPart], destination: Destination, format: str, header: Header
 ) -> NewFiles:
     """Return the ``NewFiles`` for saving these parts. Parts have spans if tasks were divided."""
-    rule = JOB if parts[0].is_as_job else PIPELINE
+    filled = [part for part in parts if part.records]
+    rule = JOB if filled[0].is_as_job else PIPELINE
     if parts[0].span is None:
         return NewFiles(destination, format, header, rule)
     # Imported lazily, because it imports csv.
     from map_reduce.client.results.file_layout import FileLayoutDestination
+    from map_reduce.client.results.small_files import JoinRule
 
-    limits = partitions.get_file_size_limits(parts)
-    joining = FileLayoutDestination.for_divided_tasks(destination, format, limits)
+    limits = partitions.get_file_size_limits(filled)
+    joining = FileLayoutDestination.for_divided_tasks(
+        destination, format, limits, JoinRule.of(parts)
+    )
     files = NewFiles(joining, format, header, rule)
     files.on_add = joining.record_part
     return files

@@ -8,26 +8,36 @@ file: it publishes the new files, and then deletes the replaced ones (``publishi
 from __future__ import annotations
 
 import math
+import shutil
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any, cast
 
-from map_reduce.client.results import file_merging
+from map_reduce.client.results import file_merging, small_files
+from map_reduce.client.results.file_cutting import cut_files
 from map_reduce.client.results.publishing import PART, Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.client.results.small_files import TaskFile, choose_joins, group_by_source
+from map_reduce.client.results.small_files import JoinRule, TaskFile, group_by_source
 from map_reduce.client.results.staged_files import Outlines, StagedFileHandle
+from map_reduce.client.results.unchanged_files import differ_only_in_bytes
 from map_reduce.errors import OutputError
 from map_reduce.messages import OutputPart
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import delete_file
+from map_reduce.writers.chunking import has_fixed_chunks
 from map_reduce.writers.file_limits import FileLimits
 from map_reduce.writers.formats import file_extension, is_join_byte_identical, look_up_format
 
 PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
+
+KEPT_PARTS_MAX = 16
+"""Maximum number of unchanged files that an overwrite keeps instead of one joined file.
+
+The tasks of a small input write fewer files. If there are more, the user wants to compact them.
+"""
 
 PendingFiles = list[tuple[str, Path]]
 """The partition folder ("" or, say, ``year=2026/``) and temporary path of each new file."""
@@ -44,24 +54,26 @@ class FileLayoutDestination:
         self._paths: dict[str, Path] = {}
         self._outlines = Outlines()
         self._has_header = False
-        # Maps each file to its split number and row count. It stays empty if no task was divided.
-        self._divided: dict[Path, tuple[int, int]] = {}
+        # Maps each file to its task and row count. It stays empty if no task was divided.
+        self._divided: dict[Path, tuple[tuple[int, int], int]] = {}
+        self._rule = JoinRule()
         self._limits = options.limits
 
     @classmethod
     def for_divided_tasks(
-        cls, destination: Destination, format: str, limits: FileLimits
+        cls, destination: Destination, format: str, limits: FileLimits, rule: JoinRule
     ) -> FileLayoutDestination:
         """Return a destination that merges small files, without exceeding the given size limits."""
         if not isinstance(destination, FileLayoutDestination):
             destination = cls(cast("SaveLocation", destination), format, SaveOptions())
         destination._limits = limits
+        destination._rule = rule
         return destination
 
     def record_part(self, name: str, part: OutputPart) -> None:
-        """Record a file's split and row count. Call this either for all files or for none."""
+        """Record a file's task and row count. Call this either for all files or for none."""
         assert part.span is not None
-        self._divided[self._paths[name]] = part.span.split, part.records
+        self._divided[self._paths[name]] = part.span.place, part.records
 
     def __str__(self) -> str:
         return str(self._location)
@@ -100,6 +112,8 @@ class FileLayoutDestination:
             self._check_extensions()
         try:
             files, replaced = self._plan_file_changes()
+            if self._options.mode == "overwrite" and has_fixed_chunks():
+                files = self._keep_unchanged_files(files)
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
                 path.replace(self._location.new(name))
                 self._location.complete(name, staged=self._outlines.get(path))
@@ -115,10 +129,12 @@ class FileLayoutDestination:
             return [("", self._concatenate_all_files())], ()
         if self._divided:
             folders = {path: folder for folder, path in self._files}
-            is_exact = is_join_byte_identical(self._format) and not is_address(str(self._location))
-            joins = choose_joins(self._describe_files(), self._limits, joins_large=is_exact)
+            total_bytes = sum(map(self._get_size, folders))
+            if total_bytes > small_files.ALL_FILES_BYTES_MAX:
+                self._rule = self._rule._replace(joins_all=False)
+            groups = group_by_source(self._describe_files())
             self._files = [
-                (folders[paths[0]], one) for paths in joins for one in self._merge_files(paths)
+                (folders[group[0].path], path) for group in groups for path in self._merge(group)
             ]
         if self._options.mode == "append" and self._location.earlier:
             try:
@@ -130,15 +146,81 @@ class FileLayoutDestination:
                 raise self._append_error(f"one of its files is damaged ({error})") from error
         return self._files, self._location.earlier
 
+    def _keep_unchanged_files(self, files: PendingFiles) -> PendingFiles:
+        """Replace new files with copies of the existing files that have the same rows."""
+        existing: defaultdict[str, list[Path]] = defaultdict(list)
+        for name, path in self._location.list_local_files():
+            if self._options.single_file or name.endswith(f".{file_extension(self._format)}"):
+                existing[_folder_prefix(name)].append(path)
+        counts = Counter(folder for folder, _ in files)
+        numbers: Counter[str] = Counter()
+        kept: PendingFiles = []
+        for folder, path in files:
+            old = existing[folder]
+            is_joined = counts[folder] == 1 and self._rule.joins_all and not any(self._limits)
+            if len(old) == counts[folder]:
+                old = [old[numbers[folder]]]
+            elif not is_joined or len(old) > KEPT_PARTS_MAX:
+                old = []
+            numbers[folder] += 1
+            kept += ((folder, one) for one in self._choose_version(old, path))
+        return kept
+
+    def _choose_version(self, old: list[Path], new: Path) -> list[Path]:
+        """Return copies of the ``old`` files if they have the rows of ``new``, or else ``new``."""
+        format = self._format
+        if not old or (len(old) == 1 and is_join_byte_identical(format)):
+            return [new]
+        self._outlines.fetch(new)
+        scratch = self._location.scratch()
+        if not differ_only_in_bytes(old, new, format, scratch, has_header=self._has_header):
+            return [new]
+        return [shutil.copyfile(path, self._location.scratch()) for path in old]
+
     def _describe_files(self) -> Iterator[TaskFile]:
         is_parquet = look_up_format(self._format).kind == "parquet"
         for number, (folder, path) in enumerate(self._files):
-            split, rows = self._divided.get(path, (number, 0))
+            task, rows = self._divided.get(path, ((number, 0), 0))
+            split = 0 if self._rule.joins_all else task[0]
             # The values 1 and "1" share a partition folder, so each file records its value's type.
             types = file_merging.read_partition_types(path) if folder and is_parquet else ()
-            staged = self._outlines.get(path)
-            size_bytes = path.stat().st_size if staged is None else staged.file.size_bytes
-            yield TaskFile(path, (split, folder, frozenset(types)), rows, size_bytes)
+            source = split, folder, frozenset(types)
+            yield TaskFile(path, source, task, rows, self._get_size(path))
+
+    def _get_size(self, path: Path) -> int:
+        staged = self._outlines.get(path)
+        return path.stat().st_size if staged is None else staged.file.size_bytes
+
+    def _merge(self, group: list[TaskFile]) -> list[Path]:
+        """Return the files that replace a group of files with the same source."""
+        rule = self._rule
+        paths = [file.path for file in group]
+        is_exact = is_join_byte_identical(self._format) and not is_address(str(self._location))
+        is_required = rule.joins_all or group[0].task[0] in rule.shared_splits
+        if not (is_exact or is_required or small_files.is_small(group)):
+            return paths
+        if not (has_fixed_chunks() and any(self._limits)):
+            runs = small_files.pack_within_limits(group, self._limits)
+            return [*chain.from_iterable(map(self._merge_files, runs))]
+        return paths if self._has_final_boundaries(group) else self._cut_files(group)
+
+    def _has_final_boundaries(self, group: list[TaskFile]) -> bool:
+        """Return whether files already end at the rows where ``cut_files`` would end them."""
+        bytes_max = self._limits.size_bytes
+        if bytes_max is not None and self._rule.joins_all:
+            # A task measures its files without their final header and column types.
+            return len(group) == 1 and group[0].size_bytes < bytes_max // 2
+        return group[0].task == group[-1].task
+
+    def _cut_files(self, group: list[TaskFile]) -> list[Path]:
+        for file in group:
+            self._outlines.fetch(file.path)
+        paths = cut_files(
+            group, self._format, self._limits, self._location.scratch, has_header=self._has_header
+        )
+        for file in group:
+            delete_file(file.path)
+        return paths
 
     def _concatenate_all_files(self) -> Path:
         joined = self._location.scratch()

@@ -26,11 +26,9 @@ from map_reduce.system.files import open_for_writing
 from map_reduce.util.plurals import format_count
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_from_names
-from map_reduce.writers.compressors import make_compressor
+from map_reduce.writers.compressors import CHUNK_BYTES, make_compressor
 from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import look_up_format, split_format
-
-CHUNK_BYTES = 1 << 20
 
 
 def join_files(

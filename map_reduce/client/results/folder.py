@@ -122,6 +122,9 @@ class FolderDestination(SaveLocation):
                 self._delete([*filter(PART.fullmatch, names), *hidden])
         super().check()
 
+    def list_local_files(self) -> list[tuple[str, Path]]:
+        return [(name, self._path / name) for name in self.earlier]
+
     def fetch(self, name: str) -> Path:
         """Return a hidden hard link to an existing file, or a copy if linking fails."""
         path = self.scratch()

@@ -33,6 +33,9 @@ class LocalFile(FolderDestination):
         super().__exit__(*error)
         self._remove_folder()
 
+    def list_local_files(self) -> list[tuple[str, Path]]:
+        return [(self._target.name, self._target)] if self._target.is_file() else []
+
     def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
         """Add the save marker to the file, and rename it to its final name."""
         self._check_target()

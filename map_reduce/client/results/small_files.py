@@ -1,32 +1,60 @@
-"""Selects the output files to merge, so that dividing a task does not produce tiny files.
+"""Selects the output files to merge, so that they do not show how tasks were divided.
 
-How a task is divided depends on timing. So the small files of one split are merged into the file
-that an undivided task would have written. Files of different splits are never merged: the cache
-identifies a file by its bytes, so a later run must see the same files whether or not a task was
-divided.
+How a task is divided depends on timing. So the files of one split are merged into the files that an
+undivided task would have written: the cache identifies a file by its bytes. Dividing an earlier
+stage changes the splits themselves, so in that case every run merges the files of all splits.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from map_reduce.messages import OutputPart
 from map_reduce.writers.file_limits import FileLimits
 
 SMALL_FILE_BYTES = 1 << 20
-"""Files are merged only if their average size is below this limit.
+"""Files that no idle slots have shared are merged only if their average size is below this limit.
 
 Fetching or re-encoding larger files would be slow.
 """
 
 
+ALL_FILES_BYTES_MAX = 256 << 20
+"""Maximum total size for merging the files of all splits in a folder."""
+
+
+class JoinRule(NamedTuple):
+    """How a run's files are merged.
+
+    Attributes:
+        joins_all: whether the files of different splits are merged.
+        shared_splits: the splits whose files are merged, however large they are.
+    """
+
+    joins_all: bool = False
+    shared_splits: frozenset[int] = frozenset()
+
+    @classmethod
+    def of(cls, parts: Sequence[OutputPart]) -> JoinRule:
+        """Return the rule that a run's output parts request."""
+        return cls(
+            any(part.joining == "all" for part in parts),
+            frozenset(part.span.split for part in parts if part.is_shared and part.span),
+        )
+
+
 class TaskFile(NamedTuple):
-    """An output file of a task. It can be merged with other files that have the same ``source``."""
+    """An output file of a task. It can be merged with other files that have the same ``source``.
+
+    ``task`` is the task's split and first record.
+    """
 
     path: Path
     source: Hashable
+    task: tuple[int, int]
     rows: int
     size_bytes: int
 
@@ -39,18 +67,13 @@ def group_by_source(files: Iterable[TaskFile]) -> list[list[TaskFile]]:
     return [*groups.values()]
 
 
-def choose_joins(
-    files: Iterable[TaskFile], limits: FileLimits, *, joins_large: bool = False
-) -> Iterator[list[Path]]:
-    """Yield groups of task files. Each group is merged into one output file."""
-    for group in group_by_source(files):
-        if joins_large or sum(file.size_bytes for file in group) < SMALL_FILE_BYTES * len(group):
-            yield from _pack_within_limits(group, limits)
-        else:
-            yield from ([file.path] for file in group)
+def is_small(group: Sequence[TaskFile]) -> bool:
+    """Return whether files are small enough to be merged in any case."""
+    return sum(file.size_bytes for file in group) < SMALL_FILE_BYTES * len(group)
 
 
-def _pack_within_limits(files: list[TaskFile], limits: FileLimits) -> Iterator[list[Path]]:
+def pack_within_limits(files: list[TaskFile], limits: FileLimits) -> Iterator[list[Path]]:
+    """Yield runs of whole files that fit in one file."""
     paths: list[Path] = []
     rows = size_bytes = 0
     for file in files:

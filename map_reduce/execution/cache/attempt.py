@@ -20,6 +20,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -38,6 +39,7 @@ from map_reduce.execution.cache.outputs import (
     PartialOutputWriter,
     SegmentJoiner,
 )
+from map_reduce.execution.outputs.sharing import can_join_cached
 from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.tracking.progress import ProgressTracker, return_none
 from map_reduce.execution.tracking.work_stealing import RecordWindow
@@ -130,6 +132,9 @@ class CachedAttempt:
             writer = functions.open_writer(output, local.digests)
             self._joiner = PairJoiner(output, writer, work.partitions)
             self._functions = functions._replace(open_writer=_open_partial_output_writer)
+            if functions.can_join is not None:
+                can_join = partial(can_join_cached, partial(functions.can_join, work, writer))
+                self._functions = self._functions._replace(can_join=can_join)
 
     def run(self) -> tuple[MapOutput, Path | None]:
         """Return the attempt's outcome, and its file if it has one."""
@@ -143,7 +148,10 @@ class CachedAttempt:
         counts = replace(self._counts, records_out=joined.values, bytes_out=joined.size_bytes)
         tally = _add_tallies(self._tallies)
         rest = self._tracker.window.rest
-        return MapOutput("", joined.sizes, counts, tally, rest, joined.kept), joined.path
+        kept = joined.kept
+        if kept is not None:
+            kept = replace(kept, part=replace(kept.part, joining=self._functions.joining))
+        return MapOutput("", joined.sizes, counts, tally, rest, kept), joined.path
 
     @contextmanager
     def _uncached_warnings(self) -> Iterator[None]:

@@ -96,12 +96,12 @@ class Spooler:
         now = time.perf_counter
         tracker = self._tracker
         period_first = first
-        period_start_s = now()
+        first_start_s = period_start_s = now()
         period_end_s = 0.0 if self._is_urgent else period_start_s + PERIOD_S
         steps_s = 0.0
         was_slow = False
         number = first
-        run_start_s = period_start_s
+        run_start_s = first_start_s
         checks_runs = not self._is_urgent
         for record in records:
             start_s = now()
@@ -124,7 +124,8 @@ class Spooler:
                 continue
             record_s = steps_s / (number - period_first)
             # If reading takes most of the time, other workers would gain little.
-            is_slow = record_s > self._find_threshold() and 2 * steps_s > end_s - period_start_s
+            threshold_s = self._find_threshold(end_s - first_start_s)
+            is_slow = record_s > threshold_s and 2 * steps_s > end_s - period_start_s
             is_due = is_slow and (was_slow or steps_s > CONCLUSIVE_S)
             is_wanted = tracker.has_idle_slots or tracker.is_preempted
             is_allowed = math.isfinite(tracker.window.patience_s)
@@ -138,10 +139,10 @@ class Spooler:
             steps_s = 0.0
         return None
 
-    def _find_threshold(self) -> float:
+    def _find_threshold(self, spent_s: float) -> float:
         """Return the time per record above which the steps count as slow."""
         # As for files, idle slots alone never justify a division that could change the results.
-        return HEAVY_S if self._tracker.window.shows_borders else RECORD_S_MIN
+        return RECORD_S_MIN if self._tracker.window.can_share(spent_s) else HEAVY_S
 
     def _spool(self, records: Iterator[Any], first: int, record_s: float) -> Iterator[Any]:
         """Spool and release the records, or else yield those that were read for the spool."""

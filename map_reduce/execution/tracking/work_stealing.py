@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import length_hint
 from typing import Any, NamedTuple
@@ -44,6 +44,9 @@ STUCK_S = 0.1
 
 HEAVY_RECORD_BATCH_S = 0.25
 """Minimum time for a record batch or frame to count as slow, since it holds thousands of rows."""
+
+JOINABLE_WAIT_S = 0.5
+"""Time that a task of slow frames waits for its output to become joinable, before it is divided."""
 
 REST_S_MIN = 0.05
 """Minimum amount of remaining work that is worth releasing to another worker."""
@@ -188,6 +191,8 @@ class RecordWindow:
         has_frames: whether each record is a frame of rows.
         shows_borders: whether results can depend on the boundaries between tasks. If so, records
             are not released merely because slots are idle.
+        can_join: set if the script joins the outputs of shared records. Given the mapping time, it
+            returns whether that is possible and cheap.
         paused_until_s: the time at which the last pause ended. Infinite during a pause.
     """
 
@@ -204,6 +209,7 @@ class RecordWindow:
         self.batch_records = 1
         self.has_frames = False
         self.shows_borders = False
+        self.can_join: Callable[[float], bool] | None = None
         # Records before this number are never released.
         self._kept_before: float = 0
         self._first = first
@@ -501,7 +507,7 @@ class RecordWindow:
             slow_s = self._slow_threshold(part, spent_s, is_preempted=is_preempted)
             is_slow = should_release(spent_s, started, left, slow_s, current_record_s)
             is_due = is_slow or (is_full and left)
-            can_share = has_idle_slots and not splits_batch and not self.shows_borders
+            can_share = has_idle_slots and not splits_batch and self.can_share(spent_s)
             is_shared = can_share and is_worth_sharing(spent_s, started, left, self._reading_s)
             if not (is_due or is_shared):
                 return None
@@ -509,6 +515,10 @@ class RecordWindow:
             return self._release_unstarted(
                 part, granularity, record_s, expected, is_for_idle_slots=not is_due
             )
+
+    def can_share(self, spent_s: float) -> bool:
+        """Return whether idle slots can take fast records, after ``spent_s`` seconds of mapping."""
+        return not self.shows_borders and (self.can_join is None or self.can_join(spent_s))
 
     def _time_current_record(self, started: int, now_s: float) -> float:
         """Return the time since a check first saw that ``started`` records had started."""
@@ -519,11 +529,23 @@ class RecordWindow:
 
     def _slow_threshold(self, part: RecordRange, spent_s: float, *, is_preempted: bool) -> float:
         """Return the time per record above which the remaining records are released."""
+        if self.has_frames and self.can_join is not None:
+            return self._slow_frame_threshold(part.read, spent_s)
         if is_preempted and self._reading_s <= max(CHEAP_READING_S, spent_s):
             return 0.0
         if self.has_frames or _is_record_batch(part.batch):
             return max(self._slow_record_s, HEAVY_RECORD_BATCH_S)
         return self._slow_record_s
+
+    def _slow_frame_threshold(self, read: _BatchPosition, spent_s: float) -> float:
+        """Return the time per frame above which frames are released, although they can be joined.
+
+        The script joins only the outputs of records that were released for idle slots. So prefer
+        that, and otherwise divide only a task that has several slow record batches.
+        """
+        if spent_s < JOINABLE_WAIT_S or self.can_share(spent_s) or self._estimate_unread(read) < 1:
+            return math.inf
+        return HEAVY_RECORD_BATCH_S / read.records
 
     def _release_unstarted(
         self,

@@ -106,6 +106,8 @@ class Ledger:
         self.output_bytes = 0
         self.output_items = 0
         self.splits: tuple[Split, ...] = ()
+        # The splits from which idle slots have taken records.
+        self.shared_splits: set[int] = set()
         self._cache: StageCache | None = None
         # (split, first record) -> task, for the tasks that start in the middle of a split.
         self._parts: dict[tuple[int, int], MapTask] = {}
@@ -318,6 +320,7 @@ class Ledger:
             task.settled,
             input_,
             cache,
+            splits=len(self.splits),
         )
 
     def _sources(self, first: int, last: int) -> Iterable[Source]:
@@ -387,7 +390,7 @@ class Ledger:
         task.held = None
         tally = self.tally.add(task.phase, task.rank, output.tally)
         if isinstance(task, MapTask) and isinstance(output, MapOutput):
-            task.output = StoredOutput(node, output, tally)
+            task.output = StoredOutput(node, self._mark_if_shared(task, output), tally)
             task.settled = True
             task.lost = None
             self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
@@ -405,6 +408,13 @@ class Ledger:
                 self.records += output.counts.records_in
             self.finals_missing -= 1
         return task
+
+    def _mark_if_shared(self, task: MapTask, output: MapOutput) -> MapOutput:
+        """Set ``is_shared`` in an output's part, which a master that takes over also sees."""
+        kept = output.kept
+        if kept is None or not kept.part.joining or task.index not in self.shared_splits:
+            return output
+        return replace(output, kept=replace(kept, part=replace(kept.part, is_shared=True)))
 
     def _count_output(self, part: OutputPart, sign: int) -> None:
         """Add a part to the size of the stage's output, or subtract it if ``sign`` is -1."""
@@ -487,9 +497,11 @@ class Ledger:
 
     def parts(self) -> tuple[OutputPart, ...]:
         """Return the parts of the result, in order."""
-        # Include the spans, so that the client can join the small files that belong to one split.
-        has_divided_files = self.is_divided and any(kept.part.form for kept in self._kept())
-        if self.stage.streams or has_divided_files:
+        # Include the spans, so that the client can join the parts that belong to one split.
+        is_joined = self.is_divided and any(
+            kept.part.form or kept.part.is_shared for kept in self._kept()
+        )
+        if self.stage.streams or is_joined:
             return tuple(part_with_span(task) for task in self.map_tasks() if task.output)
         if self.stage.is_map_only:
             return tuple(kept.part for kept in self._kept())

@@ -114,6 +114,19 @@ def adopt(
             yield id_, member
         elif id_ not in running.attempts:
             running.start_attempt(id_, task, node, ledger.size_bytes(task), now_s).taken = True
+    _restore_shared_splits(ledger)
+
+
+def _restore_shared_splits(ledger: Ledger) -> None:
+    """Treat each divided split that has no committed task as shared by idle slots.
+
+    Only a committed output records why its split was divided. Joining too many parts is harmless,
+    but joining too few would change the result's files and splits.
+    """
+    for head in ledger.maps:
+        tasks = ledger.map_tasks(head.index, head.index + 1)
+        if head.following is not None and not any(task.output for task in tasks):
+            ledger.shared_splits.add(head.index)
 
 
 def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask | None:

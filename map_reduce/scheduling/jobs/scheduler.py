@@ -1,7 +1,6 @@
 """Schedules the tasks of one job.
 
 Theory of operation
-===================
 
 :class:`JobScheduler` is a state machine with one operation, ``handle(event, now_s) -> effects``.
 It never blocks or reads a clock, and it sees ids, sizes and times, but no user data. The job's
@@ -771,6 +770,8 @@ class JobScheduler:
                 self._drop(other, stop=True)
         self._offer_slots(attempt)
         record_release(task, rest)
+        if rest.is_for_idle_slots:
+            self.ledger.shared_splits.add(task.index)
         self.divider.requeue_released(task, rest, self.map_queue, attempt.parts_offered)
         attempt.size_bytes = task.size_bytes
         return True

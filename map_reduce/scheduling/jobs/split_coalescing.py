@@ -8,7 +8,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from map_reduce.messages import PartItems, Split, Stage, get_split_bytes
+from map_reduce.messages import BlockRef, PartItems, Split, Stage, get_split_bytes
 from map_reduce.scheduling.jobs.partitioning import split_bytes_for
 
 JOINED_INLINE_BYTES_MAX = 256 << 10
@@ -63,9 +63,13 @@ def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartIte
         yield _join(group)
 
 
+def _list_pieces(split: PartItems) -> tuple[bytes | BlockRef, ...]:
+    return split.pieces or (split.ref or split.inline,)
+
+
 def _join(group: Sequence[PartItems]) -> PartItems:
     if len(group) == 1:
         return group[0]
-    pieces = tuple(split.ref or split.inline for split in group)
+    pieces = tuple(chain.from_iterable(map(_list_pieces, group)))
     records = sum(split.count for split in group)
     return replace(group[0], inline=b"", ref=None, count=records, pieces=pieces)

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from map_reduce.messages import CachedSplit, JobSpec, Split, get_split_block
 from map_reduce.messages.cache import GroupMember
-from map_reduce.messages.splits import SplitGroup
+from map_reduce.messages.splits import SplitGroup, get_split_chunks
 from map_reduce.scheduling.jobs.tasks import StageTasks
 
 SPLITS_MAX = 64
@@ -81,6 +81,9 @@ def _measure(split: Split, cached: CachedSplit | None) -> int:
     Unless a single cache entry holds the split's entire output, the result exceeds the group limit.
     """
     if cached is None or [(each.first, each.last) for each in cached.ranges] != [(0, None)]:
+        return GROUP_BYTES_MAX + 1
+    if get_split_chunks(split):
+        # A group can have only one block for each of its splits.
         return GROUP_BYTES_MAX + 1
     block = get_split_block(split)
     sent_bytes = len(msgspec.msgpack.encode((split, cached))) + (

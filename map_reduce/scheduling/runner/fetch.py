@@ -408,6 +408,8 @@ class NodeInputFetcher:
             path = Path()
             if (block := get_split_block(split)) is not None:
                 path = self._blocks.fetch(block, self._make_folder(order) / f"split-{number}")
+            elif chunks := get_split_chunks(split):
+                path = self._join(chunks, self._make_folder(order) / f"split-{number}")
             sources.append(LocalSource(path, 0, 0))
         return tuple(sources)
 

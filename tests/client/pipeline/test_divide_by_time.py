@@ -47,9 +47,8 @@ def can_share(monkeypatch):
 @pytest.mark.parametrize(
     "run",
     [
-        lambda rows, out: rows.persist().start().result(),
-        lambda rows, out: rows.save(out, format="csv.gz"),
-        lambda rows, out: rows.sort("n").save(out, format="csv", rows_per_file=5),
+        lambda rows, out: rows.count_by("n").start().result(),
+        lambda rows, out: rows.map(lambda row, seen=[]: seen.append(1) or row).save(out, "csv.gz"),
         lambda rows, out: rows.map(lambda row, seen=[]: seen.append(row)).collect(),
         collect_with_set_up,
     ],

@@ -14,7 +14,7 @@ from map_reduce.client.pipeline.planning.task_division import (
     decide_division,
 )
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.execution.pipeline.plan import StoreItems
+from map_reduce.execution.pipeline.plan import StoreItems, WriteFiles
 from map_reduce.messages import Progress, StageProgress
 
 ITEMS = read([1, 2]).map(abs)
@@ -27,9 +27,17 @@ def save(format, *, is_url=False, is_private=True, **options):
     return {"save": SaveTarget(format, SaveOptions(**options), is_url, is_private)}
 
 
-def decide(pipeline, action, *, uses_engine=False, **options):
-    planned = plan_pipeline(pipeline._step, ACTION, StoreItems())._replace(**action)
-    return decide_division(planned, Options(**options), uses_engine=uses_engine)
+def decide(pipeline, action, *, uses_engine=False, size="medium", is_legacy=False, **options):
+    target = action.get("save")
+    output = WriteFiles(target.format, limits=target.options.limits) if target else StoreItems()
+    planned = plan_pipeline(pipeline._step, ACTION, output)._replace(**action)
+    return decide_division(
+        planned,
+        Options(**options),
+        uses_engine=uses_engine,
+        size=size,
+        has_legacy_cache=lambda: is_legacy,
+    )
 
 
 def list_reasons(division):
@@ -53,15 +61,46 @@ def list_reasons(division):
         (ITEMS, save("csv", is_url=True), [SAVED_FILES]),
         (ITEMS, save("csv", rows_per_file=5), [SAVED_FILES]),
         (ITEMS, save("parquet", single_file=True), [SAVED_FILES]),
-        (ITEMS.sort(), save("csv"), [SAVED_FILES, None]),
-        (ITEMS.sort(), save("csv", single_file=True), [None, None]),
-        (ITEMS.sort(), save("csv.gz", single_file=True), [SAVED_FILES, None]),
+        (ITEMS.sort(), save("csv"), [SAVED_FILES, SAVED_FILES, None]),
+        (ITEMS.sort(), save("csv", single_file=True), [None, None, None]),
+        (ITEMS.sort(), save("csv.gz", single_file=True), [None, None, None]),
     ],
 )
-def test_indivisible_stages_report_a_reason(pipeline, action, expected):
+def test_stages_that_can_leave_slots_idle_report_a_reason(pipeline, action, expected):
     assert list_reasons(decide(pipeline, action)) == expected
     assert list_reasons(decide(pipeline, action, divide_by_time=False)) == expected
     assert not any(list_reasons(decide(pipeline, action, divide_by_time=True)))
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "action", "settings", "expected"),
+    [
+        (ITEMS, save("parquet"), {}, "split"),
+        (ITEMS, PERSIST, {}, "split"),
+        (ITEMS.sort(), save("csv"), {"size": "small"}, "all"),
+        (ITEMS.sort(), save("parquet", single_file=True), {}, "all"),
+        (ITEMS.sort(), save("parquet"), {}, "split"),
+        (read([1]).sort(), save("parquet"), {"size": "small"}, "split"),
+        (ITEMS.sort(), PERSIST, {"size": "small"}, ""),
+        (ITEMS, save("csv"), {}, ""),
+        (ITEMS, save("csv", rows_per_file=5), {}, "split"),
+        (ITEMS, save("csv", bytes_per_file=500), {}, ""),
+        (ITEMS.sort(), save("parquet", bytes_per_file=500), {"size": "small"}, "all"),
+        (ITEMS, save("csv", bytes_per_file=500), {"size": "small"}, "all"),
+        (read([1]), save("csv", bytes_per_file=500), {"size": "small"}, ""),
+        (ITEMS, save("parquet"), {"size": "large"}, ""),
+        (ITEMS, save("parquet"), {"cache": True}, "split"),
+        (ITEMS, save("parquet"), {"is_legacy": True}, ""),
+        (ITEMS, PERSIST, {"is_legacy": True}, ""),
+        (ITEMS, save("parquet"), {"divide_by_time": True}, ""),
+        (STATEFUL, save("parquet"), {}, ""),
+        (ITEMS.filter(bool).map_batches(sorted), save("parquet"), {}, ""),
+    ],
+)
+def test_parts_are_joined_only_if_that_lets_more_tasks_be_divided(
+    pipeline, action, settings, expected
+):
+    assert decide(pipeline, action, **settings).joining == expected
 
 
 @pytest.mark.parametrize("by_time", [False, True])

@@ -15,7 +15,13 @@ from map_reduce.client.pipeline.saving import save_parts
 from map_reduce.client.results import file_merging
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.client.results.small_files import SMALL_FILE_BYTES, TaskFile, choose_joins
+from map_reduce.client.results.small_files import (
+    SMALL_FILE_BYTES,
+    TaskFile,
+    group_by_source,
+    is_small,
+    pack_within_limits,
+)
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.messages import PartSpan
@@ -36,7 +42,7 @@ SESSION = SimpleNamespace(is_embedded=True)
     [
         ("aaabb", 10, NO_LIMITS, "012 34"),
         ("ababa", 10, NO_LIMITS, "024 13"),
-        ("aaa", SMALL_FILE_BYTES, NO_LIMITS, "0 1 2"),
+        ("aaa", SMALL_FILE_BYTES, NO_LIMITS, ""),
         ("aaaaa", 10, FileLimits(rows=4), "01 23 4"),
         ("aaaaa", 10, FileLimits(size_bytes=30), "012 34"),
         ("aa", 10, FileLimits(size_bytes=5), "0 1"),
@@ -45,8 +51,10 @@ SESSION = SimpleNamespace(is_embedded=True)
 def test_small_files_from_same_source_are_merged_within_limits(
     sources, size_bytes, limits, expected
 ):
-    files = [TaskFile(Path(str(at)), source, 2, size_bytes) for at, source in enumerate(sources)]
-    assert ["".join(map(str, paths)) for paths in choose_joins(files, limits)] == expected.split()
+    files = [TaskFile(Path(str(at)), one, (0, at), 2, size_bytes) for at, one in enumerate(sources)]
+    groups = filter(is_small, group_by_source(files))
+    runs = (paths for group in groups for paths in pack_within_limits(group, limits))
+    assert ["".join(map(str, paths)) for paths in runs] == expected.split()
 
 
 def save_in_parts(folder, format, rows_per_part, **options):

@@ -132,7 +132,8 @@ def test_idle_warning_is_logged_during_run_even_if_warnings_are_errors(
     caplog.handler.addFilter(mark_warned)
     with warnings.catch_warnings(), ServerInterface("embedded", slots=32, quiet=True) as server:
         warnings.simplefilter("error")
-        assert server.read(numbers).map(work_until_warned).start().count() == 200_000
+        counts = server.read(numbers).map(work_until_warned).count_by()
+        assert counts.start().result() == [("1", 200_000)]
     caplog.handler.removeFilter(mark_warned)
     [message] = caplog.messages
     assert STORED_PARTS.remedy in message

@@ -20,8 +20,8 @@ from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
 from map_reduce.client.inputs.stable.file_splits import describe_block
 from map_reduce.fingerprints import fingerprint_items
-from map_reduce.messages import BlockItems, BlockText, InlineItems, PartItems, Split
-from map_reduce.messages.splits import get_split_block
+from map_reduce.messages import BlockItems, BlockRef, BlockText, InlineItems, PartItems, Split
+from map_reduce.messages.splits import get_split_block, get_split_chunks
 from map_reduce.readers.storage.checksums import hash_bytes
 from map_reduce.system.files import delete_file
 
@@ -42,14 +42,23 @@ def describe_stored_splits(source: RingInput) -> Iterator[SplitContent | None]:
     """Fetch each split's block, and yield its content description. Raises ClusterError."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
         for split in source.splits:
-            if (ref := get_split_block(split)) is None:
-                yield _describe(split, b"")
-            elif source.fetch_block is None:
+            block = get_split_block(split)
+            chunks = get_split_chunks(split) if block is None else (block,)
+            if chunks and source.fetch_block is None:
                 yield None
             else:
-                path = source.fetch_block(ref, Path(folder, "block"))
-                yield _describe(split, path.read_bytes())
-                delete_file(path)
+                data = (_read_chunk(chunk, source, Path(folder, "block")) for chunk in chunks)
+                yield _describe(split, b"".join(data))
+
+
+def _read_chunk(chunk: bytes | BlockRef, source: RingInput, scratch: Path) -> bytes:
+    if isinstance(chunk, bytes):
+        return chunk
+    assert source.fetch_block is not None
+    path = source.fetch_block(chunk, scratch)
+    data = path.read_bytes()
+    delete_file(path)
+    return data
 
 
 def _describe(split: Split, block: bytes) -> SplitContent | None:

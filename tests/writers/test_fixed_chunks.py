@@ -1,0 +1,99 @@
+"""With fixed chunks, a file's bytes do not depend on how many rows were written at a time."""
+
+import datetime
+import hashlib
+from contextlib import closing
+from decimal import Decimal
+
+import pytest
+
+pytest.importorskip("pyarrow")
+
+import pyarrow as pa
+from pyarrow import parquet
+
+from map_reduce.client.results.file_merging import join_files
+from map_reduce.client.results.save import finish_file
+from map_reduce.execution.outputs.file_writers import open_file_writer
+from map_reduce.writers import parquet as parquet_files
+from map_reduce.writers.chunking import fixed_chunks
+from map_reduce.writers.columns import PIPELINE
+from map_reduce.writers.formats import item_encoder
+from map_reduce.writers.row_groups import FixedRowGroups
+
+ZONE = datetime.timezone(datetime.timedelta(hours=5, minutes=30))
+
+
+def flat_row(number):
+    return {"n": number, "text": hashlib.sha256(b"%d" % number).hexdigest() * 5}
+
+
+def mixed_row(number):
+    return {
+        **flat_row(number),
+        "late": None if number < 1500 else number if number < 3000 else number / 7,
+        "price": Decimal(number) / 100,
+        "time": datetime.datetime(2026, 1, 1, tzinfo=ZONE) + datetime.timedelta(seconds=number),
+        "nested": {"tags": ["a"] * (number // 2000), "flag": number % 2 == 0},
+    }
+
+
+def write(path, format, rows, size):
+    writer = open_file_writer(format, PIPELINE, path, digests=False)
+    with closing(writer):
+        for start in range(0, len(rows), size):
+            writer.values += map(item_encoder(format), rows[start : start + size])
+            writer.keys += [None] * len(writer.values)
+            writer.flush()
+        finish_file(writer, path)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("format", "make_row", "group_rows", "group_bytes"),
+    [
+        ("csv.gz", flat_row, 0, 0),
+        ("jsonl.gz", flat_row, 0, 0),
+        ("parquet", mixed_row, 1 << 17, 32 << 20),
+        ("parquet", mixed_row, 1 << 10, 32 << 20),
+        ("parquet", mixed_row, 1 << 17, 200_000),
+    ],
+)
+def test_chunked_and_joined_files_equal_a_file_written_at_once(
+    format, make_row, group_rows, group_bytes, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(parquet_files, "GROUP_ROWS_MIN", group_rows)
+    monkeypatch.setattr(parquet_files, "GROUP_BYTES", group_bytes)
+    rows = [*map(make_row, range(5000))]
+    with fixed_chunks():
+        whole = write(tmp_path / "whole", format, rows, len(rows))
+        chunked = write(tmp_path / "chunked", format, rows, 333)
+        starts = range(0, len(rows), 1100)
+        parts = [write(tmp_path / str(at), format, rows[at : at + 1100], 500) for at in starts]
+        if format == "parquet":
+            parquet_files.align_schemas(parts)
+        join_files([parts], tmp_path / "joined", format, has_header=format == "csv.gz")
+    assert chunked.read_bytes() == whole.read_bytes()
+    assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (pa.string(), "x" * 100),
+        (pa.large_binary(), b"x" * 100),
+        (pa.list_(pa.float32(), 25), [1.0] * 25),
+        (pa.large_list(pa.struct([("a", pa.string())])), [{"a": "x" * 100}]),
+        (pa.map_(pa.string(), pa.string()), [("a", "x" * 100)]),
+        (pa.binary(104), b"x" * 104),
+    ],
+)
+@pytest.mark.parametrize("size", [7, 100])
+def test_row_groups_are_halved_until_they_fit(kind, value, size, tmp_path):
+    table = pa.table({"value": pa.array([value] * 100, kind)})
+    groups = FixedRowGroups(rows_max=64, bytes_max=2000)
+    full = [one for at in range(0, 100, size) for one in groups.add(table[at : at + size])]
+    assert [*map(len, full + groups.take_rest())] == [16] * 6 + [4]
+    with fixed_chunks():
+        parquet_files.write_parquet(tmp_path / "file", lambda: [table])
+    assert parquet.read_table(tmp_path / "file").to_pylist() == table.to_pylist()
