@@ -28,7 +28,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from classics import data
-from classics.programs import CLASSICS, CSV_JOBS, INPUTS, LARGE, TUNED
+from classics.programs import CLASSICS, CSV_JOBS, INPUTS, LARGE, LONG_SCALES, TUNED
 from lib import local_ring, markdown, measure, usage
 from lib.usage import Run
 
@@ -85,7 +85,8 @@ def time_program(
     program: str, pythons: Mapping[str, str], flags: argparse.Namespace, env: Mapping[str, str]
 ) -> tuple[dict[str, Run], list[str]]:
     """Return the measurements of the contenders that succeeded, and the failures of the others."""
-    path = data.ensure_input(INPUTS[program], Path(flags.data or env["TMPDIR"]), flags.scale)
+    scale = flags.scale * (LONG_SCALES[program] if flags.long else 1)
+    path = data.ensure_input(INPUTS[program], Path(flags.data or env["TMPDIR"]), scale)
     runs: dict[str, list[Run]] = {name: [] for name in pythons if implements(name, program)}
     failures = []
     expected = None
@@ -144,13 +145,18 @@ def parse_flags() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--programs", nargs="+", choices=INPUTS, default=[*INPUTS])
+    parser.add_argument("--programs", nargs="+", choices=INPUTS)
+    parser.add_argument("--long", action="store_true", help="four programs with loops of over 30 s")
     parser.add_argument("--contenders", nargs="+", choices=IMPLEMENTATIONS)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the input sizes")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--data", type=Path, help="a folder that keeps the inputs for later runs")
     parser.add_argument("--peers-python", help="an interpreter with PySpark, Dask and pandas")
     flags = parser.parse_args()
+    available = LONG_SCALES if flags.long else INPUTS
+    flags.programs = flags.programs or [*available]
+    if not available.keys() >= {*flags.programs}:
+        parser.error(f"--long has only these programs: {', '.join(available)}")
     if flags.contenders is None:
         flags.contenders = ["loop", "embedded", "ring", *(PEERS if flags.peers_python else ())]
     return flags

@@ -21,3 +21,6 @@ TUNED = {"tuned_block_matrices": "matrices", "tuned_large_skewed_join": "many_cl
 """Variants in which map-reduce uses ``broadcast=`` or ``combine=``. The others are unchanged."""
 
 INPUTS = {**CLASSICS, **LARGE, **TUNED, **CSV_JOBS}
+
+LONG_SCALES = {"ranked_index": 11, "trigrams": 14, "self_join": 9, "tf_idf": 5}
+"""The programs of ``--long``, and the scale at which each loop takes at least 30 seconds."""

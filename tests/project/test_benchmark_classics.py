@@ -9,7 +9,7 @@ import pytest
 from shared_servers import inline_server, server  # noqa: F401
 
 from classics import data, with_loops, with_map_reduce
-from classics.programs import INPUTS
+from classics.programs import INPUTS, LONG_SCALES
 from map_reduce.errors import MapReduceWarning
 
 RUN = Path(__file__).parents[2] / "benchmarks/run.py"
@@ -63,3 +63,12 @@ def test_table_has_ratios_to_loop_and_omits_mean_after_failure():
         "| **geometric mean** |  | **1.00** | – | **1.00** |",
         "| range |  | 0.50 to 2.00 | – | 0.50 to 2.00 |",
     ]
+
+
+@pytest.mark.long
+@pytest.mark.linux
+def test_long_size_multiplies_the_scale_of_four_programs(tmp_path):
+    flags = f"--long --scale 0.001 --rounds 1 --contenders loop --data {tmp_path}"
+    subprocess.run([sys.executable, RUN, "classics/compare", *flags.split()], check=True)
+    expected = {f"{INPUTS[name]}-{scale / 1000:g}" for name, scale in LONG_SCALES.items()}
+    assert {path.name for path in tmp_path.iterdir()} == expected
