@@ -37,7 +37,7 @@ def test_loop_keeps_cached_results_and_warns_before_first_call(tmp_path, monkeyp
             evictions, "warn", lambda text: warned.append((text[:34], log.read_text()))
         )
         assert [*run([3]), *run([1, 2])] == [3, 1, 2]
-    assert warned == [("the cache cannot store new answers", calls) for calls in ("..", "...")]
+    assert warned == [("the cache cannot store new results", calls) for calls in ("..", "...")]
     assert log.read_text() == "..."
 
 

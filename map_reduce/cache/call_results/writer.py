@@ -76,7 +76,7 @@ class CallResultWriter:
     def _merge(self) -> None:
         # Repeat, because a merge can fill the next tier.
         while self._merger.merge_tiers(list_files(self._store, self._key)):
-            log.debug("merged small files of answers")
+            log.debug("merged small files of call results")
 
     def _pack_rows_into_files(
         self, tokens: ObjectTokens, rows: Iterable[JournalRow]
@@ -99,7 +99,7 @@ class CallResultWriter:
         try:
             path, index_bytes = builder.write(self._scratch)
         except OSError as error:
-            log.warning("answers of %s cannot be stored in the cache: %s", self._owner.label, error)
+            log.warning("results of %s cannot be stored in the cache: %s", self._owner.label, error)
             self._store.last_failure.record(f"cannot write to {self._scratch}: {error.strerror}")
             return False
         now_us = time.time_ns() // 1000

@@ -161,8 +161,8 @@ class CachedCalls(NamedTuple):
         if earlier and store.find([self.key]):
             changed = ", ".join(sorted({*names} ^ {*earlier[-1]})) or "their order"
             warn(
-                f"{self.name} calls these rows again, because its stored answers are for rows with "
-                f"other columns (changed: {shortened(changed)}). To use those answers, stop this "
+                f"{self.name} calls these rows again, because its stored results are for rows with "
+                f"other columns (changed: {shortened(changed)}). To use those results, stop this "
                 "run and restore the columns. With a step such as "
                 'with_column("label", function, "text"), only the named columns count'
             )

@@ -53,7 +53,7 @@ class EvictionWatch:
         if self._count > before:
             self._has_warned = True
             warn(
-                "the cache is full and has dropped its oldest stored answers, so a later run will "
+                "the cache is full and has dropped its oldest stored results, so a later run will "
                 "make those calls again. To keep them, raise MR_CACHE_MB_MAX (now "
                 f"{self._store.limit_bytes() >> 20:,}; on a cluster, set it on every node). "
                 "`map-reduce cache` shows what is using the space"
@@ -62,8 +62,8 @@ class EvictionWatch:
     def _describe_write_problem(self) -> str:
         if full_disks := self._store.list_full_disks():
             return (
-                "the cache cannot store new answers, because its disk is nearly full "
-                f"({', '.join(full_disks)}). Stored answers are still used, but a later run "
+                "the cache cannot store new results, because its disk is nearly full "
+                f"({', '.join(full_disks)}). Stored results are still used, but a later run "
                 "will repeat the new calls. Free space there; `map-reduce cache` lists what you "
                 "can delete with `map-reduce cache clear NAME`"
             )

@@ -224,8 +224,8 @@ def _format_reuse_suggestion(name: Name, others: Sequence[Namesake]) -> str:
         for number, code in enumerate([*differences][:OFFERS_MAX])
     )
     return redact(
-        f"the cache has answers of {name.title} with this version, but this run does not use them "
-        f"and repeats all calls. {offers} If you want new answers, let it run, or change the "
+        f"the cache has results of {name.title} with this version, but this run does not use them "
+        f"and repeats all calls. {offers} If you want new results, let it run, or change the "
         "version"
     )
 

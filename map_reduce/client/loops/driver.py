@@ -421,5 +421,5 @@ class LoopDriver:
         deadline_s = time.monotonic() + STORE_S_MAX
         for member, link in self._links.items():
             if not link.await_cache_writes(deadline_s):
-                text = "node %s may not have stored the last answers of %s; calls may be repeated"
+                text = "node %s may not have stored the last results of %s; calls may be repeated"
                 log.warning(text, member, self._identity.name)

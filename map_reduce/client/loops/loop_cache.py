@@ -165,7 +165,7 @@ class LoopCache:
             self._first_digests.clear()
             warn(
                 f"{self._loop.label.text}: item {number:,} equals an earlier one, and each of them "
-                "costs a call. If equal items can share an answer, pass dedupe=True. If they are "
+                "costs a call. If equal items can share a result, pass dedupe=True. If they are "
                 "samples, no change is needed"
             )
 

@@ -50,7 +50,7 @@ class StateGuard:
         if change := describe_change(self._parts, self._compute_digests()):
             raise FunctionError(
                 f'{change} since this run began. With ServerInterface("inline") its functions see '
-                "that change, so the cache would store their answers under the wrong key. Make the "
+                "that change, so the cache would store their results under the wrong key. Make the "
                 "change after the run, or turn the cache off"
             )
         self._is_waiting = True

@@ -38,7 +38,7 @@ def build_reply(find: FindCallResults, request: bytes) -> list[bytes]:
     except Exception as error:
         # The worker is blocked until it gets a reply, so report every error to it.
         if not isinstance(error, MapReduceError | OSError):
-            log.exception("stored answers could not be read")
+            log.exception("stored results could not be read")
         data = msgspec.msgpack.encode(_Reply([], [], ascii(error)))
     return [*(data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)), b""]
 
@@ -74,7 +74,7 @@ class LookupChannel:
             raise EOFError("the attempt has ended")
         reply = msgpack_decoder(_Reply).decode(b"".join(parts))
         if reply.error:
-            raise OSError(f"the node cannot read the answers in the cache: {reply.error}")
+            raise OSError(f"the node cannot read the results in the cache: {reply.error}")
         return [one and replace(one[0], tokens=reply.tokens[one[1]]) for one in reply.answers]
 
     def close(self) -> None:

@@ -58,8 +58,8 @@ class UsedResultIds:
 
 def _describe_sharing(step: str) -> str:
     return (
-        f"{step}: equal items received copies of the same answer from the cache. If each needs its "
-        "own answer, as samples and votes do, number the items: [(prompt, n) for n in range(100)]. "
+        f"{step}: equal items received copies of the same result from the cache. If each needs its "
+        "own result, as samples and votes do, number the items: [(prompt, n) for n in range(100)]. "
         "These are new items, so the function is called again for them. If equal items can share "
-        "an answer, pass dedupe=True to this step of the pipeline, or to server.map"
+        "a result, pass dedupe=True to this step of the pipeline, or to server.map"
     )

@@ -164,11 +164,11 @@ class CallBudget:
             )
         if self._limits.cache_key:
             text += (
-                "The answers so far are in the cache: run it again to resume, or raise calls_max"
+                "The results so far are in the cache: run it again to resume, or raise calls_max"
             )
         else:
             text += (
-                "Raise calls_max. With Options(cache=True) or --cache, the answers are kept, and "
+                "Raise calls_max. With Options(cache=True) or --cache, the results are kept, and "
                 "each run resumes where the last one stopped"
             )
         return Failure(CallLimitError.__name__, text)

@@ -96,11 +96,11 @@ class LoopJournals:
                     writer.add(tokens, rows)
         except Exception:
             log.exception(
-                "the answers of loop %s were not stored, so its calls may be repeated", self.job_id
+                "the results of loop %s were not stored, so its calls may be repeated", self.job_id
             )
             # Keep draining the queue, since the script still needs its results.
             for _, rows in groups:
-                log.debug("%d further answers were not stored", len(rows))
+                log.debug("%d further results were not stored", len(rows))
         finally:
             self.stored.set()
 

@@ -183,7 +183,7 @@ class Lender:
                 loop.refusal = Rejected(CLOSING)
                 self._clear(loop)
         if not _await_stored(journals, STORE_S_MAX):
-            log.warning("the last answers of a loop were not stored, so calls may be repeated")
+            log.warning("the last results of a loop were not stored, so calls may be repeated")
 
     def _await_stored_results(self, message: AwaitLoopResultsCached) -> Message:
         self.end(message.job_id, LEFT, notifies_others=True)

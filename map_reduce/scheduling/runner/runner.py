@@ -308,7 +308,7 @@ class TaskRunner:
         for attempt, uploads in stopped:
             if not uploads.wait(JOURNALS_WAIT_S):
                 log.warning(
-                    "the last answers of %s were not stored; calls may be repeated", attempt
+                    "the last results of %s were not stored; calls may be repeated", attempt
                 )
                 return
 

@@ -93,7 +93,7 @@ def test_results_cached_by_pipeline_update_counters_in_loop(server, cached, sent
 def test_equal_items_that_share_a_cached_result_warn(server, cached):
     stored = server.read([Decimal(1)], options=cached).map(ask, retry=1).collect()
     for _ in ("found by a lane", "found by the script"):
-        with pytest.warns(MapReduceWarning, match="copies of the same answer"):
+        with pytest.warns(MapReduceWarning, match="copies of the same result"):
             assert [*server.map(ask, [Decimal(1)] * 2, retry=1, options=cached)] == stored * 2
 
 

@@ -359,7 +359,7 @@ def test_cached_loop_delivers_its_state_after_the_cache_writes(loop, caplog):
     confirmed.await_cache_writes.assert_called_once_with(130)
     loop.scheduler.end_calls.assert_not_called()
     [message] = caplog.messages
-    assert message.startswith(f"node {RING[0]} may not have stored the last answers of map(f)")
+    assert message.startswith(f"node {RING[0]} may not have stored the last results of map(f)")
 
 
 @pytest.mark.parametrize(

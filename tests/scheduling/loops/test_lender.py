@@ -117,7 +117,7 @@ class FakeNode:
             attempt_ended=lambda phase, outcome: None,
             loop_ended=lambda job, notifies_others: self.history.append(job),
             open_writer=lambda job_id, calls: self.writer,
-            open_reader=lambda key: pytest.fail("these loops have no stored answers"),
+            open_reader=lambda key: pytest.fail("these loops have no stored results"),
             take_kept=lambda name, path: (folder / name).exists() and (folder / name).rename(path),
         )
         self.lender = Lender(self.pool, 1, folder, hooks)
