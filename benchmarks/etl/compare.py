@@ -27,7 +27,7 @@ from pathlib import Path
 from statistics import geometric_mean
 
 from etl import data, offline, outputs
-from etl.programs import JOBS, MODULES, PEERS, PROGRAMS, implements
+from etl.programs import MODULES, PEERS, PROGRAMS, implements
 from lib import markdown, measure, usage
 from lib.usage import Run
 
@@ -82,19 +82,13 @@ def time_program(
 
 
 def print_times(title: str, names: Sequence[str], seconds: Mapping[str, dict[str, float]]) -> None:
-    """Print the jobs with their mean, followed by the programs that the mean excludes."""
+    """Print the jobs with their mean."""
     reference = names[0]
     jobs: dict[tuple[str, ...], dict[str, float]] = {
-        (f"`{program}`",): times for program, times in seconds.items() if program in JOBS
+        (f"`{program}`",): times for program, times in seconds.items()
     }
     print()
     print(*markdown.ratio_table([title], jobs, names, reference), sep="\n")
-    for program in seconds.keys() - JOBS:
-        table = markdown.ratio_table(
-            [title], {(f"`{program}`",): seconds[program]}, names, reference
-        )
-        _head, _rule, row, *_summary = table
-        print(row)
     for name in names[1:]:
         ratios = [
             row[name] / row[reference] for row in jobs.values() if {name, reference} <= {*row}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-JOBS = (
+PROGRAMS = (
     "nested_json",
     "partitioned_log",
     "clean_csv",
@@ -14,10 +14,8 @@ JOBS = (
     "pydantic_models",
     "data_frame",
     "per_group",
+    "inferred_csv",
 )
-"""The jobs that apply a Python function. The geometric mean covers only these."""
-
-PROGRAMS = (*JOBS, "inferred_csv")
 
 MODULES = {
     "loop": "etl.with_loops",
