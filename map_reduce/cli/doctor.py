@@ -31,6 +31,7 @@ from map_reduce.client.cluster.packages import (
     list_nodes,
 )
 from map_reduce.client.cluster.ring_report import RingReport, ring_report
+from map_reduce.client.reporting.missing_extension import describe_missing_extension
 from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.dht.transport.credentials import Certificates, Credentials
 from map_reduce.dht.transport.roles import WARN_DAYS, Role
@@ -99,17 +100,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     yield CheckResult(f"map-reduce {describe_this_build()}, Python {platform.python_version()}")
     # The C extension is optional, so its absence is not reported as a problem.
     if native.compiled is None:
-        advice = "install a C compiler and Python's headers, then reinstall map-reduce"
-        if IS_WINDOWS:
-            advice = "install Microsoft's C++ Build Tools, then reinstall map-reduce"
-        if os.environ.get("MAP_REDUCE_COMPILED") == "0":
-            advice = "unset MAP_REDUCE_COMPILED"
-        if native.IS_FREE_THREADED:
-            advice = "use a Python that is not free-threaded"
-        yield CheckResult(
-            f"jobs run without the C extension; to make them much faster, {advice}",
-            is_note=True,
-        )
+        yield CheckResult(describe_missing_extension(), is_note=True)
     yield from _check_bytecode(Path(__file__))
     try:
         config = NodeConfig.from_environment()

@@ -37,6 +37,7 @@ from map_reduce.errors import (
 )
 from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus, MarkFetched, StreamPosition
 from map_reduce.session.cluster import Session
+from map_reduce.util import native
 
 log = logging.getLogger("map_reduce.client.monitor")
 
@@ -55,6 +56,9 @@ EVICTION_S_MAX = 5.0
 
 The check cannot be deferred until the job finishes, because the run can be killed at any time.
 """
+
+LONG_JOB_S = 3.0
+"""Running time from which a missing C extension is worth a notice."""
 
 
 class JobMonitor:
@@ -94,6 +98,7 @@ class JobMonitor:
         self._evictions = submitted.evictions
         self._file_watch = submitted.file_watch
         self.idle_watch = submitted.idle_watch
+        self._long_at_s = time.monotonic() + LONG_JOB_S
         # The session tracks the job, because the user can drop its handle while it runs.
         session.open_jobs[self._job_id] = name
 
@@ -217,7 +222,7 @@ class JobMonitor:
         check_interval_s = HOLD_S_MAX if stop is None else STOP_S_MAX
         if self._evictions is not None:
             check_interval_s = min(check_interval_s, EVICTION_S_MAX)
-        if self.idle_watch is not None:
+        if self.idle_watch is not None or native.compiled is None:
             check_interval_s = min(check_interval_s, SAMPLE_S)
         round_s_max = POLL_S_MAX if bar.is_shown else check_interval_s
         with self._session.subscribed(self._job_id) as waiter:
@@ -245,6 +250,7 @@ class JobMonitor:
                     if status.progress.phase in ENDED:
                         return status
                     self._warn_of_idle_slots(status, bar)
+                    self._warn_of_missing_extension(bar)
                     if position is not None and _has_output_after(status, position):
                         bar.show(status.progress)
                         return status
@@ -288,6 +294,15 @@ class JobMonitor:
         if self.idle_watch is not None and (text := self.idle_watch.check(status.progress)):
             self.idle_watch = None
             _warn(bar, text)
+
+    def _warn_of_missing_extension(self, bar: ProgressBar) -> None:
+        # A cluster's workers have their own installations.
+        is_local = self._session.is_embedded and not self._session.uses_engine
+        if native.compiled is None and is_local and time.monotonic() >= self._long_at_s:
+            from map_reduce.client.reporting.missing_extension import take_notice
+
+            if text := take_notice():
+                _warn(bar, text)
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
         # A running node also counts as missing if it cannot write the job's state.
