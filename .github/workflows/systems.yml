@@ -1,6 +1,7 @@
-# Runs .ci/run --full, builds the wheels, and runs the everyday tests on Linux.
+# Runs .ci/run --full, and the everyday tests on Linux.
 # On macOS and Windows, it runs the same lists of tests as
-# scripts/suites/macos and scripts/suites/windows.
+# scripts/suites/macos and scripts/suites/windows. It also builds and tests the packages, and
+# attaches them to the release of a tag.
 name: systems
 
 on:
@@ -62,11 +63,11 @@ jobs:
       - run: python -c "import map_reduce._kernel" # an installation goes on without it
       - run: python -m pytest -q -rfE -n logical --disable-warnings ${{ matrix.tests }}
 
-  wheels: # pyproject.toml has the settings
+  linux-packages:
     strategy:
       fail-fast: false
       matrix:
-        system: [ubuntu-24.04, ubuntu-24.04-arm, macos-15-intel, macos-15, windows-2025, windows-11-arm]
+        system: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.system }}
     timeout-minutes: 60
     steps:
@@ -75,11 +76,74 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
+          python-version: |
+            3.10
+            3.11
+            3.12
+            3.13
+            3.14
+            3.15
+      - run: scripts/wheels --repository "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+      - uses: actions/upload-artifact@v6
+        with:
+          name: manylinux-${{ matrix.system }}
+          path: dist/*.whl
+          if-no-files-found: error
+      - uses: actions/upload-artifact@v6
+        if: matrix.system == 'ubuntu-24.04'
+        with:
+          name: source
+          path: dist/*.tar.gz
+          if-no-files-found: error
+
+  other-wheels: # for musl, macOS and Windows; pyproject.toml has the settings
+    needs: linux-packages
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [ubuntu-24.04, ubuntu-24.04-arm, macos-15-intel, macos-15, windows-2025, windows-11-arm]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          name: source
+      - uses: actions/setup-python@v6
+        with:
           python-version: "3.13"
       - run: python -m pip install "cibuildwheel~=4.4"
-      - run: python -m cibuildwheel --output-dir dist
+      - run: python -m cibuildwheel --output-dir dist ./*.tar.gz
       - uses: actions/upload-artifact@v6
         with:
           name: wheels-${{ matrix.system }}
           path: dist/*.whl
           if-no-files-found: error
+
+  release:
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [checks, tests, linux-packages, other-wheels]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          path: dist
+          merge-multiple: true
+      - name: Check that the tag names the packages' version
+        run: ls "dist/map_reduce-${GITHUB_REF_NAME#v}.tar.gz"
+      - name: Attach the packages to the release
+        run: |
+          if gh release view "$GITHUB_REF_NAME" >/dev/null; then
+            gh release upload "$GITHUB_REF_NAME" dist/* --clobber
+          else
+            changelog=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md
+            gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes "See the [changelog]($changelog)."
+          fi

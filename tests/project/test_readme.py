@@ -57,3 +57,17 @@ def test_readme_commands_parse():
     for command in commands:
         arguments = [word.strip('"') for word in command.split()]
         assert build_parser().parse_args(arguments).command
+
+
+def test_links_of_the_packaged_readme_point_to_files_of_the_repository(tmp_path):
+    copy = tmp_path / "README.md"
+    copy.write_text(README, encoding="utf-8")
+    script = ROOT / "scripts/lib/absolute_links.py"
+    subprocess.run([sys.executable, script, copy, "https://git.example/a/", "c0ffee"], check=True)
+    packaged = copy.read_text(encoding="utf-8")
+    prefix = re.compile(r"https://git\.example/a/(blob|raw)/c0ffee/")
+    assert prefix.sub("", packaged) == README
+    for url in re.findall(r"\]\(([^)#]+)", packaged):
+        _, view, path = prefix.split(url)
+        assert (ROOT / path).is_file()
+        assert (view == "raw") == path.endswith((".png", ".svg"))
