@@ -18,7 +18,8 @@ from map_reduce._version import VERSION
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.rule.__name__)
 def test_the_changelog_names_each_accepted_difference(accepted):
-    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    pages = ROOT / "CHANGELOG.md", ROOT / "docs/earlier-releases.md"
+    changelog = "".join(page.read_text(encoding="utf-8") for page in pages)
     section = changelog.split(f"\n## {accepted.version}\n")[1].split("\n## ")[0]
     assert accepted.words in " ".join(section.split())
 
