@@ -17,17 +17,27 @@ static PyTypeObject *
 find_class(const char *module_name, const char *name)
 {
     PyObject *module = PyDict_GetItemString(PyImport_GetModuleDict(), module_name);
-    PyObject *found = module && PyModule_Check(module) ? PyDict_GetItemString(PyModule_GetDict(module), name) : NULL;
-    return found != NULL && PyType_Check(found) ? (PyTypeObject *)found : NULL;
+    if (module == NULL || !PyModule_Check(module)) {
+        return NULL;
+    }
+    PyObject *found = PyDict_GetItemString(PyModule_GetDict(module), name);
+    if (found == NULL || !PyType_Check(found)) {
+        return NULL;
+    }
+    return (PyTypeObject *)found;
 }
 
 static int
 inherits_hash(PyTypeObject *type, PyTypeObject *base)
 {
     PyObject *own = PyObject_GetAttrString((PyObject *)type, "__hash__");
-    PyObject *inherited = own == NULL ? NULL : PyObject_GetAttrString((PyObject *)base, "__hash__");
-    int is_same = own != NULL && own == inherited;
-    Py_XDECREF(own);
+    if (own == NULL) {
+        PyErr_Clear();
+        return 0;
+    }
+    PyObject *inherited = PyObject_GetAttrString((PyObject *)base, "__hash__");
+    int is_same = own == inherited;
+    Py_DECREF(own);
     Py_XDECREF(inherited);
     PyErr_Clear();
     return is_same;
@@ -42,9 +52,13 @@ is_ordinary_enum(PyTypeObject *type)
         PyObject_HasAttrString((PyObject *)type, "__dataclass_fields__")) {
         return 0;
     }
-    PyTypeObject *mixin = PyType_IsSubtype(type, &PyLong_Type)      ? &PyLong_Type
-                          : PyType_IsSubtype(type, &PyUnicode_Type) ? &PyUnicode_Type
-                                                                    : base;
+    PyTypeObject *mixin = base;
+    if (PyType_IsSubtype(type, &PyLong_Type)) {
+        mixin = &PyLong_Type;
+    }
+    else if (PyType_IsSubtype(type, &PyUnicode_Type)) {
+        mixin = &PyUnicode_Type;
+    }
     return type->tp_richcompare == mixin->tp_richcompare && (inherits_hash(type, base) || inherits_hash(type, mixin));
 }
 
@@ -65,11 +79,14 @@ classify(PyTypeObject *type)
             return c_types[at].kind;
         }
     }
-    return type == find_class("uuid", "UUID") ? UUID_TYPE : is_ordinary_enum(type) ? ALWAYS_VALID : OTHER_TYPE;
+    if (type == find_class("uuid", "UUID")) {
+        return UUID_TYPE;
+    }
+    return is_ordinary_enum(type) ? ALWAYS_VALID : OTHER_TYPE;
 }
 
 static TypeKind
-kind_of(PyObject *value)
+find_type_kind(PyObject *value)
 {
     static size_t classified;
     PyTypeObject *type = Py_TYPE(value);
@@ -93,7 +110,10 @@ find_attribute(PyObject *object, const char *name, PyObject **interned)
     if (*interned == NULL) {
         *interned = PyUnicode_InternFromString(name);
     }
-    PyObject *found = *interned == NULL ? NULL : PyObject_GetAttr(object, *interned);
+    PyObject *found = NULL;
+    if (*interned != NULL) {
+        found = PyObject_GetAttr(object, *interned);
+    }
     PyErr_Clear();
     return found;
 }
@@ -103,9 +123,12 @@ is_finite_decimal(PyObject *value)
 {
     static PyObject *name;
     PyObject *method = find_attribute(value, "is_finite", &name);
-    PyObject *result = method == NULL ? NULL : PyObject_CallNoArgs(method);
+    if (method == NULL) {
+        return 0;
+    }
+    PyObject *result = PyObject_CallNoArgs(method);
     int is_finite = result == Py_True;
-    Py_XDECREF(method);
+    Py_DECREF(method);
     Py_XDECREF(result);
     PyErr_Clear();
     return is_finite;
@@ -114,7 +137,7 @@ is_finite_decimal(PyObject *value)
 int
 is_library_key(PyObject *key)
 {
-    switch (kind_of(key)) {
+    switch (find_type_kind(key)) {
     case OTHER_TYPE:
         return 0;
     case FLOAT_TYPE:
@@ -147,14 +170,24 @@ PyObject *
 get_uuid_state(PyObject *value)
 {
     static PyObject *safety_name, *value_name, *int_name;
-    if (kind_of(value) != UUID_TYPE || !has_original_get_state(value)) {
+    if (find_type_kind(value) != UUID_TYPE || !has_original_get_state(value)) {
         return NULL;
     }
     /* The state includes ``is_safe`` unless it is SafeUUID.unknown, whose value is None. */
     PyObject *safety = find_attribute(value, "is_safe", &safety_name);
-    PyObject *level = safety == NULL ? NULL : find_attribute(safety, "_value_", &value_name);
-    PyObject *number = level == Py_None ? find_attribute(value, "int", &int_name) : NULL;
-    Py_XDECREF(safety);
+    if (safety == NULL) {
+        return NULL;
+    }
+    PyObject *level = find_attribute(safety, "_value_", &value_name);
+    int is_unknown = level == Py_None;
+    Py_DECREF(safety);
     Py_XDECREF(level);
-    return number == NULL ? NULL : Py_BuildValue("{ON}", int_name, number);
+    if (!is_unknown) {
+        return NULL;
+    }
+    PyObject *number = find_attribute(value, "int", &int_name);
+    if (number == NULL) {
+        return NULL;
+    }
+    return Py_BuildValue("{ON}", int_name, number);
 }
