@@ -240,7 +240,6 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
             as only one bad record.
         separated: the number of bad items that were skipped individually, while the other items of
             their record continued.
-        is_shared: whether idle slots have shared a map task of any stage.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -266,7 +265,6 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     defaults: int = 0
     extra_failed: int = 0
     separated: int = 0
-    is_shared: bool = False
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

@@ -124,9 +124,6 @@ class RingInput(msgspec.Struct, frozen=True):
 
     ``has_varying_chunks`` is set for the items of a job whose tasks idle slots could share. The
     splits are then the same in every run, but the number of items in each pickle is not.
-
-    ``is_joinable`` is set if the splits are one split in runs that idle slots have shared. A job
-    with a cache always reads them as one split, so that its keys do not depend on timing.
     """
 
     splits: tuple[Split, ...]
@@ -134,7 +131,6 @@ class RingInput(msgspec.Struct, frozen=True):
     fetch_block: Callable[[BlockRef, Path], Path] | None = None
     converters: Converters = MappingProxyType({})
     has_varying_chunks: bool = False
-    is_joinable: bool = False
 
 
 class SourceInput(RingInput, frozen=True):

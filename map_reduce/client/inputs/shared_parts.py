@@ -1,14 +1,13 @@
 """Presents the stored items of a task that idle slots have shared as one split, as if undivided.
 
-Later jobs then have the same tasks, batches and cache keys, however the task was divided. After a
-shuffle, the undivided boundaries are unknown, so all items become one split.
+Later jobs then have the same tasks, batches and cache keys, however the task was divided.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from itertools import groupby
-from typing import Any, cast
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -16,26 +15,6 @@ from map_reduce.messages import BlockRef, OutputPart, PartItems, Split, parts_to
 
 INLINE_BYTES_MAX = 64 << 10
 """Maximum size of a joined split's inline data, which every order for the split contains."""
-
-ONE_SPLIT_BYTES_MAX = 32 << 20
-"""Maximum size of a shuffle's results that are joined, because one task then has to read them."""
-
-
-def can_be_one_split(parts: Sequence[OutputPart]) -> bool:
-    """Return whether these are the few results of a shuffle whose tasks idle slots could share."""
-    # Imported lazily, because few jobs read another job's results.
-    from map_reduce.scheduling.jobs.split_coalescing import JOINED_PARTS_MAX
-
-    size_bytes = sum(part.size_bytes for part in parts)
-    is_small = size_bytes <= ONE_SPLIT_BYTES_MAX and len(parts) <= JOINED_PARTS_MAX
-    return is_small and any(part.joining == "all" for part in parts)
-
-
-def join_all(splits: Sequence[Split]) -> tuple[Split, ...]:
-    """Return one split with all the stored items of ``splits``, or none if there are no items."""
-    from map_reduce.scheduling.jobs.split_coalescing import join_into_one
-
-    return (join_into_one(cast("Sequence[PartItems]", splits)),) if splits else ()
 
 
 def join_shared_parts(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:

@@ -27,7 +27,7 @@ from map_reduce.client.inputs.kinds import (
     SourceInput,
     collect_converters,
 )
-from map_reduce.client.inputs.shared_parts import join_all, store_inline_pieces
+from map_reduce.client.inputs.shared_parts import store_inline_pieces
 from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
@@ -168,8 +168,6 @@ class InputSplitter:
             from map_reduce.client.inputs.sampling import reservoir
 
             return reservoir.with_reservoir(source)
-        if self._stable and isinstance(source, RingInput) and source.is_joinable:
-            return replace(source, splits=join_all(source.splits))
         if not isinstance(source, FileInput):
             return source
         _check_table_rows(source)

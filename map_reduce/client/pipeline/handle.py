@@ -9,8 +9,8 @@ from functools import partial
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
-from map_reduce.client.inputs import shared_parts
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
+from map_reduce.client.inputs.shared_parts import join_shared_parts
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.jobs.result_reader import PREVIEW_BYTES_MAX
 from map_reduce.client.reporting.progress_bar import ProgressBar
@@ -257,16 +257,10 @@ class PipelineHandle(JobControl, Generic[T]):
         with self._waiting(None) as start_s:
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))
-            status = self._await_items(start_s, None)
-            parts = [*self._reader.parts(status)]
-            splits = shared_parts.join_shared_parts(parts)
-            is_joinable = shared_parts.can_be_one_split(parts)
-            return RingInput(
-                shared_parts.join_all(splits) if is_joinable and status.tally.is_shared else splits,
-                fetch_block=self.fetch_block,
-                has_varying_chunks=_can_be_shared(parts),
-                is_joinable=is_joinable,
-            )
+            parts = [*self._reader.parts(self._await_items(start_s, None))]
+            varies = _can_be_shared(parts)
+            splits = join_shared_parts(parts)
+            return RingInput(splits, (), self.fetch_block, has_varying_chunks=varies)
 
     def _take_table(self, names: Sequence[str] | None) -> Any:
         """Like :meth:`to_arrow`, but build the table from the columns that the tasks produced.

@@ -333,7 +333,6 @@ class Ledger:
         """Return the stage's final tally. ``parts`` is its output, or None if the stage failed."""
         tally = self.tally.build_final_tally()
         earlier = self.stage.earlier
-        tally = replace(tally, is_shared=earlier.is_shared or bool(self.shared_splits))
         records_skipped = tally.records_skipped - earlier.records_skipped
         if self.stage.has_default:
             tally = replace(tally, defaults=earlier.defaults + records_skipped)

@@ -118,15 +118,14 @@ def adopt(
 
 
 def _restore_shared_splits(ledger: Ledger) -> None:
-    """Treat each divided split that has no committed part as shared by idle slots.
+    """Treat each divided split that has no committed task as shared by idle slots.
 
-    Only a committed part records why its split was divided. Joining too many parts is harmless,
+    Only a committed output records why its split was divided. Joining too many parts is harmless,
     but joining too few would change the result's files and splits.
     """
     for head in ledger.maps:
         tasks = ledger.map_tasks(head.index, head.index + 1)
-        parts = [task.output.kept.part for task in tasks if task.output and task.output.kept]
-        if head.following is not None and (not parts or any(part.is_shared for part in parts)):
+        if head.following is not None and not any(task.output for task in tasks):
             ledger.shared_splits.add(head.index)
 
 

@@ -54,21 +54,20 @@ def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartIte
         inline_bytes += len(split.inline)
         is_too_large = size_bytes > bytes_max or inline_bytes > JOINED_INLINE_BYTES_MAX
         if group and (is_too_large or len(group) == JOINED_PARTS_MAX):
-            yield join_into_one(group)
+            yield _join(group)
             group = []
             size_bytes = get_split_bytes(split)
             inline_bytes = len(split.inline)
         group.append(split)
     if group:
-        yield join_into_one(group)
+        yield _join(group)
 
 
 def _list_pieces(split: PartItems) -> tuple[bytes | BlockRef, ...]:
     return split.pieces or (split.ref or split.inline,)
 
 
-def join_into_one(group: Sequence[PartItems]) -> PartItems:
-    """Join adjacent splits into one split, whatever its size."""
+def _join(group: Sequence[PartItems]) -> PartItems:
     if len(group) == 1:
         return group[0]
     pieces = tuple(chain.from_iterable(map(_list_pieces, group)))

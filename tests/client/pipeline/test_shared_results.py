@@ -17,11 +17,7 @@ from store_servers import closing_store_connections, s3_server
 from waiting import take_time
 
 from map_reduce import JsonLines, Options, Parquet, ServerInterface, Source, reducers
-from map_reduce.client.inputs.shared_parts import (
-    can_be_one_split,
-    join_shared_parts,
-    store_inline_pieces,
-)
+from map_reduce.client.inputs.shared_parts import join_shared_parts, store_inline_pieces
 from map_reduce.client.pipeline.planning import task_division
 from map_reduce.client.results.file_cutting import cut_files
 from map_reduce.messages import BlockRef, OutputPart, PartSpan, get_split_bytes
@@ -208,18 +204,10 @@ def test_shared_save_in_a_store_writes_one_file(numbers, slow, pids):
     assert len(os.listdir(pids)) > 1
 
 
-def has_pieces(handle):
-    return bool(handle.as_source().splits[0].pieces)
-
-
-def has_one_split(handle):
-    return len(handle.as_source().splits) == 1
-
-
-def start_shared(rows, is_joined=has_pieces):
+def start_shared(rows):
     """Return a handle whose task was shared. A pause can make its records look slow instead."""
     handles = (rows.start() for _ in range(10))
-    return next(filter(is_joined, handles))
+    return next(one for one in handles if one.as_source().splits[0].pieces)
 
 
 def list_batch_sizes(server, handle):
@@ -249,52 +237,24 @@ def test_later_jobs_read_shared_items_like_undivided_items(server, numbers, slow
         assert [*job.result()] == [*range(ROWS)]
 
 
-SHUFFLES = {
-    "groups": lambda rows: rows.map(lambda row: row | {"text": row["text"] * 2}).group_by("text"),
-    "later steps": lambda rows: rows.count_by("text").map(list),
-    "distinct": lambda rows: rows.distinct("text"),
-    "sort": lambda rows: rows.map(lambda row: row | {"text": row["text"] * 4}).sort("text"),
-}
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("name", SHUFFLES)
-def test_shared_shuffle_is_stored_as_one_split(name, server, numbers, slow, pids):
-    shuffle = SHUFFLES[name]
-    shared = start_shared(shuffle(server.read(numbers).map(slow)), is_joined=has_one_split)
-    undivided = shuffle(server.read(numbers).map(describe)).start()
-    assert len(os.listdir(pids)) > 1
-    assert list_batch_sizes(server, shared) == [5000, 5000, 2000]
-    assert server.read(shared).collect() == server.read(undivided).collect()
-
-
-@pytest.mark.long
-def test_cached_job_reuses_its_calls_whether_or_not_a_shuffle_was_shared(
-    server, numbers, slow, tmp_path
-):
+def test_cached_job_reuses_the_unchanged_parts_of_a_stored_shuffle(server, numbers, tmp_path):
     calls = tmp_path / "calls"
 
     def log_batch(batch):
         with open(calls, "a") as file:
-            file.write("x")
+            file.write("x" * len(batch))
         return [len(batch)]
 
-    undivided = SHUFFLES["groups"](server.read(numbers).map(describe)).start()
-    shared = start_shared(SHUFFLES["groups"](server.read(numbers).map(slow)), has_one_split)
-    assert not has_one_split(undivided)
-    for handle in (undivided, shared):
-        rows = server.read(handle, options=Options(cache=True)).filter(bool)
-        assert rows.map_batches(log_batch, size=5000).collect() == [5000, 5000, 2000]
-        assert calls.read_text() == "xxx"
+    def widen(version, row):
+        return row | {"text": row["text"] * 4, "version": version if row["n"] == 500 else 0}
 
-
-@pytest.mark.parametrize(
-    ("joining", "size_bytes", "expected"),
-    [("all", 16 << 20, True), ("all", (16 << 20) + 1, False), ("split", 1, False)],
-)
-def test_only_small_results_of_a_shuffle_can_be_one_split(joining, size_bytes, expected):
-    part = OutputPart(1, b"", BlockRef("block", size_bytes, b""), joining=joining)
-    assert can_be_one_split([part, part]) == expected
+    for version in (1, 2):
+        calls.write_text("")
+        handle = server.read(numbers).map(describe).map(partial(widen, version)).sort("n").start()
+        rows = server.read(handle, options=Options(cache=True))
+        assert sum(rows.map_batches(log_batch, size=5000).collect()) == ROWS
+    assert 0 < len(calls.read_text()) < ROWS
 
 
 @pytest.mark.long

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from waiting import take_time
 
 from map_reduce import Job, Options, ServerInterface, reducers
-from map_reduce.client.pipeline.planning import task_division
 from map_reduce.client.pipeline.planning.task_division import STORED_PARTS
 from map_reduce.client.reporting import idle_slots
 from map_reduce.client.reporting.idle_slots import (
@@ -116,7 +115,6 @@ def test_idle_warning_is_logged_during_run_even_if_warnings_are_errors(
 ):
     monkeypatch.setattr(idle_slots, "SAMPLE_S", 1.0)
     monkeypatch.setattr(idle_slots, "RECORD_S_MIN", 0.0)
-    monkeypatch.setattr(task_division, "SMALL_INPUT_BYTES_MAX", 0)
     # Allow for slow records on a busy machine.
     monkeypatch.setattr(idle_slots, "RECORD_S_MAX", 1.0)
     warned, numbers = tmp_path / "warned", tmp_path / "numbers.txt"
