@@ -33,12 +33,6 @@ from map_reduce.writers.formats import file_extension, is_join_byte_identical, l
 PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
 
-KEPT_PARTS_MAX = 16
-"""Maximum number of unchanged files that an overwrite keeps instead of one joined file.
-
-The tasks of a small input write fewer files. If there are more, the user wants to compact them.
-"""
-
 PendingFiles = list[tuple[str, Path]]
 """The partition folder ("" or, say, ``year=2026/``) and temporary path of each new file."""
 
@@ -112,7 +106,8 @@ class FileLayoutDestination:
             self._check_extensions()
         try:
             files, replaced = self._plan_file_changes()
-            if self._options.mode == "overwrite" and has_fixed_chunks():
+            can_differ = has_fixed_chunks() and not is_join_byte_identical(self._format)
+            if self._options.mode == "overwrite" and can_differ:
                 files = self._keep_unchanged_files(files)
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
                 path.replace(self._location.new(name))
@@ -129,9 +124,6 @@ class FileLayoutDestination:
             return [("", self._concatenate_all_files())], ()
         if self._divided:
             folders = {path: folder for folder, path in self._files}
-            total_bytes = sum(map(self._get_size, folders))
-            if total_bytes > small_files.ALL_FILES_BYTES_MAX:
-                self._rule = self._rule._replace(joins_all=False)
             groups = group_by_source(self._describe_files())
             self._files = [
                 (folders[group[0].path], path) for group in groups for path in self._merge(group)
@@ -157,25 +149,19 @@ class FileLayoutDestination:
         kept: PendingFiles = []
         for folder, path in files:
             old = existing[folder]
-            is_joined = counts[folder] == 1 and self._rule.joins_all and not any(self._limits)
             if len(old) == counts[folder]:
-                old = [old[numbers[folder]]]
-            elif not is_joined or len(old) > KEPT_PARTS_MAX:
-                old = []
+                path = self._choose_version(old[numbers[folder]], path)
             numbers[folder] += 1
-            kept += ((folder, one) for one in self._choose_version(old, path))
+            kept.append((folder, path))
         return kept
 
-    def _choose_version(self, old: list[Path], new: Path) -> list[Path]:
-        """Return copies of the ``old`` files if they have the rows of ``new``, or else ``new``."""
-        format = self._format
-        if not old or (len(old) == 1 and is_join_byte_identical(format)):
-            return [new]
+    def _choose_version(self, old: Path, new: Path) -> Path:
+        """Return a copy of the ``old`` file if it has the rows of ``new``, or else ``new``."""
         self._outlines.fetch(new)
         scratch = self._location.scratch()
-        if not differ_only_in_bytes(old, new, format, scratch, has_header=self._has_header):
-            return [new]
-        return [shutil.copyfile(path, self._location.scratch()) for path in old]
+        if differ_only_in_bytes(old, new, self._format, scratch, has_header=self._has_header):
+            return shutil.copyfile(old, scratch)
+        return new
 
     def _describe_files(self) -> Iterator[TaskFile]:
         is_parquet = look_up_format(self._format).kind == "parquet"
@@ -185,32 +171,22 @@ class FileLayoutDestination:
             # The values 1 and "1" share a partition folder, so each file records its value's type.
             types = file_merging.read_partition_types(path) if folder and is_parquet else ()
             source = split, folder, frozenset(types)
-            yield TaskFile(path, source, task, rows, self._get_size(path))
-
-    def _get_size(self, path: Path) -> int:
-        staged = self._outlines.get(path)
-        return path.stat().st_size if staged is None else staged.file.size_bytes
+            staged = self._outlines.get(path)
+            size_bytes = path.stat().st_size if staged is None else staged.file.size_bytes
+            yield TaskFile(path, source, task, rows, size_bytes)
 
     def _merge(self, group: list[TaskFile]) -> list[Path]:
         """Return the files that replace a group of files with the same source."""
-        rule = self._rule
         paths = [file.path for file in group]
         is_exact = is_join_byte_identical(self._format) and not is_address(str(self._location))
-        is_required = rule.joins_all or group[0].task[0] in rule.shared_splits
-        if not (is_exact or is_required or small_files.is_small(group)):
+        is_shared = group[0].task[0] in self._rule.shared_splits
+        if not (is_exact or is_shared or small_files.is_small(group)):
             return paths
         if not (has_fixed_chunks() and any(self._limits)):
             runs = small_files.pack_within_limits(group, self._limits)
             return [*chain.from_iterable(map(self._merge_files, runs))]
-        return paths if self._has_final_boundaries(group) else self._cut_files(group)
-
-    def _has_final_boundaries(self, group: list[TaskFile]) -> bool:
-        """Return whether files already end at the rows where ``cut_files`` would end them."""
-        bytes_max = self._limits.size_bytes
-        if bytes_max is not None and self._rule.joins_all:
-            # A task measures its files without their final header and column types.
-            return len(group) == 1 and group[0].size_bytes < bytes_max // 2
-        return group[0].task == group[-1].task
+        is_undivided = group[0].task == group[-1].task
+        return paths if is_undivided else self._cut_files(group)
 
     def _cut_files(self, group: list[TaskFile]) -> list[Path]:
         for file in group:

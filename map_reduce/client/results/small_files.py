@@ -1,8 +1,8 @@
 """Selects the output files to merge, so that they do not show how tasks were divided.
 
 How a task is divided depends on timing. So the files of one split are merged into the files that an
-undivided task would have written: the cache identifies a file by its bytes. Dividing an earlier
-stage changes the splits themselves, so in that case every run merges the files of all splits.
+undivided task would have written: the cache identifies a file by its bytes. Files of different
+splits are merged only into a single file, because a cached reader maps a changed file again.
 """
 
 from __future__ import annotations
@@ -20,10 +20,6 @@ SMALL_FILE_BYTES = 1 << 20
 
 Fetching or re-encoding larger files would be slow.
 """
-
-
-ALL_FILES_BYTES_MAX = 256 << 20
-"""Maximum total size for merging the files of all splits in a folder."""
 
 
 class JoinRule(NamedTuple):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import filecmp
 import logging
 import os
-from collections.abc import Sequence
 from pathlib import Path
 
 from map_reduce.client.results.file_merging import join_files
@@ -26,21 +25,21 @@ _COMPARED_ROWS = 64
 
 
 def differ_only_in_bytes(
-    old: Sequence[Path], new: Path, format: str, scratch: Path, *, has_header: bool
+    old: Path, new: Path, format: str, scratch: Path, *, has_header: bool
 ) -> bool:
-    """Return whether the ``old`` files together have the contents of ``new``, but not its bytes.
+    """Return whether the ``old`` file has the contents of ``new``, but not its bytes.
 
-    A single old file must be gzip or Parquet. ``scratch`` is overwritten. Raises OSError.
+    The format must be gzip or Parquet. ``scratch`` is overwritten. Raises OSError.
     """
-    if len(old) == 1 and _are_identical(old[0], new):
+    if _are_identical(old, new):
         return False
     try:
         if not _can_have_same_rows(old, new, format):
             return False
         # Comparing the bytes of a rewritten copy is exact, even for NaN and negative zero.
-        join_files([old], scratch, format, has_header=has_header)
+        join_files([[old]], scratch, format, has_header=has_header)
     except Exception as error:  # noqa: BLE001  Each library has its own errors for another format.
-        log.debug("cannot compare %s with the new results: %s", old[0], error)
+        log.debug("cannot compare %s with the new results: %s", old, error)
         return False
     is_same = _are_identical(scratch, new)
     delete_file(scratch)
@@ -51,17 +50,17 @@ def _are_identical(one: Path, other: Path) -> bool:
     return filecmp.cmp(one, other, shallow=False)
 
 
-def _can_have_same_rows(old: Sequence[Path], new: Path, format: str) -> bool:
+def _can_have_same_rows(old: Path, new: Path, format: str) -> bool:
     """Rule out most changed files without reading them."""
     if look_up_format(format).kind != "parquet":
-        return len(old) > 1 or _read_trailer(old[0]) == _read_trailer(new)
+        return _read_trailer(old) == _read_trailer(new)
     from pyarrow import parquet
 
-    counts = [parquet.read_metadata(path).num_rows for path in old]
-    if not counts[0] or sum(counts) != parquet.read_metadata(new).num_rows:
+    count = parquet.read_metadata(old).num_rows
+    if not count or count != parquet.read_metadata(new).num_rows:
         return False
-    rows = min(counts[0], _COMPARED_ROWS)
-    return _read_first_rows(old[0], rows) == _read_first_rows(new, rows)
+    rows = min(count, _COMPARED_ROWS)
+    return _read_first_rows(old, rows) == _read_first_rows(new, rows)
 
 
 def _read_trailer(path: Path) -> bytes:

@@ -73,7 +73,8 @@ def test_job_tasks_are_divisible_unless_job_has_custom_combiner(
 
 def test_divide_by_time_is_ignored_for_persist_with_cache(inline, can_share):
     options = Options(cache=True, divide_by_time=True)
-    inline.read([1], options=options).map(abs).persist().map(abs).collect()
+    rows = inline.read([1], options=options).map(lambda row, seen=[]: seen.append(1) or row)
+    rows.persist().map(abs).collect()
     assert can_share == [False, True]
 
 

@@ -27,7 +27,7 @@ def save(format, *, is_url=False, is_private=True, **options):
     return {"save": SaveTarget(format, SaveOptions(**options), is_url, is_private)}
 
 
-def decide(pipeline, action, *, uses_engine=False, size="medium", is_legacy=False, **options):
+def decide(pipeline, action, *, uses_engine=False, is_large=False, is_legacy=False, **options):
     target = action.get("save")
     output = WriteFiles(target.format, limits=target.options.limits) if target else StoreItems()
     planned = plan_pipeline(pipeline._step, ACTION, output)._replace(**action)
@@ -35,7 +35,7 @@ def decide(pipeline, action, *, uses_engine=False, size="medium", is_legacy=Fals
         planned,
         Options(**options),
         uses_engine=uses_engine,
-        size=size,
+        is_large=is_large,
         has_legacy_cache=lambda: is_legacy,
     )
 
@@ -77,18 +77,14 @@ def test_stages_that_can_leave_slots_idle_report_a_reason(pipeline, action, expe
     [
         (ITEMS, save("parquet"), {}, "split"),
         (ITEMS, PERSIST, {}, "split"),
-        (ITEMS.sort(), save("csv"), {"size": "small"}, "all"),
         (ITEMS.sort(), save("parquet", single_file=True), {}, "all"),
         (ITEMS.sort(), save("parquet"), {}, "split"),
-        (read([1]).sort(), save("parquet"), {"size": "small"}, "split"),
-        (ITEMS.sort(), PERSIST, {"size": "small"}, ""),
+        (read([1]).sort(), save("parquet", single_file=True), {}, "split"),
+        (ITEMS.sort(), PERSIST, {}, ""),
         (ITEMS, save("csv"), {}, ""),
         (ITEMS, save("csv", rows_per_file=5), {}, "split"),
         (ITEMS, save("csv", bytes_per_file=500), {}, ""),
-        (ITEMS.sort(), save("parquet", bytes_per_file=500), {"size": "small"}, "all"),
-        (ITEMS, save("csv", bytes_per_file=500), {"size": "small"}, "all"),
-        (read([1]), save("csv", bytes_per_file=500), {"size": "small"}, ""),
-        (ITEMS, save("parquet"), {"size": "large"}, ""),
+        (ITEMS, save("parquet"), {"is_large": True}, ""),
         (ITEMS, save("parquet"), {"cache": True}, "split"),
         (ITEMS, save("parquet"), {"is_legacy": True}, ""),
         (ITEMS, PERSIST, {"is_legacy": True}, ""),

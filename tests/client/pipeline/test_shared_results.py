@@ -101,14 +101,9 @@ SAVES = {
     "row limit": lambda rows, out: rows.save(out, "csv", partition_by="k", rows_per_file=1500),
     "gzip row limit": lambda rows, out: rows.save(out, "csv.gz", rows_per_file=2500),
     "parquet row limit": lambda rows, out: rows.save(out, "parquet", rows_per_file=5000),
-    "byte limit": lambda rows, out: rows.save(
-        out, "csv.gz", bytes_per_file=90_000, header=["a" * 500, "b", "c"]
-    ),
-    "parquet byte limit": lambda rows, out: rows.save(out, "parquet", bytes_per_file=200_000),
-    "unreached byte limit": lambda rows, out: rows.save(out, "parquet", bytes_per_file=10**8),
     "save_as": lambda rows, out: rows.start(save_as="jsonl.gz").save(out),
-    "sort": lambda rows, out: rows.sort("text").save(out, "csv.gz"),
-    "groups": lambda rows, out: rows.count_by("text").save(out, "jsonl.zst", rows_per_file=5000),
+    "sort": lambda rows, out: rows.sort("text").save(out, "csv.gz", single_file=True),
+    "groups": lambda rows, out: rows.count_by("text").save(out, "parquet", single_file=True),
 }
 
 
@@ -120,7 +115,7 @@ def test_shared_save_writes_the_files_of_an_undivided_run(name, server, numbers,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["parquet", "gzip row limit", "byte limit", "sort", "groups"])
+@pytest.mark.parametrize("name", ["parquet", "gzip row limit", "sort", "groups"])
 def test_cached_rerun_writes_the_files_of_the_shared_run(name, server, numbers, slow, pids):
     rows = server.read(numbers, options=Options(cache=True)).map(slow)
     check_same_files(SAVES[name], rows, rows, pids)
@@ -322,7 +317,6 @@ def test_parts_of_a_shared_task_form_one_split():
         lambda rows, out: rows.save(out, "csv.gz", mode="overwrite"),
         lambda rows, out: rows.save(out, "jsonl.gz", partition_by="k", mode="overwrite"),
         lambda rows, out: rows.save(out, "parquet", single_file=True, mode="overwrite"),
-        lambda rows, out: rows.sort("text").save(out, "jsonl", mode="overwrite"),
     ],
 )
 @pytest.mark.long
@@ -339,9 +333,3 @@ def test_overwrite_keeps_files_without_fixed_chunks_until_their_rows_change(
     changed = rows.assign(n=lambda row: min(row["n"], ROWS - 4))
     fresh = tmp_path / "fresh"
     assert list_contents(save(changed, out), out) == list_contents(save(changed, fresh), fresh)
-
-
-def test_overwrite_compacts_many_files_with_unchanged_rows(server, numbers, tmp_path):
-    rows = server.read(numbers).map(describe).sort("text")
-    assert len(rows.save(tmp_path / "out", "jsonl", rows_per_file=500)) == 24
-    assert len(rows.save(tmp_path / "out", "jsonl", mode="overwrite")) == 1
