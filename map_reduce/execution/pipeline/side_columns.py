@@ -8,7 +8,7 @@ pair.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -106,6 +106,10 @@ def choose_blank_rows(
 
 def join_group_with_blank_rows(
     join: Callable[..., Any], blanks: tuple[BlankRow, ...], key: Any, values: list[Any]
-) -> Iterator[Any]:
-    """Join a group lazily, and add the blank rows to each pair as a third element."""
-    return ((left, right, blanks) for left, right in join(key, values))
+) -> Iterable[Any]:
+    """Join a group, and add the blank rows to each pair as a third element."""
+    pairs = join(key, values)
+    if type(pairs) is list:
+        # A list is written much faster, but the pairs of a large group must stay lazy.
+        return [(left, right, blanks) for left, right in pairs]
+    return ((left, right, blanks) for left, right in pairs)
