@@ -81,6 +81,16 @@ take_group(PyObject *groups, PyObject *Py_UNUSED(second_target), PyObject *pair)
     return PyList_Append(list, value) < 0 ? -1 : 1;
 }
 
+/* Equivalent to firsts.setdefault(key, value). */
+static int
+take_first(PyObject *firsts, PyObject *Py_UNUSED(second_target), PyObject *pair)
+{
+    if (!is_pair(pair) || !is_canonical_key(PyTuple_GET_ITEM(pair, 0))) {
+        return 0;
+    }
+    return PyDict_SetDefault(firsts, PyTuple_GET_ITEM(pair, 0), PyTuple_GET_ITEM(pair, 1)) == NULL ? -1 : 1;
+}
+
 /* Equivalent to keys.append(key) and values.append(value). The key can have any type. */
 static int
 take_key_and_value(PyObject *keys, PyObject *values, PyObject *pair)
@@ -162,6 +172,12 @@ append(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
         return NULL;
     }
     return take_all(args[0], NULL, args[1], take_group);
+}
+
+static PyObject *
+first_from(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    return has_arguments(nargs, 2, 2) && is_dict(args[0]) ? take_iterator(args[0], NULL, args[1], take_first) : NULL;
 }
 
 static PyObject *
@@ -297,6 +313,7 @@ static PyMethodDef functions[] = {
     FASTCALL(add_from),
     FASTCALL(append_pairs),
     FASTCALL(append_from),
+    FASTCALL(first_from),
     FASTCALL(part_pairs),
     FASTCALL(part_from),
     FASTCALL(deal_out),

@@ -86,15 +86,57 @@ read_columns(PyObject *item, PyObject *names)
     return cells;
 }
 
+/* Return an item's key. ``get_key`` is called unless ``names`` is None, or names columns that are easy to read. */
+static inline PyObject *
+read_key(PyObject *item, PyObject *names, PyObject *get_key)
+{
+    if (names == Py_None) {
+        return Py_NewRef(item);
+    }
+    PyObject *key = PyTuple_CheckExact(names) ? read_columns(item, names) : read_column(item, names);
+    return key != NULL || PyErr_Occurred() ? key : PyObject_CallOneArg(get_key, item);
+}
+
+/* Return a value whose type is in the set ``flat``, or a copy of a tuple of such values. Otherwise return NULL, with an
+ * exception set only on failure. */
+static PyObject *
+copy_flat(PyObject *value, PyObject *flat)
+{
+    if (!PyTuple_CheckExact(value)) {
+        return PySet_Contains(flat, (PyObject *)Py_TYPE(value)) > 0 ? Py_NewRef(value) : NULL;
+    }
+    PyObject *copy = PyTuple_New(PyTuple_GET_SIZE(value));
+    for (Py_ssize_t at = 0; copy != NULL && at < PyTuple_GET_SIZE(value); at++) {
+        PyObject *cell = PyTuple_GET_ITEM(value, at);
+        if (!PyLong_CheckExact(cell) && PySet_Contains(flat, (PyObject *)Py_TYPE(cell)) <= 0) {
+            Py_DECREF(copy);
+            return NULL;
+        }
+        PyTuple_SET_ITEM(copy, at, Py_NewRef(cell));
+    }
+    return copy;
+}
+
+static PyObject *
+pair_with_converted_key(PyObject *settings, PyObject *item)
+{
+    enum { KEY, GET_KEY, FLAT, CONVERT };
+    PyObject *key = read_key(item, SETTING(KEY), SETTING(GET_KEY));
+    PyObject *converted = key == NULL ? NULL : copy_flat(key, SETTING(FLAT));
+    if (converted == NULL && !PyErr_Occurred()) {
+        converted = PyObject_CallOneArg(SETTING(CONVERT), key);
+    }
+    PyObject *pair = converted == NULL ? NULL : PyTuple_Pack(2, converted, item);
+    Py_XDECREF(key);
+    Py_XDECREF(converted);
+    return pair;
+}
+
 static PyObject *
 join_key(PyObject *settings, PyObject *item)
 {
     enum { KEY, GET_KEY, CHECK, SEEN, SEEN_MAX };
-    PyObject *key =
-        PyTuple_CheckExact(SETTING(KEY)) ? read_columns(item, SETTING(KEY)) : read_column(item, SETTING(KEY));
-    if (key == NULL && !PyErr_Occurred()) {
-        key = PyObject_CallOneArg(SETTING(GET_KEY), item);
-    }
+    PyObject *key = read_key(item, SETTING(KEY), SETTING(GET_KEY));
     if (key == NULL || key == Py_None) {
         return key;
     }
@@ -425,6 +467,7 @@ join_group(PyObject *settings, PyObject *values)
         return bind_settings(&definition, settings, types);                  \
     }
 
+DEFINE_FACTORY(make_keyer, pair_with_converted_key, "OOOO")
 DEFINE_FACTORY(make_join_key, join_key, "OOOli")
 DEFINE_FACTORY(make_join_pairs, pair_with_key, "Obb")
 DEFINE_FACTORY(make_join_filter, filter_by_match, "OdbO")
@@ -433,6 +476,7 @@ DEFINE_FACTORY(make_join_router, route, "idO")
 DEFINE_FACTORY(make_group_joiner, join_group, "bbbOO")
 
 static PyMethodDef functions[] = {
+    {"make_keyer", make_keyer, METH_VARARGS, NULL},
     {"make_join_key", make_join_key, METH_VARARGS, NULL},
     {"make_join_pairs", make_join_pairs, METH_VARARGS, NULL},
     {"make_join_filter", make_join_filter, METH_VARARGS, NULL},

@@ -12,7 +12,7 @@ from operator import itemgetter
 
 import pytest
 
-from map_reduce.execution.pipeline import join_tasks, joins, plan, side_inputs
+from map_reduce.execution.pipeline import join_tasks, joins, keys, plan, side_inputs
 from map_reduce.execution.pipeline.packing import pack_items
 from map_reduce.util.native import compiled
 
@@ -77,6 +77,20 @@ def test_random_joins_equal_the_python_fallback(tmp_path, monkeypatch, how):
     assert results == [run_joins(tmp_path, how, seed) for seed in seeds]
 
 
+@pytest.mark.parametrize("key", SELECTORS)
+def test_keyer_equals_the_python_fallback(monkeypatch, key):
+    def pair_all():
+        keyer = keys.make_keyer(key, lambda value: ("converted", value))
+        errors = []
+        pairs = expand(lambda item: [keyer(item)], [*make_items(1, KEYS), *KEYS], errors)
+        # Unlike equality, a pickle shows the types, and which keys are copies.
+        return pickle.dumps(pairs), ascii(errors)
+
+    results = pair_all()
+    monkeypatch.setattr(keys, "compiled", None)
+    assert results == pair_all()
+
+
 def test_functions_release_their_references():
     key = Decimal(1)
     item = (key, "value")
@@ -85,6 +99,9 @@ def test_functions_release_their_references():
         get_key = joins.join_key_function(0, [])
         table = {}, {}
         compiled.index_items(*table, [key] * 3, [item] * 3)
+        for selector in (None, 0, (0, 1)):
+            keyer = keys.make_keyer(selector, len)
+            compiled.first_from({}, map(keyer, [item, item, (key, item)]))
         compiled.make_join_pairs(get_key, True, True)(item)
         compiled.make_join_filter(get_key, table[0], True, None)(item)
         compiled.make_join_probe(get_key, *table, True, True, (item,))(item)

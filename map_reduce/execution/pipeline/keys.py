@@ -13,6 +13,7 @@ from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.execution.shuffle.keys import FLAT
 from map_reduce.util.column_names import find_name
 from map_reduce.util.library_values import is_model
+from map_reduce.util.native import compiled
 from map_reduce.util.nested import MISSING, find_nested
 
 KeyFunction = Callable[[Any], Any]
@@ -28,6 +29,26 @@ def key_function(key: ItemKey) -> KeyFunction:
     if isinstance(key, tuple):
         return fuse_getters(key, [*map(_column_getter, key)], tuple_expression(0, len(key)))
     return _column_getter(key) if isinstance(key, str | int) else key
+
+
+def make_keyer(key: ItemKey, convert: KeyFunction) -> KeyFunction:
+    """Return a function that turns an item into a (key, item) pair.
+
+    ``convert`` is applied to the key, unless the key is a scalar or a flat tuple. A flat tuple is
+    copied, because pickle writes a key that is also the item only once. That would change the
+    stored size, on which the orders of cached runs depend.
+    """
+    get_key = key_function(key)
+    if compiled is not None:
+        return compiled.make_keyer(key, get_key, FLAT, convert)
+
+    def pair_with_key(item: Any) -> tuple[Any, Any]:
+        value = get_key(item)
+        if type(value) is tuple and FLAT.issuperset(map(type, value)):
+            return (*value,), item
+        return value if type(value) in FLAT else convert(value), item
+
+    return pair_with_key
 
 
 def unwrap_key(key: Any) -> Any:
