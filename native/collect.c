@@ -177,7 +177,10 @@ append(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
 static PyObject *
 first_from(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
-    return has_arguments(nargs, 2, 2) && is_dict(args[0]) ? take_iterator(args[0], NULL, args[1], take_first) : NULL;
+    if (!has_arguments(nargs, 2, 2) || !is_dict(args[0])) {
+        return NULL;
+    }
+    return take_iterator(args[0], NULL, args[1], take_first);
 }
 
 static PyObject *

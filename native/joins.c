@@ -94,7 +94,10 @@ read_key(PyObject *item, PyObject *names, PyObject *get_key)
         return Py_NewRef(item);
     }
     PyObject *key = PyTuple_CheckExact(names) ? read_columns(item, names) : read_column(item, names);
-    return key != NULL || PyErr_Occurred() ? key : PyObject_CallOneArg(get_key, item);
+    if (key != NULL || PyErr_Occurred()) {
+        return key;
+    }
+    return PyObject_CallOneArg(get_key, item);
 }
 
 /* Return a value whose type is in the set ``flat``, or a copy of a tuple of such values. Otherwise return NULL, with an
@@ -122,13 +125,19 @@ pair_with_converted_key(PyObject *settings, PyObject *item)
 {
     enum { KEY, GET_KEY, FLAT, CONVERT };
     PyObject *key = read_key(item, SETTING(KEY), SETTING(GET_KEY));
-    PyObject *converted = key == NULL ? NULL : copy_flat(key, SETTING(FLAT));
+    if (key == NULL) {
+        return NULL;
+    }
+    PyObject *converted = copy_flat(key, SETTING(FLAT));
     if (converted == NULL && !PyErr_Occurred()) {
         converted = PyObject_CallOneArg(SETTING(CONVERT), key);
     }
-    PyObject *pair = converted == NULL ? NULL : PyTuple_Pack(2, converted, item);
-    Py_XDECREF(key);
-    Py_XDECREF(converted);
+    Py_DECREF(key);
+    if (converted == NULL) {
+        return NULL;
+    }
+    PyObject *pair = PyTuple_Pack(2, converted, item);
+    Py_DECREF(converted);
     return pair;
 }
 
