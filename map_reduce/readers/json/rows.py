@@ -67,10 +67,12 @@ class JsonLine(RecordKind):
     def _read(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress], number: int
     ) -> Iterator[NumberedRecords]:
+        # Converted items are UTF-8 too. A lone surrogate in them only makes the fast path fail.
+        is_utf8 = lines.is_plain or self.rows.kind == "items"
         for data, bytes_in in lines.whole(chunks):
             numbers: Sequence[int]
             # Fast path: parse the bytes directly, without creating a string for each line.
-            if lines.is_plain and (values := _skip(lines, data) or _parse_all(io.BytesIO(data))):
+            if is_utf8 and (values := _skip(lines, data) or _parse_all(io.BytesIO(data))):
                 lines.skip_bytes(data)
                 numbers = range(number, number + len(values))
                 count = len(values)
@@ -107,11 +109,16 @@ class ArrayItems(JsonItem):
 
 
 def _skip(lines: Lines, data: bytes) -> list[Any]:
-    """Return placeholders if every line is an object before the needed records, or else []."""
-    if not (lines.needed.start and data.startswith(b"{")):
+    """Return placeholders if every line is a record before the needed ones, or else []."""
+    if not lines.needed.start:
         return []
     count = count_line_ends(data, 0, len(data) - 1) + 1
-    return [None] * count if data.count(b"\n{") + 1 == count <= lines.needed.start else []
+    if count > lines.needed.start:
+        return []
+    # Converted items have no blank lines.
+    is_converted = lines.format.rows.kind == "items"
+    are_records = is_converted or (data.startswith(b"{") and data.count(b"\n{") + 1 == count)
+    return [None] * count if are_records else []
 
 
 def _parse_all(lines: Iterable[bytes | str]) -> list[Any]:
