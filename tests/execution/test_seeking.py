@@ -12,8 +12,9 @@ import pytest
 from map_reduce import Csv
 from map_reduce.client.inputs.cell_rules import describe_cells
 from map_reduce.client.inputs.stable.contents import get_format_key_fields
+from map_reduce.execution.inputs import paused_readers
 from map_reduce.execution.inputs.batch_reader import _PICKLE_OFFSETS, read_batches
-from map_reduce.messages.splits import BlockText, PartItems, Rows, TextFormat
+from map_reduce.messages.splits import BlockText, FileText, PartItems, Rows, TextFormat
 from map_reduce.readers import split_reader
 from map_reduce.readers.csv.typed_rows import CONVERTERS
 from map_reduce.readers.tables.rows import _encode_frame
@@ -156,3 +157,90 @@ def test_task_does_not_see_shared_object_that_another_task_mutated():
         _, _, item, _ = read(part, needed=range(first, first + 10))[first]
         assert item == []
         item.append(first)
+
+
+DOCUMENTS = {
+    "array": (Rows("array"), json.dumps([{"a": [n, "\ud800"]} for n in range(900)], indent=1)),
+    "scalars": (Rows("array"), json.dumps([[n] if n % 3 else n for n in range(900)])),
+    "lines": (Rows("json"), "".join(f'{{"a": {n}}}\n' if n % 50 else "{\n" for n in range(900))),
+    "grouped": (Rows("grouped", begin=">"), "".join(f">{n}\nACGT\n" for n in range(900))),
+    "csv": (Rows("csv", separator=","), "".join(f'{n},"a\nb"\n' for n in range(900))),
+}
+
+
+@pytest.fixture
+def opened(monkeypatch):
+    """The splits that were opened. Readers have short batches, and none is paused at first."""
+    splits = []
+    open_split = split_reader.open_split
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 300)
+    monkeypatch.setattr(split_reader, "open_split", lambda s: splits.append(s) or open_split(s))
+    yield splits
+    paused_readers._PAUSED.get().clear()
+
+
+def write_file(folder, rows, text):
+    path = folder / "data"
+    path.write_text(text)
+    status = path.stat()
+    size = status.st_size
+    return FileText(str(path), 0, size, 0, size, status.st_mtime_ns, TextFormat(rows=rows))
+
+
+def run_task(split, first, last, released_from=0):
+    """Return a task's records, and request batches as ``RecordWindow.parts`` does."""
+    records = []
+    number = 0
+    end = released_from or last
+    for batch in read_batches(
+        split, None, keep_bad=True, needed=range(first, last), released_from=lambda: released_from
+    ):
+        if number >= end:
+            break
+        rows = [*zip(batch.positions, batch.keys, batch.values, strict=True)]
+        records += rows[max(0, first - number) : end - number]
+        number += len(rows)
+    return records
+
+
+@pytest.mark.parametrize("name", DOCUMENTS)
+def test_alternating_tasks_resume_the_readers_of_their_parts(tmp_path, opened, name):
+    split = write_file(tmp_path, *DOCUMENTS[name])
+    whole = [record[:3] for record in read(split)]
+    opened.clear()
+    for offset in range(0, 210, 7):
+        for first in (400 + offset, offset):
+            assert run_task(split, first, first + 7) == whole[first : first + 7]
+    assert len(opened) == 2
+
+
+def test_reader_resumes_at_the_released_records(tmp_path, opened):
+    split = write_file(tmp_path, *DOCUMENTS["grouped"])
+    run_task(split, 0, 900, released_from=3)
+    assert run_task(split, 3, 4) == [(3, 6, ">3\nACGT")]
+    assert len(opened) == 1
+
+
+def test_repeated_task_does_not_see_mutated_records(tmp_path, opened):
+    split = write_file(tmp_path, *DOCUMENTS["array"])
+    for first in (10, 20, 20, 25, 0):
+        for number, _, record in run_task(split, first, first + 10):
+            assert record.pop("a")[0] == number
+
+
+def test_typed_rows_are_converted_in_every_task(tmp_path, opened):
+    rows, _ = create_csv_format(int)
+    split = write_file(tmp_path, rows, "a,b\n" + "".join(f"x,{n}\n" for n in range(900)))
+    for first in (0, 5, 10):
+        assert [row["b"] for *_, row in run_task(split, first, first + 5)] == [
+            *range(first, first + 5)
+        ]
+
+
+@pytest.mark.parametrize("limit", ["READERS_MAX", "PAUSED_BYTES_MAX"])
+def test_paused_readers_are_limited(tmp_path, opened, monkeypatch, limit):
+    monkeypatch.setattr(paused_readers, limit, 1)
+    split = write_file(tmp_path, *DOCUMENTS["grouped"])
+    for first in (400, 0):
+        run_task(split, first, first + 5)
+    assert len(paused_readers._PAUSED.get()._readers) == (limit == "READERS_MAX")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator
-from functools import lru_cache
+from collections.abc import Callable, Iterator
+from functools import lru_cache, partial
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -52,6 +52,7 @@ def read_batches(
     wanted: CellSelection | None = None,
     needed: range = ALL_RECORDS,
     forwards: bool = False,
+    released_from: Callable[[], int] | None = None,
 ) -> Iterator[Batch]:
     """Yield the records of a split in batches.
 
@@ -64,6 +65,8 @@ def read_batches(
         needed: the records that will be used, counted from the start of the split. The others can
             be placeholders, and later ones can be missing.
         forwards: whether stored items can stay pickled (``pipeline/fragments.py``).
+        released_from: if given, the reader is shared with other tasks (``paused_readers.py``). It
+            returns the first record that this task has released before starting it, or 0.
 
     Raises:
         InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: a file is
@@ -71,9 +74,14 @@ def read_batches(
     """
     if isinstance(split, FileTexts | FileText | BlockText):
         # Imported lazily, because it loads the file readers.
+        from map_reduce.execution.inputs.paused_readers import ReadRequest, resume_reading
         from map_reduce.execution.inputs.text_batches import read_text_batches
 
-        return read_text_batches(split, block, keep_bad, is_bad, wanted, needed)
+        request = ReadRequest(needed, is_bad)
+        read = partial(read_text_batches, split, block, keep_bad, wanted, request)
+        if released_from is None or wanted is not None:
+            return read()
+        return resume_reading((split, block, keep_bad), request, released_from, read)
     if isinstance(split, UnreadFiles):
         return _report_unread_files(split, keep_bad)
     if isinstance(split, PartItems):

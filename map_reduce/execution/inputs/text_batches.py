@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 from map_reduce.errors import InputError
 from map_reduce.execution.batches import (
     ALL_RECORDS,
-    BadFileTest,
     Batch,
     UnreadableInput,
     describe_line_reference,
     describe_record,
     require_block,
 )
+from map_reduce.execution.inputs.paused_readers import ReadRequest
 from map_reduce.messages.splits import (
     STATEFUL,
     BlockText,
@@ -32,6 +32,7 @@ from map_reduce.readers.columns import read_columns
 from map_reduce.readers.columns.cells import CellSelection
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_text_streams
+from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled, count_line_ends, lines_of
@@ -49,16 +50,15 @@ def read_text_batches(
     split: FileTexts | FileText | BlockText,
     block: Path | None,
     keep_bad: bool,
-    is_bad: BadFileTest,
     wanted: CellSelection | None,
-    needed: range,
+    request: ReadRequest,
 ) -> Iterator[Batch]:
     """Yield the records of files or of a text block. ``read_batches`` describes the arguments."""
     if isinstance(split, FileTexts):
-        return _read_files(files_in_split(split), 0, keep_bad, is_bad, wanted, needed)
+        return _read_files(files_in_split(split), 0, keep_bad, wanted, request)
     if isinstance(split, FileText):
-        return _read_files((split,), split.first_line, keep_bad, is_bad, wanted, needed)
-    return _read_block(split, require_block(block), keep_bad, wanted, needed)
+        return _read_files((split,), split.first_line, keep_bad, wanted, request)
+    return _read_block(split, require_block(block), keep_bad, wanted, request)
 
 
 class TextChunk(NamedTuple):
@@ -183,22 +183,26 @@ def _read_records(
     pieces: Iterable[ChunkWithProgress],
     number: int,
     wanted: CellSelection | None,
-    needed: range,
+    request: ReadRequest,
     passed: int,
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
     """Yield ``(record numbers, records, bytes read so far)`` for each batch of a text stream.
 
-    ``needed`` counts from the start of the split, which has ``passed`` records before this stream.
+    The split has ``passed`` records before this stream.
     """
     if wanted is not None and (columns := read_columns(lines, pieces, number, wanted)):
         yield from columns
         return
     if compiled is None or not lines.is_plain or lines.format.rows.kind:
         cells = lines.format.rows.cells
-        if cells and any(column.form == STATEFUL for column in cells.types):
-            needed = ALL_RECORDS
-        batches = get_record_kind(lines.format).read(lines, pieces, number)
+        is_stateful = cells and any(column.form == STATEFUL for column in cells.types)
+        kind = get_record_kind(lines.format)
+        if cells or kind.is_table:
+            # These readers do not convert the rows after the needed ones.
+            request.can_pause = False
+        batches = kind.read(lines, pieces, number)
         while True:
+            needed = ALL_RECORDS if is_stateful else request.needed
             lines.needed = slice(max(0, needed.start - passed), max(0, needed.stop - passed))
             if not (batch := next(batches, None)):
                 return
@@ -219,14 +223,16 @@ def _read_files(
     splits: Iterable[FileText],
     position: int,
     keep_bad: bool,
-    is_bad: BadFileTest,
     wanted: CellSelection | None,
-    needed: range,
+    request: ReadRequest,
 ) -> Iterator[Batch]:
     """Read several files in turn. Record numbers restart in each file, but positions continue."""
     first_position = position
     bytes_before = 0
     for split in splits:
+        if is_address(split.path):
+            # The server can close a paused reader's connection.
+            request.can_pause = False
         texts = _open_text_streams(split, wanted)
         path = split.path
         next_line = split.first_line
@@ -245,7 +251,7 @@ def _read_files(
                 tracer = _LongRecordTracer(split, path, next_line)
                 pieces = tracer.watch(text.pieces)
                 for numbers, records, bytes_in in _read_records(
-                    lines, pieces, text.first_line, wanted, needed, position - first_position
+                    lines, pieces, text.first_line, wanted, request, position - first_position
                 ):
                     tracer.advance(numbers)
                     positions = range(position, position + len(records))
@@ -256,7 +262,7 @@ def _read_files(
             except InputError as error:
                 if not keep_bad or _error_affects_next_split(split):
                     raise
-                if not is_bad(path, error):
+                if not request.is_bad_file(path, error):
                     # This attempt will fail, and another attempt will retry the file.
                     break
                 if split.text_start and not has_started:
@@ -313,14 +319,20 @@ def _error_affects_next_split(split: FileText) -> bool:
 
 
 def _read_block(
-    split: BlockText, block: Path, keep_bad: bool, wanted: CellSelection | None, needed: range
+    split: BlockText,
+    block: Path,
+    keep_bad: bool,
+    wanted: CellSelection | None,
+    request: ReadRequest,
 ) -> Iterator[Batch]:
     position = split.first_line
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
     with open(block, "rb", buffering=0, opener=DELETABLE) as file:
         tracer = _LongRecordTracer(split, split.path, position)
         pieces = tracer.watch(_read_chunks(file))
-        for numbers, records, bytes_in in _read_records(lines, pieces, position, wanted, needed, 0):
+        for numbers, records, bytes_in in _read_records(
+            lines, pieces, position, wanted, request, 0
+        ):
             tracer.advance(numbers)
             positions = range(position, position + len(records))
             yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)

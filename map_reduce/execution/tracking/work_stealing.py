@@ -186,6 +186,7 @@ class RecordWindow:
 
     Attributes:
         rest: the records that were released, if any.
+        released_from: the first record that was released before it started, or 0.
         seek_s: the time spent on reading the split up to the first record.
         batch_records: the number of records that fill a batch of the task's steps.
         has_frames: whether each record is a frame of rows.
@@ -205,6 +206,7 @@ class RecordWindow:
     ) -> None:
         self.rest: Rest | None = None
         self.has_ended_early = False
+        self.released_from = 0
         self.seek_s = 0.0
         self.batch_records = 1
         self.has_frames = False
@@ -569,6 +571,7 @@ class RecordWindow:
         if last is not None and first > last:
             self._last = last
             return None
+        self.released_from = first
         self.rest = Rest(
             first=first,
             known=first + max(0, part.end - index) // granularity * granularity,
