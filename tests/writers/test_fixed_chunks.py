@@ -97,3 +97,25 @@ def test_row_groups_are_halved_until_they_fit(kind, value, size, tmp_path):
     with fixed_chunks():
         parquet_files.write_parquet(tmp_path / "file", lambda: [table])
     assert parquet.read_table(tmp_path / "file").to_pylist() == table.to_pylist()
+
+
+@pytest.mark.parametrize("is_fixed", [True, False])
+def test_only_distinct_vectors_in_fixed_chunks_have_no_dictionary(tmp_path, is_fixed):
+    vectors = [[row + at / 200 for at in range(200)] for row in range(200)]
+    table = pa.table(
+        {
+            "vector": [None, *vectors],
+            "matrix": [None, *([vector, None] for vector in vectors)],
+            "sparse": [[0.0] * 200] * 201,
+            "tags": [["a"]] * 201,
+        }
+    )
+    with fixed_chunks(is_fixed):
+        parquet_files.write_parquet(tmp_path / "whole", lambda: [table])
+        parquet_files.write_parquet(tmp_path / "parts", lambda: [table[:3], table[3:]])
+    group = parquet.read_metadata(tmp_path / "whole").row_group(0)
+    has_dictionary = [group.column(index).has_dictionary_page for index in range(4)]
+    assert has_dictionary == [not is_fixed, not is_fixed, True, True]
+    assert parquet.read_table(tmp_path / "whole").to_pylist() == table.to_pylist()
+    if is_fixed:
+        assert (tmp_path / "whole").read_bytes() == (tmp_path / "parts").read_bytes()
