@@ -31,11 +31,12 @@ def check_no_long_comments(
     below: list[str] = []
     for line in lines:
         if line.strip() and not line.startswith(_MARKS):
-            below = [line, *islice(lines, ROWS_COMPARED)]
+            below.append(line)
             break
         comments.append(line)
     if len(comments) < TITLE_ROWS_MAX or header not in comments:
         return
+    below += islice(lines, ROWS_COMPARED)
     # The last line can be incomplete, or can name the columns.
     are_clear = all(line.startswith(_CLEAR_MARKS) for line in comments[:-1] if line.strip())
     if is_truncated and len(below) < 2:

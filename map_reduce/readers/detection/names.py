@@ -78,7 +78,7 @@ def detect_format_from_name(path: str) -> str:
 
 def have_same_format(paths: Iterable[str]) -> bool:
     """Return whether all the file names indicate the same type of file."""
-    return (
-        len({(detect_format_from_name(path), is_document(path), is_readme(path)) for path in paths})
-        < 2
-    )
+    # The patterns are slow on whole paths, and partitioned folders repeat their file names.
+    names = {path.rpartition("/")[2] for path in paths}
+    kinds = {(detect_format_from_name(name), is_document(name), is_readme(name)) for name in names}
+    return len(kinds) < 2
