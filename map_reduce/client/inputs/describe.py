@@ -30,6 +30,7 @@ import contextlib
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from msgspec.structs import replace
@@ -99,6 +100,38 @@ def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInpu
         else describe_input(part, skip_unreadable, names)
         for part in list_inputs(data)
     ]
+
+
+_listings: ContextVar[dict[int, tuple[Any, FileInput]] | None] = ContextVar(
+    "listings", default=None
+)
+"""The results of :func:`list_for_planning` by the id of their input, which they keep alive."""
+
+
+@contextlib.contextmanager
+def shared_listings() -> Iterator[None]:
+    """List each input only once for planning, because a pattern can match thousands of files."""
+    outer = _listings.get()
+    token = _listings.set({} if outer is None else outer)
+    try:
+        yield
+    finally:
+        _listings.reset(token)
+
+
+def list_for_planning(data: Files[Any, Any]) -> FileInput:
+    """Return the readable files of an input. Raises the same errors as :func:`describe_input`.
+
+    The result can be reused, so the caller must ignore warnings. A job lists its files again.
+    """
+    known = _listings.get()
+    if known is None:
+        known = {}
+    if id(data) not in known:
+        files = describe_input(data, skip_unreadable=True)
+        assert isinstance(files, FileInput)
+        known[id(data)] = data, files
+    return known[id(data)][1]
 
 
 def describe_input(

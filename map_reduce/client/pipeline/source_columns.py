@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs import inference
-from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.describe import list_for_planning
 from map_reduce.client.inputs.files.text_splits import open_input, to_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError
@@ -63,8 +63,7 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
         return _copy_column_types(given, _read_frame(data)) if given else given
     # Ignore errors and warnings here, because the job reports them when it reads the files.
     with no_warnings(), suppress(InputError, OSError):
-        files = describe_input(data, skip_unreadable=True)
-        assert isinstance(files, FileInput)
+        files = list_for_planning(data)
         for path in files.paths[:FILES_MAX]:
             if path not in files.pipes and (found := _read_file(files, path, with_types)):
                 found = _with_partitions(found, files)
@@ -87,10 +86,9 @@ def iter_arrow_schemas(data: Any) -> Iterator[Any]:
     # Ignore errors and warnings here, because the job reports them when it reads the files.
     try:
         with no_warnings():
-            files = describe_input(data, skip_unreadable=True)
+            files = list_for_planning(data)
     except (InputError, OSError):
         return
-    assert isinstance(files, FileInput)
     for path in files.paths:
         if path not in files.pipes and (schema := _read_arrow_schema(files, path)) is not None:
             yield schema
@@ -111,8 +109,7 @@ def has_uniform_schema(data: Files[Any, Any]) -> bool:
     The result is False if there are too many files to compare.
     """
     with no_warnings(), suppress(InputError, OSError):
-        files = describe_input(data, skip_unreadable=True)
-        assert isinstance(files, FileInput)
+        files = list_for_planning(data)
         if not files.pipes and len(files.paths) <= COMPARED_FILES_MAX:
             return (
                 len({_read_file(files, path, with_types=True) for path in files.paths} - {UNKNOWN})
@@ -130,8 +127,7 @@ def has_same_columns(data: Any) -> bool:
     if not isinstance(data, Csv):
         return isinstance(data, Files) and has_uniform_schema(data)
     with no_warnings(), suppress(InputError, OSError):
-        files = describe_input(data, skip_unreadable=True)
-        assert isinstance(files, FileInput)
+        files = list_for_planning(data)
         if not files.pipes and len(files.paths) <= COMPARED_FILES_MAX:
             headers = {_read_header(files, path) for path in files.paths}
             return len(headers) == 1 and all(headers)

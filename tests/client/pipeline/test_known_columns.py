@@ -8,7 +8,8 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce import Csv, Options, Parquet, Pipeline, reducers
+from map_reduce import Csv, Options, Parquet, Pipeline, ServerInterface, reducers
+from map_reduce.client.inputs.discovery import listing
 from map_reduce.errors import ConfigError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
@@ -182,3 +183,21 @@ def test_intentional_variable_changes_do_not_trigger_late_binding_warning(read):
     for k in (2, 3):
         numbers = numbers.map(lambda n, k=k: n * k)
     assert numbers.collect() == [12, 18]
+
+
+def test_save_lists_files_once_for_planning_and_sees_new_files_later(tmp_path, monkeypatch):
+    pytest.importorskip("pyarrow")
+    listings = []
+    list_files = listing.list_files
+    monkeypatch.setattr(listing, "list_files", lambda *a: listings.append(a) or list_files(*a))
+    with ServerInterface("inline") as server:
+        rows = server.read(Csv(tmp_path / "*.csv")).assign(size=len)
+        for name, header in (("b", "x"), ("a", "y")):
+            for old in tmp_path.glob("*.csv"):
+                old.unlink()
+            (tmp_path / f"{name}.csv").write_text(f"{header}\n1\n")
+            listings.clear()
+            rows.save(tmp_path / name, format="parquet")
+            assert len(listings) == 2
+            saved = server.read(Parquet(tmp_path / name)).collect()
+            assert saved == [{header: "1", "size": 1}]

@@ -166,6 +166,9 @@ class _Pruner:
         if any(isinstance(op, plan.CallItems) and op.policy.dedupe for op in operations):
             # With fewer columns, more items would be equal and would share a call.
             return {}
+        if all(_find_union(step) is None for step in self._steps):
+            # Finding the columns would list the input's files.
+            return {}
         unions: dict[Step, RowUnion] = {}
         # For each step, the paths in its items that are known to hold a dict or None.
         dicts: dict[Step, set[KeyPath]] = {}
