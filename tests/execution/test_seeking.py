@@ -12,6 +12,7 @@ import pytest
 from map_reduce import Csv
 from map_reduce.client.inputs.cell_rules import describe_cells
 from map_reduce.client.inputs.stable.contents import get_format_key_fields
+from map_reduce.errors import InputChangedError
 from map_reduce.execution.inputs import paused_readers
 from map_reduce.execution.inputs.batch_reader import _PICKLE_OFFSETS, read_batches
 from map_reduce.messages.splits import BlockText, FileText, PartItems, Rows, TextFormat
@@ -226,6 +227,14 @@ def test_repeated_task_does_not_see_mutated_records(tmp_path, opened):
     for first in (10, 20, 20, 25, 0):
         for number, _, record in run_task(split, first, first + 10):
             assert record.pop("a")[0] == number
+
+
+def test_task_after_file_was_rewritten_raises(tmp_path, opened):
+    split = write_file(tmp_path, *DOCUMENTS["grouped"])
+    run_task(split, 0, 5)
+    (tmp_path / "data").write_text(">other\n")
+    with pytest.raises(InputChangedError):
+        next(read_batches(split, None, needed=range(5, 9), released_from=lambda: 0))
 
 
 def test_typed_rows_are_converted_in_every_task(tmp_path, opened):

@@ -15,6 +15,8 @@ from itertools import chain
 from map_reduce.errors import InputError
 from map_reduce.execution.batches import BadFileTest, Batch
 from map_reduce.execution.shuffle.memory import choose_memory_probe
+from map_reduce.messages.splits import FileText
+from map_reduce.readers.storage.local import open_file
 from map_reduce.util.job_local import JobLocal
 
 READERS_MAX = 16
@@ -33,11 +35,13 @@ class ReadRequest:
 
     Attributes:
         can_pause: whether the batches so far are valid for a later task.
+        file: the file that is being read, or None for a block.
     """
 
     needed: range
     is_bad: BadFileTest
     can_pause: bool = True
+    file: FileText | None = None
 
     def is_bad_file(self, path: str, error: InputError) -> bool:
         # Each attempt has to decide for itself whether it skips an unreadable file.
@@ -128,6 +132,16 @@ class _PausedReaders:
 _PAUSED = JobLocal(_PausedReaders, _PausedReaders.clear)
 
 
+def _has_changed(split: FileText | None) -> bool:
+    try:
+        if split is not None:
+            with open_file(split.path) as file:
+                file.check_unchanged(split)
+    except (InputError, OSError):
+        return True
+    return False
+
+
 def resume_reading(
     source: object,
     request: ReadRequest,
@@ -136,9 +150,11 @@ def resume_reading(
 ) -> Iterator[Batch]:
     """Yield a split's batches from a paused reader of an equal ``source``, or from a new one."""
     reader = _PAUSED.get().take(source, request.needed.start)
-    if reader is None:
+    # If the file has changed, a new reader reports that.
+    if reader is None or _has_changed(reader.request.file):
         reader = _Reader(source, request, open_batches())
     else:
         # The reader's generators refer to its first request.
-        vars(reader.request).update(vars(request))
+        reader.request.needed = request.needed
+        reader.request.is_bad = request.is_bad
     return reader.read(released_from)

@@ -230,6 +230,7 @@ def _read_files(
     first_position = position
     bytes_before = 0
     for split in splits:
+        request.file = split
         if is_address(split.path):
             # The server can close a paused reader's connection.
             request.can_pause = False
