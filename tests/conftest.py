@@ -37,6 +37,7 @@ import name_tracing
 import psutil
 import pytest
 import real_time
+import sampled_cases
 import systems
 from hypothesis import HealthCheck, settings
 from waiting import eventually
@@ -295,6 +296,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 def pytest_configure(config: pytest.Config) -> None:
     name_tracing.pytest_configure(config)
     config.pluginmanager.register(real_time, real_time.NAME)
+    config.pluginmanager.register(sampled_cases, "sampled_cases")
     config.pluginmanager.register(systems, "systems")
     if config.pluginmanager.hasplugin("xdist"):
         config.pluginmanager.import_plugin("by_file")

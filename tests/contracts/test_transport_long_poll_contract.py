@@ -61,6 +61,7 @@ def threads() -> Iterator[ThreadPoolExecutor]:
 
 
 @pytest.mark.parametrize("body", [HELD, GetCheck("a job", LONG_S)], ids=["job", "check"])
+@pytest.mark.sampled
 def test_long_poll_returns_when_state_changes(
     world: World, threads: ThreadPoolExecutor, body: Message
 ) -> None:

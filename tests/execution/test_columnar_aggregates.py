@@ -137,6 +137,7 @@ def test_string_view_and_dictionary_columns_stay_on_columnar_path(
 @pytest.mark.parametrize("key", ["k", ("k", "w")])
 @pytest.mark.parametrize("last", [b"z", b"\xff"])
 @pytest.mark.parametrize("codes", ["", "int8", "uint32"])
+@pytest.mark.sampled
 def test_dictionary_encoded_strings_aggregate_like_plain_strings(
     requires_c_extension, tmp_path, key, last, codes
 ):

@@ -262,6 +262,7 @@ def test_columnar_and_row_paths_agree_on_table_input(data, function, reduce, set
         ({"rounding": decimal.ROUND_FLOOR}, [["1.5", "-1.5"] * 9]),
     ],
 )
+@pytest.mark.sampled
 def test_decimals_are_rounded_as_in_a_sequential_run(tmp_path, reduce, context, files):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     paths = [tmp_path / str(number) for number in range(len(files))]

@@ -135,6 +135,7 @@ REDUCERS = {
 
 @pytest.mark.parametrize("keys", KEYS)
 @pytest.mark.parametrize("reducer", REDUCERS)
+@pytest.mark.sampled
 def test_collectors_match_a_plain_loop(tmp_path, keys, reducer):
     generator = random.Random(keys + reducer)
     reduce = REDUCERS[reducer]

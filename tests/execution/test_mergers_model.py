@@ -65,6 +65,7 @@ def run_merge(folder, chunks, gauge, sorts, may_add=None):
 
 @pytest.mark.parametrize("sorts", [False, True])
 @pytest.mark.parametrize("name", KEYS)
+@pytest.mark.sampled
 def test_groups_do_not_depend_on_memory(tmp_path, name, sorts):
     chunks = [random_pairs(KEYS[name][seed // 4], 10, seed) for seed in range(7)]
     expected = grouped(chain(*chunks))

@@ -27,6 +27,7 @@ def mapped_and_reduced(tmp_path, functions, gauge=None):
 @pytest.mark.parametrize("spills", [False, True])
 @pytest.mark.parametrize("sorts", [False, True])
 @pytest.mark.parametrize("key", [int, str, lambda number: (number, None)], ids=["int", "str", "2"])
+@pytest.mark.sampled
 def test_reduce_sees_items_added_to_list_after_yield(tmp_path, key, sorts, spills):
     def sessions(index, count):
         for number in range(count):

@@ -393,6 +393,7 @@ def test_no_records_are_released_while_reading_input() -> None:
 
 @pytest.mark.parametrize("careful", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.sampled
 def test_no_records_are_released_while_spilling(kind, careful, tmp_path, monkeypatch):
     monkeypatch.setattr(mapper, "FIRST_CHUNK_PAIRS", 2)
     tracker, while_writing = ProgressTracker(), []

@@ -32,6 +32,7 @@ DIGESTS = {
 
 @pytest.mark.parametrize("bind", BINDINGS.values(), ids=list(BINDINGS))
 @pytest.mark.parametrize("digest", DIGESTS.values(), ids=list(DIGESTS))
+@pytest.mark.sampled
 def test_digest_depends_on_bound_value(digest, bind):
     assert digest(bind(2)) == digest(bind(2))
     assert digest(bind(2)) != digest(bind(3))

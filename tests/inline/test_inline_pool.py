@@ -100,6 +100,7 @@ def test_sentinel_object_keeps_its_identity(server: ServerInterface, way: Way) -
 
 @each_way
 @pytest.mark.parametrize("kind", [ValueError, OSError])
+@pytest.mark.sampled
 def test_failed_call_is_not_retried(server: ServerInterface, way: Way, kind: type) -> None:
     function = mock.Mock(side_effect=[*range(30), kind("bad"), *range(9)])
     with pytest.raises(kind, match="bad"):
@@ -110,6 +111,7 @@ def test_failed_call_is_not_retried(server: ServerInterface, way: Way, kind: typ
 
 @each_way
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
+@pytest.mark.sampled
 def test_exit_exceptions_propagate_unchanged(server: ServerInterface, way: Way, kind: type) -> None:
     function = mock.Mock(side_effect=kind)
     with pytest.raises(kind) as caught:
@@ -120,6 +122,7 @@ def test_exit_exceptions_propagate_unchanged(server: ServerInterface, way: Way, 
 
 
 @each_way
+@pytest.mark.long
 def test_function_can_start_nested_run(server: ServerInterface, way: Way) -> None:
     assert way(server, lambda n: way(server, abs, [n, -n]), [1, 2]) == [[1, 1], [2, 2]]
 

@@ -96,6 +96,7 @@ def test_post_mortem_starts_in_raising_frame(server: ServerInterface, way: Way) 
 
 
 @each_way
+@pytest.mark.long
 def test_cprofile_counts_the_calls(server: ServerInterface, way: Way) -> None:
     with cProfile.Profile() as profile:
         way(server, invert, [1, 2, 3])

@@ -87,6 +87,7 @@ def end_of_memory():
     ids=["csv", "json", "beyond-ascii"],
 )
 @pytest.mark.parametrize("filler", b"a\xc3")
+@pytest.mark.sampled
 def test_search_finds_first_stop_byte_without_reading_past_the_end(c, end_of_memory, stops, filler):
     is_stop = bytes(byte in stops[:3] or byte <= stops[3] for byte in range(256))
     for length in range(LENGTH_MAX + 1):  # This also covers every alignment of the start address.

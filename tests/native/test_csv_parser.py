@@ -107,6 +107,7 @@ def test_c_parser_matches_python_in_rows_warnings_and_errors(monkeypatch, seed):
 
 @pytest.mark.parametrize("separator", [",", "\t", " ", ", "])
 @pytest.mark.parametrize("quoted", [True, False])
+@pytest.mark.sampled
 def test_every_accepted_row_matches_csv_module(separator, quoted):
     draw = random.Random(separator)
     parser = parser_of((), separator, quoted=quoted, named=False)
@@ -129,6 +130,7 @@ def test_every_accepted_row_matches_csv_module(separator, quoted):
 
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+@pytest.mark.sampled
 def test_parser_accepts_all_single_line_rows_written_by_csv_module(quoting, line_end):
     draw = random.Random(0)
     table = [

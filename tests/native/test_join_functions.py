@@ -69,6 +69,7 @@ def run_joins(folder, how, seed):
 
 
 @pytest.mark.parametrize("how", ["inner", "left", "right", "outer", "semi", "anti"])
+@pytest.mark.long
 def test_random_joins_equal_the_python_fallback(tmp_path, monkeypatch, how):
     seeds = range(len(SELECTORS))
     results = [run_joins(tmp_path, how, seed) for seed in seeds]

@@ -125,6 +125,7 @@ def test_sort_order_matches_python(pairs):
 
 @pytest.mark.parametrize("bits", [1, 7, 8, 9, 17, 40, 64])
 @pytest.mark.parametrize("form", [int, str, "{:b}".format])
+@pytest.mark.sampled
 def test_large_sort_is_correct_for_keys_of_any_bit_width(bits, form):
     draw = random.Random(bits)
     numbers = [draw.getrandbits(draw.randint(1, bits)) - (1 << bits - 1) for _ in range(5_000)]

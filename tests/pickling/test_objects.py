@@ -181,6 +181,7 @@ def test_common_helper_objects_work_after_unpickling(case):
 
 @pytest.mark.parametrize("case", SEEN)
 @pytest.mark.parametrize("pickler", [Pickler, DataPickler, ValuePickler])
+@pytest.mark.sampled
 def test_objects_keep_their_state_type_and_sharing_after_unpickling(case, pickler):
     value, seen = SEEN[case]
     arrived = pickle.loads(dump_bytes([value, value], pickler))

@@ -18,6 +18,7 @@ EXPECTED = {"hello": 2, "world": 2, "distributed": 1, "computing": 1, "of": 1, "
 
 
 @pytest.mark.parametrize("program", [ITEMS, PIPELINE], ids=["items", "pipeline"])
+@pytest.mark.long
 def test_readme_program_prints_documented_output(program):
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60
@@ -26,6 +27,7 @@ def test_readme_program_prints_documented_output(program):
     assert done.returncode == 0
 
 
+@pytest.mark.long
 def test_readme_snippet_prints_documented_output(tmp_path):
     script = tmp_path / "snippet.py"
     script.write_text(STARTUP)

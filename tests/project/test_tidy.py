@@ -28,6 +28,8 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "map_reduce"
 MODULES = sorted([*PACKAGE.rglob("*.py"), *(ROOT / "simulation").rglob("*.py")])

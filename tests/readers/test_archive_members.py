@@ -81,6 +81,7 @@ METADATA = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", "s/Thumbs.db", "Desk
     ],
 )
 @pytest.mark.parametrize("kind", [Files, WholeFiles])
+@pytest.mark.sampled
 def test_members_pattern_selects_archive_members(archive, read, kind, members, expected):
     path = archive({name: name for name in VISIBLE + HIDDEN + METADATA})
     assert read(kind(path, members=members)) == expected
@@ -134,6 +135,7 @@ def test_error_for_unreadable_archive_member_suggests_members_argument(archive, 
         (JsonArray, "sales.json", '[{"city": "Rome", "amount": "10"}]'),
     ],
 )
+@pytest.mark.sampled
 def test_prose_file_next_to_tables_is_skipped_with_warning(download, read, kind, name, data, other):
     path = download(dict(sorted({other: PROSE, name: data}.items())))
     with pytest.warns(MapReduceWarning, match=f"skipped: '.*{other}' .of another kind"):

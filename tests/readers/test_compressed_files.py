@@ -72,6 +72,7 @@ def tarred(members: dict[str, bytes]) -> bytes:
 
 @pytest.mark.parametrize("packing", PACKERS)
 @pytest.mark.parametrize("name", ["access.log", "a.gz", "a"])
+@pytest.mark.sampled
 def test_compression_is_detected_whatever_the_file_name(
     tmp_path: Path, packing: str, name: str
 ) -> None:

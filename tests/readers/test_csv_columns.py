@@ -141,6 +141,7 @@ def test_an_inch_mark_does_not_hide_escaped_quotes(tmp_path: Path) -> None:
         ['1,a,"', '2,b,"'],
     ],
 )
+@pytest.mark.sampled
 def test_rows_between_stray_quotes_are_reported(
     tmp_path: Path, separator: str, header: bool, lines: list[str]
 ) -> None:

@@ -23,6 +23,7 @@ EMPTY = {"a": None, "b": ""}
         ("a.gz", "utf-8", ";", "\n"),
     ],
 )
+@pytest.mark.sampled
 def test_separator_only_rows_follow_empty_rows_option(
     tmp_path, monkeypatch, split_bytes, name, encoding, separator, end, empty_rows, kept
 ):

@@ -193,6 +193,7 @@ def inline(text, place=""):
 @pytest.mark.parametrize(
     "cell", ['<c t="s"><v>0</v></c>', inline("%"), '<c t="str"><f>A1</f><v>%</v></c>']
 )
+@pytest.mark.sampled
 def test_escapes_are_decoded_once(path, cell, written, meant):
     cell = cell.replace("%", f"({written})")
     save_xml(

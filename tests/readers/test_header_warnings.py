@@ -37,6 +37,7 @@ both_formats = pytest.mark.parametrize(("source", "save"), [(Csv, save_csv), (Ex
     ("header", "row"),
     [("0,1", "1,0"), ("3,4", "5,6"), ("cat,dog", "cat,cat"), ("Oslo,5", "Oslo,6")],
 )
+@pytest.mark.sampled
 def test_skipped_row_that_could_be_data_warns_once(server, tmp_path, source, save, header, row):
     path = save(tmp_path, [header, *[row] * 300, header])
     with pytest.warns(MapReduceWarning, match="equal.* are skipped") as caught:

@@ -138,6 +138,7 @@ def test_a_compiled_pattern_keeps_its_flags() -> None:
 
 @pytest.mark.parametrize("text", ["", "\n", "a\r\nb", "ü\n\n", "\r\n"])
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "iso2022_jp_2", "latin-1"])
+@pytest.mark.sampled
 def test_whole_files_yields_one_record_per_file(tmp_path: Path, text: str, encoding: str) -> None:
     path = tmp_path / "a.txt"
     path.write_bytes(text.encode(encoding))

@@ -63,6 +63,7 @@ def save(path: Path, rows: pa.Table, group_rows: int) -> None:
         (99, 7, 30, 9),
     ],
 )
+@pytest.mark.sampled
 def test_rows_are_read_back_for_any_row_group_and_split_size(
     tmp_path: Path, suffix: str, rows: int, group_rows: int, parts: int, read_bytes: int
 ) -> None:

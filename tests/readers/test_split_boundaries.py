@@ -88,6 +88,7 @@ def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed
 
 @pytest.mark.parametrize("seed", range(70))
 @may_have_stray_quotes
+@pytest.mark.long
 def test_bad_rows_do_not_depend_on_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     pieces = [b"a", b'"', b'"', b",", b",", b"\n", b"\n", b"\r", b"\xff", b" ", b"\xef\xbb\xbf"]

@@ -78,6 +78,7 @@ def test_lines_match_source_text_for_any_encoding(
 
 @pytest.mark.parametrize("encoding", CUT)
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.sampled
 def test_large_file_is_split_for_each_encoding_and_line_ending(
     small: None, tmp_path: Path, encoding: str, end: str
 ) -> None:

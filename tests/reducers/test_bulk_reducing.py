@@ -45,6 +45,7 @@ def test_bulk_ranking_equals_a_call_for_each_group(reducer, groups):
 
 @pytest.mark.parametrize("groups", SPECIAL)
 @pytest.mark.parametrize("reducer", [*RANKING, reducers.sum], ids=repr)
+@pytest.mark.sampled
 def test_nan_none_and_mixed_types_need_a_call_for_each_group(reducer, groups):
     assert reducer.reduce_at_once([], groups) is None
     assert reducer._combine_at_once(groups) is None

@@ -208,6 +208,7 @@ UNPICKLABLE = {
 
 @pytest.mark.parametrize("case", UNPICKLABLE)
 @pytest.mark.parametrize("role", ["map", "reduce", "combine"])
+@pytest.mark.sampled
 def test_unpicklable_object_is_named_in_the_error(case, role):
     function, text = UNPICKLABLE[case]
     functions = {"map": fine, "reduce": fine, "combine": fine} | {role: function}

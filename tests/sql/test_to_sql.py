@@ -153,6 +153,7 @@ def test_overwrite_replaces_rows_and_keeps_indexes(server, db):
     ],
     ids=["unique", "null", "check", "foreign"],
 )
+@pytest.mark.sampled
 def test_violated_constraint_gives_database_error_and_changes_nothing(
     server, db, mode, bad, message
 ):

@@ -26,6 +26,7 @@ def library(request, monkeypatch):
     [b"word " * 99, bytes(2 * CHUNK_BYTES), NOISE + bytes(CHUNK_BYTES)],
     ids=["short", "whole chunks", "noise at first"],
 )
+@pytest.mark.sampled
 def test_each_library_reads_what_the_other_writes(data, other):
     assert other.decompress(compress(data)) == data
     assert other.decompress(b"".join(compression.compress_file(io.BytesIO(data)))) == data

@@ -180,6 +180,7 @@ def nested(depth, leaf):
 
 
 @pytest.mark.parametrize("depth", [30, 500, 5000])
+@pytest.mark.long
 def test_deeply_nested_values_are_compared_in_one_pass(depth):
     """Two passes per level would take 2 ** 30 steps, and recursion is limited to 1,000 levels."""
     values = [nested(depth, leaf) for leaf in (2, None, 1, NAN, None)]

@@ -42,6 +42,7 @@ def test_empty_dicts_round_trip_through_parquet(tmp_path, wrap, single_file):
 @SHAPES
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("appends", [False, True])
+@pytest.mark.sampled
 def test_empty_dicts_get_keys_from_other_files_in_dataset(tmp_path, wrap, order, appends):
     values = [wrap({}), wrap({"year": 1900})][::order]
     for part in (values[:1], values[1:]) if appends else (values,):

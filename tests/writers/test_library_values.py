@@ -96,6 +96,7 @@ def test_a_sqlalchemy_row_loses_no_column():
 
 @pytest.mark.parametrize("shape", [(), (0,), (3,), (2, 3)])
 @pytest.mark.parametrize("code", ["f4", "f8", "i2", "u8", "M8[s]", "U2", "i4,f8"])
+@pytest.mark.sampled
 def test_byte_order_of_array_does_not_affect_table(shape: tuple[int, ...], code: str) -> None:
     native = np.arange(1, 1 + np.prod(shape, dtype=int)).reshape(shape).astype(code)
     swapped = native.astype(native.dtype.newbyteorder())

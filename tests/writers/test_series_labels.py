@@ -32,6 +32,7 @@ WRITERS = {
         (pd.Index([], object), 0),
     ],
 )
+@pytest.mark.sampled
 def test_series_becomes_list_and_warns_once_about_labels(
     write: Callable[[list[Any]], Any], index: pd.Index, warning_count: int
 ) -> None:

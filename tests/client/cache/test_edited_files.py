@@ -106,6 +106,7 @@ def test_items_with_modification_times_do_not_warn(run, paths):
         assert run(read, [(path, os.path.getmtime(path)) for path in paths]) == []
 
 
+@pytest.mark.long
 def test_function_that_writes_its_file_does_not_warn(run, paths):
     paths[0].unlink()
     for _ in range(2):

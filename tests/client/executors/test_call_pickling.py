@@ -110,6 +110,7 @@ WEIGHTS = {
 
 @pytest.mark.parametrize("weights", WEIGHTS)
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.sampled
 def test_queued_calls_keep_one_copy_of_each_shared_object(packer, run, way, weights):
     scorers = [Scorer(WEIGHTS[weights]()) for _ in range(2)]
     # This difference is too small to detect by sampling the bytes.

@@ -93,6 +93,7 @@ def test_exception_is_set_on_its_future_with_remote_traceback(pool):
     assert type(interrupted.exception(WAIT_S)) is KeyboardInterrupt
 
 
+@pytest.mark.long
 def test_unpicklable_argument_or_result_fails_only_its_own_call(pool):
     for future in (pool.submit(repr, threading.Lock()), pool.submit(threading.Lock)):
         assert "pickle" in str(future.exception(WAIT_S))

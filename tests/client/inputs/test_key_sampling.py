@@ -34,6 +34,7 @@ def picked(data):
 
 @pytest.mark.parametrize("count", [0, 1, 5, 4096, 4097, 50_000])
 @pytest.mark.parametrize("kind", [list, iter])
+@pytest.mark.sampled
 def test_item_sample_is_evenly_spaced_shuffled_and_keeps_indexes(count, kind):
     read, pairs = picked(kind([3 * n for n in range(count)]))
     assert read == [3 * n for n in range(count)]

@@ -80,6 +80,7 @@ def test_history_records_final_state_of_each_loop(server):
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=str)
+@pytest.mark.long
 def test_closed_loop_leaves_no_files_on_its_node(server, limits):
     def list_files():
         folder = Path(tempfile.gettempdir())

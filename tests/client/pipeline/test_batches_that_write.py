@@ -56,6 +56,7 @@ BETWEEN = {
 
 @pytest.mark.parametrize("between", BETWEEN)
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.sampled
 def test_rows_are_written_once_if_some_are_bad(read, tmp_path, seed, between):
     sizes, rows, bad = draw_case(seed)
     pages = read(range(len(sizes)), options=SKIPPING).flat_map(make_pages(sizes, bad))
@@ -72,6 +73,7 @@ def test_rows_are_written_once_if_some_are_bad(read, tmp_path, seed, between):
 @pytest.mark.parametrize("returns", [True, False])
 @pytest.mark.parametrize("between", ["nothing", "equal batches", "other batches"])
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.sampled
 def test_results_and_counts_of_bad_records_are_discarded(read, tmp_path, seed, between, returns):
     sizes, rows, bad = draw_case(seed)
     pages = read(range(len(sizes)), options=SKIPPING).flat_map(make_pages(sizes, bad))

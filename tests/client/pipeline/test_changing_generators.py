@@ -70,6 +70,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize("options", OPTIONS)
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.sampled
 def test_next_step_sees_each_item_before_the_generator_continues(read, case, options):
     generate, look = CASES[case]
     items = read(SIZES, options=OPTIONS[options]).flat_map(generate).filter(lambda _: True)
@@ -94,6 +95,7 @@ def test_nested_generators_can_reuse_their_rows(read):
 
 @pytest.mark.parametrize("generate", [reuse_row, clear_elements, group_numbers])
 @pytest.mark.parametrize("holder", ["collect", "filter", "batch", "shuffle"])
+@pytest.mark.sampled
 def test_held_item_that_changes_causes_one_warning(read, generate, holder):
     items = read(SIZES).flat_map(generate)
     held = {
@@ -139,6 +141,7 @@ def test_shared_object_that_does_not_change_causes_no_warning(read):
 
 @pytest.mark.parametrize("options", OPTIONS)
 @pytest.mark.parametrize("count", [2, 100])
+@pytest.mark.sampled
 def test_object_that_a_later_step_owns_and_changes_causes_no_warning(read, count, options):
     totals = [[], []]
 
@@ -227,6 +230,7 @@ def start_with_list(count):
 @pytest.mark.parametrize("options", ["plain", "seed", "cache"])
 @pytest.mark.parametrize("generate", [keep_rows, share_header, fill_sessions, start_with_list])
 @pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.sampled
 def test_take_maps_only_the_items_that_it_returns(read, generate, count, options):
     expected = [*generate(1), *generate(100)][:count]
 

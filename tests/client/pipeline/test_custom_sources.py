@@ -56,6 +56,7 @@ def get_number(row):
 @pytest.mark.parametrize("length", [0, 1, 8, 9, 64, 65, 5000])
 @pytest.mark.parametrize("options", [None, SKIP], ids=["plain", "skipping"])
 @never_warns
+@pytest.mark.sampled
 def test_records_keep_the_order_of_the_parts(read, length, options):
     numbers = read(Source([3, length, 2], count_up), options=options).map(get_number)
     assert numbers.collect() == [0, 1, 2, *range(length), 0, 1]

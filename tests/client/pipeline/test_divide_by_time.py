@@ -53,6 +53,7 @@ def can_share(monkeypatch):
         collect_with_set_up,
     ],
 )
+@pytest.mark.sampled
 def test_divide_by_time_allows_division_even_if_it_can_affect_results(
     run, by_time, inline, can_share, tmp_path
 ):

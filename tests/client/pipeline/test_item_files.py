@@ -139,6 +139,7 @@ def test_new_columns_can_appear_within_and_between_tasks(save, format, count):
 @pytest.mark.parametrize("batch", [1, 10])
 @pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])
 @pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.sampled
 def test_joined_pairs_get_consistent_column_names_across_tasks(save, format, batch, cuts, order):
     items = [(None, {"id": 1}), ({"id": 2}, None), ({"id": 3, "a": 4}, {"b": 5, "id": 6})][::order]
     rows = [
@@ -161,6 +162,7 @@ HOSTILE = [
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("text", HOSTILE)
 @pytest.mark.parametrize("format", ["csv-raw", "jsonl"])
+@pytest.mark.sampled
 def test_special_characters_in_cells_and_column_names_round_trip(save, format, text):
     for names in (["v"], [text], ["v", "w"], [text, "w"], ["v", text], [text, f"x{text}"]):
         for count in (1, 5):

@@ -81,6 +81,7 @@ def test_keys_as_values_are_accepted(server, tmp_path):
 
 @pytest.mark.parametrize("shape", ROWS)
 @pytest.mark.parametrize("layout", [{}, {"rows_per_file": 25}, {"single_file": True}])
+@pytest.mark.sampled
 def test_save_warns_only_once(server, tmp_path, shape, layout):
     parts = [server.read(range(start, start + 30)) for start in range(0, 90, 30)]
     rows = reduce(lambda one, other: one.concat(other), parts).map(ROWS[shape])

@@ -78,6 +78,7 @@ def test_unpicklable_join_side_works_if_other_side_is_filtered(read):
 
 
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
+@pytest.mark.long
 def test_small_side_of_outer_join_prefilters_large_side(read, calls, how):
     lefts, rights = (MANY, FEW) if how == "right" else (FEW, MANY)
     key = calls.wrap("key", lambda item: item[0])
@@ -87,6 +88,7 @@ def test_small_side_of_outer_join_prefilters_large_side(read, calls, how):
 
 @pytest.mark.parametrize("key", ["key", ["key", "twin"]])
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
+@pytest.mark.sampled
 def test_join_on_named_columns_prefilters_large_side_correctly(read, how, key):
     sides = (MANY, FEW) if how == "right" else (FEW, MANY)
     lefts, rights = ([*side, (None, "none")] for side in sides)

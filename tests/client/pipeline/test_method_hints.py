@@ -269,6 +269,7 @@ def test_every_hint_has_a_test_case(hints, cases):
 
 
 @pytest.mark.parametrize("names", CASES, ids=lambda names: names.split()[0])
+@pytest.mark.long
 def test_code_in_method_hints_gives_expected_results(read, tmp_path, names):
     results, items, variables = CASES[names]
     variables = {**variables, "other": read(variables.get("other", OTHER))}
@@ -319,6 +320,7 @@ def test_per_group_method_after_group_by_gets_no_hint(read, name):
 
 @pytest.mark.filterwarnings("ignore:.*neither Parquet nor Arrow")
 @pytest.mark.parametrize("names", SERVER_CASES, ids=lambda names: names.split()[0])
+@pytest.mark.long
 def test_code_in_server_hints_gives_expected_results(inline_server, tmp_path, names):
     [result], items, variables = SERVER_CASES[names]
     (tmp_path / "data").mkdir()

@@ -25,6 +25,7 @@ def empty_folder(tmp_path_factory, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["Pipeline", *METHODS])
+@pytest.mark.long
 def test_the_example_of_a_docstring_runs(server, name, empty_folder):
     if name in PACKAGES:
         pytest.importorskip(PACKAGES[name])

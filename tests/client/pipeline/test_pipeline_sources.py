@@ -22,6 +22,7 @@ def assert_gives(pipeline, items):
 
 @pytest.mark.parametrize("items", [[], [None, None], [3, "a", (1, 2), {"k": [1]}]])
 @pytest.mark.parametrize("kind", [list, iter])
+@pytest.mark.sampled
 def test_iterable_input_yields_its_items(read, kind, items):
     assert_gives(read(kind(items)), items)
 

@@ -285,6 +285,7 @@ def test_rows_are_pruned_despite_skip_policy_if_later_steps_cannot_fail(
 @pytest.mark.parametrize("broadcasts", [True, False])
 @pytest.mark.parametrize(("cell", "is_safe"), [("text", True), (b"\xff", False)])
 @pytest.mark.filterwarnings("ignore:.*skipped")
+@pytest.mark.sampled
 def test_rows_are_pruned_despite_skip_policy_if_save_cannot_fail(
     read, tmp_path, cell, is_safe, broadcasts, monkeypatch
 ):

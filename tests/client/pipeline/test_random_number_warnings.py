@@ -95,6 +95,7 @@ def test_correct_programs_get_no_warning(read):
 
 @pytest.mark.parametrize("draws", [0, 1, 5000])
 @pytest.mark.parametrize("seed", [None, 0, 42, 1 << 100, "a text"])
+@pytest.mark.sampled
 def test_explicitly_seeded_generator_is_detected_after_draws(seed, draws):
     generator = random.Random(seed)
     for _ in range(draws):

@@ -145,6 +145,7 @@ def test_numpy_scalar_is_rejected_unless_it_is_iterable(read):
 @pytest.mark.parametrize("arguments", [{}, {"retry": 2}, {"format": "arrow"}])
 @pytest.mark.parametrize("seed", [None, 1])
 @pytest.mark.parametrize("on_bad_record", ["fail", "skip"])
+@pytest.mark.sampled
 def test_a_batch_can_return_nothing(read, calls, arguments, seed, on_bad_record):
     note = calls.wrap("row")
 

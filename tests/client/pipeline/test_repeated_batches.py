@@ -71,6 +71,7 @@ def collect_with_warned_steps(pipeline):
 
 
 @pytest.mark.parametrize("seed", range(16))
+@pytest.mark.long
 def test_values_writes_and_warnings_match_the_model(inline_server, tmp_path, seed):
     draw = random.Random(seed)
     choices = draw.choice([[0, 1, 7, 10, 33], [1, 2, 3], [12, 45]])

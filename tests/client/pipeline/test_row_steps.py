@@ -142,6 +142,7 @@ COMBINING += (reducers.min, reducers.top(3), reducers.distinct)
 
 @pytest.mark.parametrize("parts", [COMBINING, (*COMBINING, reducers.median, reducers.collect)])
 @pytest.mark.parametrize("kind", [float, Decimal])
+@pytest.mark.sampled
 def test_aggregates_do_not_depend_on_how_values_are_combined(parts, kind):
     draw, reducer = random.Random(1), make_reducer(*parts)
     numbers = [kind(draw.randrange(99)) / 10 if draw.random() < 0.7 else None for _ in range(600)]

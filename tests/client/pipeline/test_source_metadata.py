@@ -144,6 +144,7 @@ def test_routine_metadata_is_dropped_silently(server, tmp_path):
         (pa.list_(pa.struct([("inner", TAGS)])), [{"inner": [("env", "prod")]}]),
     ],
 )
+@pytest.mark.long
 def test_map_that_is_saved_as_a_list_causes_a_warning(server, tmp_path, kind, value):
     parquet.write_table(pa.table({"tags": pa.array([value], kind)}), tmp_path / "a.parquet")
     rows = server.read(Parquet(tmp_path / "a.parquet"))

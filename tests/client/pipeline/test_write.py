@@ -55,6 +55,7 @@ def test_write_is_fused_and_returns_receipts_in_order(read):
 
 @pytest.mark.parametrize("options", [None, SKIP])
 @pytest.mark.parametrize("receipt", [None, 0, [], [1, 2], "text", {"rows": 1}, (1, 2)])
+@pytest.mark.sampled
 def test_any_value_is_one_receipt(read, receipt, options):
     assert read(range(3), options=options).write(lambda _: receipt, size=2) == [receipt] * 2
 
@@ -177,6 +178,7 @@ STEPS = {
     ],
 )
 @pytest.mark.parametrize("step", STEPS)
+@pytest.mark.sampled
 def test_write_receives_the_items_that_collect_returns(read, step, options):
     items = STEPS[step](read(range(12), options=options))
     receipts = items.write(list, size=3)
@@ -261,6 +263,7 @@ BEFORE = {
 
 @pytest.mark.parametrize("size", [1, 4, 100])
 @pytest.mark.parametrize("before", BEFORE)
+@pytest.mark.sampled
 def test_bad_item_after_flat_map_costs_only_itself(read, log, before, size):
     bad = {0, 13, 14, 29}
     numbers = read(range(3), options=SKIP).flat_map(lambda page: range(10 * page, 10 * page + 10))

@@ -163,6 +163,7 @@ def join_to_six_rows(server):
 @pytest.mark.parametrize(
     "layout", [{}, {"partition_by": "city"}, {"single_file": True}, {"rows_per_file": 2}], ids=str
 )
+@pytest.mark.sampled
 def test_summary_of_save_counts_saved_rows(terminal, inline, tmp_path, format, layout):
     with terminal.attached():
         join_to_six_rows(inline).save(tmp_path / "out", format, **layout)

@@ -261,6 +261,7 @@ def test_warning_inside_pool_method_points_to_user_code(server):
 
 
 @pytest.mark.parametrize("run", [loop, action])
+@pytest.mark.long
 def test_a_syntax_error_names_its_item_in_a_note(server, run):
     with pytest.raises(SyntaxError) as caught:
         run(server, ast.literal_eval, ["1", "[1,,"])

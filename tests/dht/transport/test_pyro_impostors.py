@@ -81,6 +81,7 @@ PICKLED = pickle.dumps(ValueError("hello"))
 )
 @pytest.mark.parametrize("request_", [PING_REQUEST, PIECE_REQUEST], ids=["control", "bulk"])
 @pytest.mark.parametrize("proves", [False, True], ids=["stranger", "with the token"])
+@pytest.mark.sampled
 def test_client_rejects_invalid_server_handshake(
     client: PyroTransport,
     impostor: Impostor,

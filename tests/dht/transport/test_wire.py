@@ -185,6 +185,7 @@ def test_non_request_bytes_are_rejected(data: bytes) -> None:
     "before",
     [b"", b"\x93\xa1c\xc0", b"\x93\xa1c\xc0\x95\xa7Cluster\xa1c", b"\x93\xa1c\xc0\x92\xa2No"],
 )
+@pytest.mark.sampled
 def test_huge_declared_length_does_not_allocate_memory(
     before: bytes, opener: bytes, length: int
 ) -> None:
@@ -215,6 +216,7 @@ def parts_of_messages() -> list[type[msgspec.Struct]]:
 
 
 @pytest.mark.parametrize("kind", parts_of_messages(), ids=lambda kind: kind.__name__)
+@pytest.mark.long
 def test_every_nested_message_type_accepts_extra_fields(kind: type[msgspec.Struct]) -> None:
     """Rolling upgrades depend on older nodes ignoring new fields."""
     value = ReduceWork(1, 2, 3, "m", (), ()) if kind is ReduceWork else sample(kind)

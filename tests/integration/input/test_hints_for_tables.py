@@ -51,6 +51,7 @@ def write_delta(folder, *actions):
         ([{"protocol": {"readerFeatures": ["typeWidening"]}}], "typeWidening"),
     ],
 )
+@pytest.mark.sampled
 def test_unsupported_delta_log_features_trigger_warning(server, tmp_path, path, actions, ignored):
     write_delta(tmp_path, *actions)
     with pytest.warns(MapReduceWarning, match=f"{ignored}.*DeltaTable") as caught:

@@ -26,6 +26,7 @@ def write_table(path, comment, count, header, row):
     ],
 )
 @pytest.mark.parametrize("count", [101, 200, 3000])
+@pytest.mark.sampled
 def test_error_for_long_comments_gives_the_lines_to_skip(
     server, tmp_path, comment, count, header, row, expected
 ):

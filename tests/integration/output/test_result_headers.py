@@ -71,6 +71,7 @@ def text_of(paths):
         ({}, True, "key,value\n"),
     ],
 )
+@pytest.mark.sampled
 def test_job_saves_csv_with_expected_header(server, tmp_path, save_as, results, header, text):
     job = start(server, results, save_as)
     assert text_of(job.save(tmp_path / "out", save_as or "csv", header=header)) == text
