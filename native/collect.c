@@ -81,16 +81,6 @@ take_group(PyObject *groups, PyObject *Py_UNUSED(second_target), PyObject *pair)
     return PyList_Append(list, value) < 0 ? -1 : 1;
 }
 
-/* Equivalent to firsts.setdefault(key, value). */
-static int
-take_first(PyObject *firsts, PyObject *Py_UNUSED(second_target), PyObject *pair)
-{
-    if (!is_pair(pair) || !is_canonical_key(PyTuple_GET_ITEM(pair, 0))) {
-        return 0;
-    }
-    return PyDict_SetDefault(firsts, PyTuple_GET_ITEM(pair, 0), PyTuple_GET_ITEM(pair, 1)) == NULL ? -1 : 1;
-}
-
 /* Equivalent to keys.append(key) and values.append(value). The key can have any type. */
 static int
 take_key_and_value(PyObject *keys, PyObject *values, PyObject *pair)
@@ -172,15 +162,6 @@ append(PyObject *const *args, Py_ssize_t nargs, TakeAll take_all)
         return NULL;
     }
     return take_all(args[0], NULL, args[1], take_group);
-}
-
-static PyObject *
-first_from(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
-{
-    if (!has_arguments(nargs, 2, 2) || !is_dict(args[0])) {
-        return NULL;
-    }
-    return take_iterator(args[0], NULL, args[1], take_first);
 }
 
 static PyObject *
@@ -316,7 +297,6 @@ static PyMethodDef functions[] = {
     FASTCALL(add_from),
     FASTCALL(append_pairs),
     FASTCALL(append_from),
-    FASTCALL(first_from),
     FASTCALL(part_pairs),
     FASTCALL(part_from),
     FASTCALL(deal_out),

@@ -1,4 +1,4 @@
-"""The fast paths of ``distinct`` write the same bytes as the general collector and reduce loop."""
+"""The bulk reduce of ``distinct`` writes the same bytes as the general reduce loop."""
 
 from datetime import date
 from decimal import Decimal
@@ -13,7 +13,7 @@ from map_reduce.execution.map import mapper
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.skipping import reduce_wrappers
 from map_reduce.execution.user_code.functions import LoadedFunctions
-from map_reduce.messages import Failed, MapWork
+from map_reduce.messages import MapWork
 
 pytestmark = pytest.mark.usefixtures("requires_c_extension")
 
@@ -70,10 +70,3 @@ def test_first_values_survive_spills(tmp_path, every):
     work, local = reduce_work([(path, outcome.sizes)], 0, 1)
     results = results_of(*attempt(work, functions, tmp_path / "out", local, gauge=Tight(every)))
     assert sorted(results) == [(n, [n]) for n in range(40)]
-
-
-def test_invalid_key_is_reported_as_by_the_general_path(tmp_path):
-    work = MapWork(items_split([(1, 1), (2, 2), ((3, []), 3)]), 1)
-    fast, general = (attempt(work, make_functions(f), tmp_path / "map")[0] for f in (True, False))
-    assert isinstance(fast, Failed)
-    assert fast.failure.message == general.failure.message

@@ -102,7 +102,7 @@ def test_functions_release_their_references():
         compiled.index_items(*table, [key] * 3, [item] * 3)
         for selector in (None, 0, (0, 1)):
             keyer = keys.make_keyer(selector, len)
-            compiled.first_from({}, map(keyer, [item, item, (key, item)]))
+            [*map(keyer, [item, item, (key, item)])]
         compiled.make_join_pairs(get_key, True, True)(item)
         compiled.make_join_filter(get_key, table[0], True, None)(item)
         compiled.make_join_probe(get_key, *table, True, True, (item,))(item)
