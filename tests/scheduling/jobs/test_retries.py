@@ -29,9 +29,13 @@ from map_reduce.messages import (
     Tally,
     TaskRules,
 )
+from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import Cause
 from map_reduce.scheduling.jobs.events import AttemptRefused
-from map_reduce.scheduling.jobs.retries import KNOWN_BAD_MAX
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.placement import NodeTable
+from map_reduce.scheduling.jobs.retries import KNOWN_BAD_MAX, RetryPolicy, count_records_to_keep
+from map_reduce.scheduling.jobs.tasks import MapTask, StageTasks
 
 A, B, C = member(1), member(2), member(3)
 ANY = TaskRules(skips=True, skips_share_max=1.0)
@@ -411,3 +415,61 @@ def test_skipped_record_count_excludes_lost_outputs():
     end_map(cluster, 0, 3)
     assert cluster.ending is None
     assert cluster.scheduler.ledger.tally.records_skipped == 3
+
+
+def check_skip_limits(own, rules=None, maps_missing=0, finals_missing=0, **stage):
+    """Check the limits of a stage that has mapped 100 records and reduced 90 keys."""
+    ledger = Ledger(StageTasks(**stage))
+    ledger.tally.add("map", (0, 0), own)
+    ledger.records, ledger.keys, ledger.reduce_planned = 100, 90, True
+    ledger.maps_missing, ledger.finals_missing = maps_missing, finals_missing
+    rules = rules or TaskRules(skips=True, skips_share_max=0.1)
+    failure = RetryPolicy(rules, 3, ledger, NodeTable(1)).check_limits(ledger)
+    return failure and failure.message
+
+
+@pytest.mark.parametrize(
+    "earlier", [Tally(), Tally(records_skipped=70, keys_skipped=50, further_items=20)]
+)
+def test_fractional_skip_limit_counts_only_the_current_stage(earlier):
+    def check(**own):
+        return check_skip_limits(Tally(**own), earlier=earlier)
+
+    assert check(records_skipped=10, keys_skipped=10) is None
+    assert check(records_skipped=15, further_items=3, records_kept=2.0) is None
+    assert check(records_skipped=16, further_items=3, records_kept=2.0).startswith("11 of 100 rec")
+    assert check(keys_skipped=11).startswith("11 of 101 keys (10.9 %)")
+
+
+def test_fractional_skip_limit_waits_for_end_of_phase_and_includes_all_items():
+    records, keys = Tally(records_skipped=11), Tally(keys_skipped=11)
+    assert check_skip_limits(records, maps_missing=1) is None
+    assert check_skip_limits(records, finals_missing=1) is not None
+    assert check_skip_limits(keys, maps_missing=1) is None
+    assert check_skip_limits(keys, finals_missing=1) is None
+    assert check_skip_limits(records, saved_items=10) is None
+    assert check_skip_limits(records, step_items=110) is None
+    assert "11 of 109 records" in check_skip_limits(records, step_items=109, saved_items=10)
+
+
+def test_absolute_skip_limit_includes_earlier_stages():
+    def check(skips_max):
+        rules = TaskRules(skips=True, skips_max=skips_max)
+        return check_skip_limits(Tally(keys_skipped=2), rules, 1, earlier=Tally(records_skipped=3))
+
+    assert check(5) is None
+    assert check(4).startswith("5 records and keys")
+    assert "at most 0" in check(0)
+
+
+def test_task_is_shortened_to_end_before_record_that_declared_worker_broken():
+    task, handovers = MapTask(0, size_bytes=1, first=10), (Handover(14), Handover(17))
+    for phase, cause, expected in [
+        ("map", Cause.DECLARED_BROKEN, 4),
+        ("reduce", Cause.DECLARED_BROKEN, 2),
+        ("map", Cause.HANDOVER, 2),
+    ]:
+        failed = msgspec.structs.replace(
+            failed_at(phase, 14), cause=cause, handovers=handovers, records_max=2
+        )
+        assert count_records_to_keep(task, failed) == expected

@@ -1,13 +1,19 @@
 """Speculative execution: when and where backup attempts start, and that only one result counts."""
 
+import math
+import random
+import statistics
+
 import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, raised, scheduler_of
 
 from map_reduce.messages import AttemptId, AttemptsRunning, Running, TaskRules
+from map_reduce.scheduling.jobs import speculation
 from map_reduce.scheduling.jobs.effects import Stop, Withdraw
 from map_reduce.scheduling.jobs.events import AttemptTaken, AttemptWithdrawn
 from map_reduce.scheduling.jobs.speculation import backups_max
+from map_reduce.scheduling.jobs.tasks import SLOW_LAG, Attempt, MapTask, NodeState, ReduceTask
 
 A, B, C = member(1), member(2), member(3)
 TASK_S = 2.0
@@ -505,3 +511,106 @@ def test_different_jobs_start_on_different_nodes():
         cluster.join(A, B, C, slots=1)
         firsts.add(cluster.starts[0].node)
     assert firsts == {A, B, C}
+
+
+def make_node(port, slots=2, busy=0, reader=True, **fields):
+    return NodeState(member(port), slots, reader, 0.0, dict.fromkeys(range(busy)), **fields)
+
+
+def make_attempt(task=None, size_bytes=100, **fields):
+    task = task or MapTask(0, size_bytes=size_bytes)
+    attempt = Attempt(object(), task, make_node(1), 0.0, size_bytes, **fields)
+    task.attempts += (attempt,)
+    return attempt
+
+
+def test_backup_and_move_choose_least_loaded_suitable_node():
+    attempt = make_attempt(MapTask(0, size_bytes=1, avoid=frozenset([B]), readers_only=True))
+    no_reader = make_node(4, reader=False)
+    unsuitable = [
+        attempt.node,
+        make_node(2),
+        make_node(3, busy=2),
+        no_reader,
+        make_node(5, lag=SLOW_LAG),
+    ]
+    loaded, best = make_node(6, busy=1), make_node(7, slots=8, busy=2, taken_until_s=5.0)
+    assert speculation.choose_backup_node(attempt, unsuitable) is None
+    assert speculation.choose_backup_node(make_attempt(), [no_reader]) is no_reader
+    nodes = [*unsuitable, loaded, best]
+    assert speculation.choose_backup_node(attempt, nodes) is best
+    assert speculation.choose_new_node(attempt, nodes, 4.9) is loaded
+    assert speculation.choose_new_node(attempt, nodes, 5.0) is best
+
+
+def test_expected_duration_is_median_of_recent_tasks(monkeypatch):
+    monkeypatch.setattr(speculation, "SIZES_KEPT_MAX", 7)
+    rng, times, history = random.Random(0), speculation.TaskTimes(), []
+    for _ in range(60):
+        history = [*history[-6:], (rng.uniform(1, 9), rng.randint(1, 100))]
+        times.record_duration(make_node(1), *history[-1])
+        assert times.expected_s(0) == statistics.median(seconds for seconds, _ in history)
+        rate = statistics.median(seconds / size for seconds, size in history)
+        assert times.expected_s(10**6) == pytest.approx(rate * 10**6)
+
+
+def test_node_lag_is_moving_average_of_relative_duration():
+    times, node = speculation.TaskTimes(), make_node(1)
+    times.record_duration(node, 2.0, 0)
+    assert node.lag == 1
+    times.record_duration(node, 10.0, 0)
+    assert node.lag == 3
+
+
+def test_straggler_is_judged_by_estimated_remaining_time():
+    # Elapsed time, percentage done, time since the last progress, expected time, and the result.
+    for elapsed_s, done, still_s, expected_s, lag_s in [
+        (0.9, 5, 0, 2, 0),
+        (1, 5, 0, 2, 19),
+        (1, 4, 0, 2, 0),
+        (49, 0, 0, None, 0),
+        (50, 0, 0, None, 50),
+        (3, 50, 0, 2, 0),
+        (3.25, 50, 0, 2, 3.25),
+        (20, 80, 2, 2, 5),
+        (20, 80, 2.5, 2, 10),
+        (20, 80, 1, 0.1, 5),
+    ]:
+        attempt = make_attempt(since_s=100 - elapsed_s, bytes_done=done, progressed_s=100 - still_s)
+        assert speculation.lag_s(attempt, expected_s, 100, 100) == pytest.approx(lag_s)
+
+
+def test_delay_before_move_grows_exponentially_after_immediate_moves():
+    attempts = [
+        make_attempt(MapTask(0, size_bytes=1, moves=n), behind_others_s=5) for n in range(10)
+    ]
+    delays = [speculation.move_after_s(attempt, 5) for attempt in attempts]
+    assert delays == [0, 0, 0, 0, 1, 2, 4, 8, 16, 16]
+    assert speculation.move_after_s(attempts[0], 5.1) == math.inf
+
+
+def test_slowest_stragglers_get_the_remaining_backup_slots():
+    stragglers = [make_attempt(since_s=since_s) for since_s in (30, 10, 40, 20)]
+    original = make_attempt()
+    others = [original, make_attempt(original.task, backup=True)]
+    others.append(make_attempt(ReduceTask(0, first=0, last=1)))
+    attempts = {attempt.id: attempt for attempt in (*stragglers, *others)}
+    policy = speculation.BackupPolicy(10.0, on=True)
+    for slots, expected in [(1, [10]), (11, [10]), (12, [10, 20]), (16, [10, 20, 30])]:
+        wanted = policy.wanted(attempts, MapTask, speculation.IdleNodes([make_node(2)], slots), 100)
+        assert [task.attempts[0].since_s for task, _ in wanted] == expected
+
+
+def test_only_sole_attempts_that_were_queued_long_enough_move():
+    due, backed_up = make_attempt(waits=True, since_s=9), make_attempt(waits=True)
+    staying = [make_attempt(), make_attempt(waits=True, since_s=9.1), backed_up]
+    staying += [
+        make_attempt(backed_up.task),
+        make_attempt(ReduceTask(0, first=0, last=1), waits=True),
+    ]
+    attempts = {attempt.id: attempt for attempt in (*staying, due)}
+    idle = speculation.IdleNodes([make_node(2)], 4)
+    moves = speculation.BackupPolicy(10.0, on=True).choose_attempts_to_move(
+        attempts, MapTask, idle, 10
+    )
+    assert [*moves] == [(due, idle.nodes[0])]
