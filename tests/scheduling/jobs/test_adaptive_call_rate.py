@@ -93,3 +93,33 @@ def test_repeatedly_failing_call_delays_itself_and_later_calls():
     assert released == []
     queue.advance(1)
     assert released == [1]
+
+
+def test_first_reduction_needs_more_rejections_than_later_ones():
+    def counts(refused, retried=0, refused_retries=0):
+        return {**CALM, "refused": refused, "retried": retried, "refused_retries": refused_retries}
+
+    assert list_paces(counts(28)) == list_paces(counts(9, 10, 5)) == [math.inf]
+    assert list_paces(counts(29)) == pytest.approx([0.8 * 72])
+    assert list_paces(counts(9, 10, 6)) == pytest.approx([0.8 * 92])
+    for tolerated, too_many in [(counts(16), counts(17)), (counts(3, 8, 2), counts(3, 8, 3))]:
+        first, raised, lowered = list_paces(BUSY, tolerated, too_many)
+        assert (raised, lowered) == pytest.approx((1.03 * first, 0.8 * raised))
+
+
+def test_rate_rises_in_growing_steps_that_restart_after_each_reduction():
+    start, first, second, cut, third = list_paces(BUSY, CALM, CALM, BUSY, CALM)
+    assert first == pytest.approx((start + 1) * 1.03)
+    assert second == pytest.approx((first + 1) * 1.045)
+    assert third == pytest.approx((cut + 1) * 1.03)
+
+
+def test_round_starts_with_first_call_and_lasts_longer_if_calls_are_few():
+    for started, round_s in [(10, 1), (9, 5)]:
+        rate = AdaptiveRate()
+        assert not rate.record_status(IDLE, IDLE, 0)
+        assert not rate.record_status(IDLE, IDLE, 100)
+        assert not rate.record_status(
+            IDLE, CallStatus(Allowance(), started=started), 99.9 + round_s
+        )
+        assert rate.record_status(IDLE, IDLE, 100 + round_s)

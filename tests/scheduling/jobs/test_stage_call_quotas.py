@@ -18,6 +18,7 @@ from map_reduce.messages import (
     BlockRef,
     CallLimits,
     CallStatus,
+    InlineItems,
     PartItems,
     Progress,
     RecordsReturned,
@@ -26,6 +27,7 @@ from map_reduce.messages import (
     StageProgress,
     get_split_bytes,
 )
+from map_reduce.messages.timeouts import QUOTA_RENEWAL_S, QUOTA_TRANSIT_S
 from map_reduce.scheduling.jobs import call_tasks
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas, divide_by_claims, divide_fairly
 from map_reduce.scheduling.jobs.effects import Start
@@ -269,3 +271,88 @@ def test_progress_includes_call_statistics_and_leases_are_renewed(reaches_attemp
     assert progress.mapped_fraction == 0.25
     assert (calls.per_s, calls.in_flight, calls.waiting, calls.retried) == (4, 3, 2, 2)
     assert len(orders) == 2 * reaches_attempts
+
+
+FIRST, SECOND = AttemptId("job", "map", 0, 0), AttemptId("job", "map", 1, 0)
+
+
+def test_abandoned_quota_is_held_until_its_last_renewed_lease_expires():
+    quotas = CallQuotas(LIMITS, 1, LEASE_S, can_change=True)
+    allowance = quotas.start_attempt(FIRST, 1, 0.0)
+    status = CallStatus(allowance, wanted=99)
+    assert quotas.record_status(FIRST, status, QUOTA_RENEWAL_S - 0.01) is None
+    assert quotas.record_status(FIRST, status, QUOTA_RENEWAL_S) == allowance
+    assert quotas.record_status(FIRST, status, QUOTA_RENEWAL_S + 0.01) is None
+    quotas.end(FIRST, QUOTA_RENEWAL_S + 1, may_run=True)
+    expiry_s = QUOTA_RENEWAL_S + LEASE_S + QUOTA_TRANSIT_S
+    assert quotas.quotas_expire_at_s(0.0) == expiry_s
+    assert quotas.count_startable(3, expiry_s - 0.01) == 0
+    assert quotas.count_startable(3, expiry_s) == 3
+
+
+def test_lowered_quota_is_freed_only_after_confirmation_and_excess_calls():
+    quotas = CallQuotas(LIMITS, 1, LEASE_S, can_change=True)
+    old = quotas.start_attempt(FIRST, 1, 0.0)
+    [(_, new)] = quotas.rebalance(1, 0.0)
+    assert (new.calls, new.rate_per_s) == (10, 50)
+    for allowance, admitted, held in [(old, 0, (20, 100)), (new, 14, (14, 50)), (new, 3, (10, 50))]:
+        quotas.record_status(FIRST, CallStatus(allowance, admitted), 0.0)
+        assert quotas.held() == held
+
+
+def test_first_calls_of_rate_limited_attempts_are_staggered():
+    quotas = CallQuotas(LIMITS, 1, LEASE_S, can_change=True)
+    assert quotas.start_attempt(FIRST, 2, 0.0).delay_s == 0
+    assert quotas.start_attempt(SECOND, 1, 0.0).delay_s == 0.01
+    quotas.end(FIRST, 0.0, may_run=False)
+    assert quotas.start_attempt(FIRST, 1, 0.0).delay_s == 0.01
+
+
+def test_unthrottled_attempt_keeps_headroom_above_its_measured_rate():
+    quotas = CallQuotas(LIMITS, 1, LEASE_S, can_change=True)
+    slow, throttled = quotas.start_attempt(FIRST, 2, 0.0), quotas.start_attempt(SECOND, 1, 0.0)
+    for now_s, started in [(2.0, 100), (4.0, 120)]:
+        quotas.record_status(FIRST, CallStatus(slow, 4, wanted=4, started=started), now_s)
+        quotas.record_status(SECOND, CallStatus(throttled, 10, waiting=1, wanted=99), now_s)
+    [(attempt, lowered)] = quotas.rebalance(0, 4.0)
+    assert (attempt, lowered.calls, lowered.rate_per_s) == (FIRST, 4, 15)
+    quotas.record_status(FIRST, CallStatus(lowered, 4, wanted=4, started=120), 4.0)
+    [(attempt, raised)] = quotas.rebalance(0, 4.0)
+    assert (attempt, raised.calls, raised.rate_per_s) == (SECOND, 16, 85)
+
+
+def test_attempt_with_earliest_input_gets_priority_only_if_order_matters():
+    for in_order, expected in [(False, {}), (True, {SECOND: 1})]:
+        quotas = CallQuotas(CallLimits(20), 1, LEASE_S, can_change=True)
+        for attempt, openings in [(SECOND, 2), (FIRST, 1)]:
+            allowance = quotas.start_attempt(attempt, openings, 0.0)
+            quotas.record_status(attempt, CallStatus(allowance, 10, wanted=999, started=10), 1.0)
+        changes = quotas.rebalance(0, 1.0, in_order=in_order)
+        assert {attempt: allowance.calls for attempt, allowance in changes} == expected
+
+
+def test_changed_call_budget_is_sent_immediately_unless_quotas_are_fixed():
+    for can_change in (False, True):
+        quotas = CallQuotas(CallLimits(calls_max=99), 1, math.inf, can_change)
+        status = CallStatus(quotas.start_attempt(FIRST, 1, 0.0, total=5))
+        assert quotas.record_status(FIRST, status, 99.0, total=5) is None
+        sent = quotas.record_status(FIRST, status, 99.0, total=9)
+        assert (sent and sent.total) == (9 if can_change else None)
+
+
+def test_adopted_attempts_keep_their_quotas_only_within_the_limits():
+    quotas = CallQuotas(LIMITS, 2, LEASE_S, can_change=True)
+    quotas.take_over([FIRST, SECOND], 0.0)
+    status = CallStatus(Allowance(calls=15, rate_per_s=70.0))
+    kept = [quotas.record_status(attempt, status, 0.0) for attempt in (FIRST, SECOND)]
+    assert [(allowance.calls, allowance.rate_per_s) for allowance in kept] == [(15, 70), (5, 30)]
+    # The quotas stay fixed until both attempts have confirmed them.
+    assert not [*quotas.rebalance(1, 99.0)]
+
+
+def test_streamed_tasks_start_with_one_round_of_calls_if_quotas_are_fixed():
+    stage = StageTasks(1, is_map_only=True, calls=CallLimits(12), streams=True, has_loop=True)
+    spec = job(InlineItems(b"", 1000, 0, False))
+    scheduler = scheduler_of(spec, stage=stage, reaches_attempts=False)
+    starts = scheduler.handle(NodesKnown((NodeSlots(member(1), 3),)), 0.0)
+    assert [(start.work.first, start.work.last) for start in starts] == [(0, 4), (4, 8), (8, 12)]
