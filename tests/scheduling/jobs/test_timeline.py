@@ -118,3 +118,36 @@ def test_brief_timeline_is_small_and_counts_all_attempts() -> None:
     assert attempts_of(timeline) == 3000
     assert timeline.marks[-1].records == 2999
     assert len(msgspec.json.encode(timeline)) < 5000
+
+
+def test_marks_of_later_stages_continue_from_the_last_mark() -> None:
+    recorder = TimelineRecorder(10.0)
+    for label, now_s in [(1, 11.0), (0, 12.0), (2, 13.0)]:
+        recorder.start_stage(label, now_s)
+        recorder.mark(now_s, 1, 20, 300, 4)
+    timeline = recorder.snapshot([], 13.0)
+    assert timeline.stages == ((1, 1000), (2, 3000))
+    assert msgspec.structs.astuple(timeline.marks[-1])[:5] == (3000, 3, 60, 900, 4)
+
+
+def test_thinning_marks_keeps_first_and_last_and_doubles_the_interval() -> None:
+    recorder = TimelineRecorder(0.0, marks_max=5)
+    for now_s in range(5):
+        recorder.mark(now_s, now_s, 0, 0, 0)
+        assert recorder.next_mark_s == pytest.approx(now_s + (0.1 if now_s < 4 else 0.2))
+    assert [mark.records for mark in recorder.snapshot([], 5.0).marks] == [0, 2, 4]
+
+
+def test_merged_span_sums_busy_time_and_shows_a_failure() -> None:
+    recorder = TimelineRecorder(0.0, spans_max=2, lanes_max=1)
+    recorder.ended(attempt(0.0), "map", 1.0)
+    recorder.ended(attempt(0.0, slot=1), "map", 1.0)
+    recorder.ended(attempt(2.0), "failed", 3.0)
+    assert len(recorder.snapshot([], 3.0).spans) == 2
+    recorder.ended(attempt(4.0), "map", 6.0)
+    timeline = recorder.snapshot([attempt(7.0), attempt(7.0, slot=1)], 9.0)
+    assert timeline.spans == (
+        Span(0, 0, 6000, 4000, 3, "failed"),
+        Span(0, 7000, 9000, 2000, 1, "running"),
+    )
+    assert timeline.hidden == 1
