@@ -473,6 +473,16 @@ def test_doctor_distinguishes_cluster_errors_warnings_and_notes(diagnose):
         assert "the same packages" not in diagnose(**packages)[0]
 
 
+def test_doctor_warns_only_about_an_existing_unusable_cache_folder(diagnose, monkeypatch, tmp_path):
+    monkeypatch.setattr(doctor, "find_cluster", lambda _: None)
+    for name, problem, warns in (("", "", False), ("", "full", True), ("missing", "full", False)):
+        monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / name))
+        monkeypatch.setattr(doctor, "diagnose_folder", replies(problem))
+        text, exit_status = diagnose()
+        assert ("WARN   results cannot be cached" in text, exit_status) == (warns, 0)
+        assert "run their jobs locally" in text
+
+
 def test_doctor_lists_machine_problems_first(diagnose, monkeypatch):
     def certificates(days):
         identity = Mock(loaded=Mock(ends_at_s=100 + days * 86400))

@@ -16,6 +16,7 @@ from map_reduce.cli.parser import build_parser
 from map_reduce.cli.tables import Layout, format_table
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.errors import ConfigError, OutputError
+from map_reduce.util.column_names import AnySpellingRow
 
 PARSER = build_parser()
 ITEMS = Layout(("item",), None)
@@ -146,12 +147,19 @@ def test_later_batches_add_and_widen_table_columns(monkeypatch):
     assert [*format_table(rows[:3], ITEMS, "table")] == ["  a", "  1", "  2", "333"]
 
 
+def test_columns_keep_the_first_spelling_of_their_name():
+    rows = [AnySpellingRow({"City": "a"}), AnySpellingRow({"city": "b", "n": 1})]
+    assert [*format_table(rows, ITEMS, "csv")] == ["City,n", "a,", "b,1"]
+
+
 def test_layout_converts_results_for_each_file_format():
     layout = Layout(("x", "y"), ("sum",))
     result = (("a", "b\r"), 3)
     assert layout.converter("csv")(result) == {"x": "a", "y": "b\r", "sum": 3}
     assert layout.converter("text")(result) == "a\tb\\r\t3"
     assert layout.converter("jsonl")(result) == result
+    assert layout.to_line(["a", 3]) == "a\t3"
+    assert [ITEMS.to_line(item) for item in ("a\nb", ("a\nb", 1))] == ["a\nb", "a\\nb\t1"]
     assert layout.header() == ["x", "y", "sum"]
 
 

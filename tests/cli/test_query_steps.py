@@ -87,6 +87,7 @@ def test_fields_become_numbers_only_next_to_numbers():
     for text, expected in {
         'row["n"] > 9, row["n"] <= 9, 9 < row["n"] < 11': (True, False, True),
         'row["n"] == 10, row["name"] == 10, row["n"] in (9, 10)': (True, False, True),
+        'row["m"] in ("4", 5), row["name"] in ("x",), row["m"] in ()': (True, True, False),
         'row["n"] - row["m"], row["n"] + 1, -row["m"], +row["m"]': (6, 11, -4, 4),
         'row["name"] + row["m"], row["n"][:1] + "-"': ("x4", "1-"),
         'row.get("n") * 2, (row["m"].strip() or 0) * 2, row["m"] > len("abc")': (20, 8, True),
@@ -125,5 +126,8 @@ def test_reducers_and_exceptions_are_loaded_by_name():
     for text in ("int", "Nothing"):
         with pytest.raises(FunctionError, match="expected an exception class"):
             load_exception(text)
+    for text in ("$1", "line +"):
+        with pytest.raises(FunctionError, match="not a Python expression"):
+            load_function(text, "map")
     with pytest.raises(FunctionError, match="must start with lambda key, values"):
         load_function("lambda values: 1", "reduce")

@@ -134,6 +134,7 @@ def test_input_flags_are_converted_to_reader_arguments(monkeypatch):
         ("--separator ';' --decimal , --key 1", "lines", {}),
         ("--separator ';' --where 'NF > 1'", "lines", {}),
         ("--sheet s --encoding ascii", "excel", {"sheet": "s"}),
+        ("--input-format csv --separator ';' --key 1", "csv", {"separator": ";"}),
         ("--array a", "json", {"array": "a"}),
         ("--input-format bytes", "bytes", {"binary": True}),
     ):

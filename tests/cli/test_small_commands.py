@@ -9,7 +9,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from map_reduce.cache.store import CacheListing, JobUsage
-from map_reduce.cli import cache, cluster, dashboard, entry_point, history, logs, node
+from map_reduce.cli import cache, cluster, dashboard, entry_point, history, init_process, logs, node
 from map_reduce.cli.parser import build_parser
 from map_reduce.client.reporting.formatting import format_size
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
@@ -175,3 +175,24 @@ def test_log_level_and_format_come_from_environment(monkeypatch):
     for name in ("MR_LOG_LEVEL", "MR_LOG_FORMAT"):
         with pytest.raises(ConfigError, match=name):
             logs.set_up_logging({name: "other"})
+
+
+@pytest.mark.posix
+def test_init_process_forwards_signals_and_exits_with_status_of_node(mock):
+    system, signals = mock(init_process, "os"), mock(init_process, "signal")
+    system.waitstatus_to_exitcode = os.waitstatus_to_exitcode
+    system.getpid.return_value = 2
+    init_process.fork_if_init_process()
+    system.fork.assert_not_called()
+    system.getpid.return_value, system.fork.return_value = 1, 7
+    for wait_status, exit_status in ((0, 0), (3 << 8, 3), (9, 137)):
+        system.kill.reset_mock()
+        signals.sigwait.side_effect = [signals.SIGCHLD, signals.SIGTERM, signals.SIGCHLD]
+        system.waitpid.side_effect = [(8, 256), (0, 0), (9, 256), (7, wait_status)]
+        init_process.fork_if_init_process()
+        system.kill.assert_called_once_with(7, signals.SIGTERM)
+        system._exit.assert_called_with(exit_status)
+    system.fork.return_value = 0
+    init_process.fork_if_init_process()
+    assert system._exit.call_count == 3
+    assert signals.pthread_sigmask.call_args.args[0] is signals.SIG_SETMASK
