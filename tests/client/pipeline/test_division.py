@@ -4,14 +4,18 @@ import pytest
 from planning import ACTION, read
 
 from map_reduce import Options, ServerInterface
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.pipeline.planning.planner import SaveTarget, plan_pipeline
 from map_reduce.client.pipeline.planning.task_division import (
     BATCHES,
     COMBINER,
+    LARGE_INPUT_BYTES_MIN,
+    LEGACY_CACHE,
     SAVED_FILES,
     STATE,
     STORED_PARTS,
     decide_division,
+    is_large_input,
 )
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.execution.pipeline.plan import StoreItems, WriteFiles
@@ -123,6 +127,35 @@ def test_job_starts_with_few_tasks_only_if_results_cannot_depend_on_tasks(
     pipeline, action, settings, expected
 ):
     assert decide(pipeline, action, **settings).begins_small is expected
+
+
+def test_splits_are_hidden_only_if_no_step_or_option_depends_on_them():
+    assert decide(ITEMS.sort(), COLLECT, uses_engine=True).hides_splits
+    for options in {"cache": True}, {"seed": 0}:
+        assert not decide(ITEMS, COLLECT, **options).hides_splits
+    for pipeline in COMBINED, ITEMS.join(ITEMS, abs):
+        assert not decide(pipeline, COLLECT).hides_splits
+
+
+def test_parts_are_kept_only_for_results_that_later_jobs_can_read():
+    actions = PERSIST, COLLECT, LOOP, save("csv")
+    assert [decide(ITEMS, action).keeps_parts for action in actions] == [True, False, False, False]
+
+
+def test_all_parts_are_joined_only_if_the_tasks_of_every_stage_can_then_be_divided():
+    single = save("parquet", single_file=True)
+    assert list_reasons(decide(ITEMS.sort(), single)) == [None, None, SAVED_FILES]
+    assert decide(read([1]).sort(abs), single).joining == "all"
+    for pipeline in ITEMS.join(ITEMS, abs), ITEMS.map(abs, retry=1).sort(), COMBINED.sort():
+        assert decide(pipeline, single).joining == "split"
+    assert decide(ITEMS, single, is_legacy=True).find_reason() == LEGACY_CACHE
+
+
+def test_input_is_large_if_its_seekable_files_together_reach_the_limit():
+    half = FileInput(("a",), size_bytes=LARGE_INPUT_BYTES_MIN // 2)
+    assert is_large_input([half, half])
+    assert not is_large_input([half, FileInput(("b",), size_bytes=half.size_bytes - 1)])
+    assert not is_large_input([half, FileInput(("b",), pipes=("b",), size_bytes=half.size_bytes)])
 
 
 def test_explain_shows_reason_only_if_tasks_cannot_be_divided():
