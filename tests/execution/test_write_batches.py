@@ -135,7 +135,7 @@ def test_each_good_item_is_written_once_and_bad_items_are_reported_in_order():
         assert task.write(20) == good
         assert task.skipped == sorted({*bad, *known})
         assert (task.counters["items"], task.released) == (len(good), None)
-        assert max(map(len, task.calls)) <= task.size
+        assert all(0 < len(batch) <= task.size for batch in task.calls)
 
 
 def test_failed_batch_is_halved_and_suspect_batches_are_written_singly():

@@ -99,9 +99,8 @@ def test_union_of_schemas_keeps_only_what_holds_for_both_inputs():
 
 def test_columns_are_known_only_where_the_steps_guarantee_them():
     left, right = typed(Column("a")), typed(Column("b"))
-    for how, expected in dict(
-        inner="ab", left="ab", semi="a", anti="a", right="", outer=""
-    ).items():
+    names = {"inner": "ab", "left": "ab", "semi": "a", "anti": "a", "right": "", "outer": ""}
+    for how, expected in names.items():
         joined = left.join(right, len, how).limit(1)
         assert "".join(find_table_schema(joined._step).names) == expected
     for unknown in left.join(ITEMS, len), ITEMS.join(left, len, merge=True), ITEMS.assign(a=len):
@@ -168,6 +167,7 @@ def test_feed_is_pruned_only_if_its_rows_are_not_stored_for_a_step_that_can_fail
 def test_stored_rows_are_safe_only_if_later_steps_use_known_simple_columns(tables):
     left, right = tables
     by_key = right.sort("k")
+    shared = right.select("k")
     long = by_key
     for _ in range(STEPS_MAX - 2):
         long = long.sort("k")
@@ -187,6 +187,8 @@ def test_stored_rows_are_safe_only_if_later_steps_use_known_simple_columns(table
         (long, STORE, True),
         (long.sort("k"), STORE, False),
         (right, STORE, False),
+        (shared.join(shared.select("k"), "k"), STORE, True),
+        (shared.join(shared.select("k", a="missing"), "k"), STORE, False),
         (right.sort(len), STORE, False),
         (right.concat(right).sort("k"), STORE, False),
         (right.filter(lambda row: row["k"]).sort("k"), STORE, True),
@@ -222,6 +224,8 @@ def test_table_is_read_as_record_batches_only_if_all_feeds_take_frames_and_none_
         first, second = pipeline.stages[0].feeds[0].operations
         assert (changed.format.rows.kind, first.reads_batches) == (expected, expected == "batches")
         assert (unchanged, second) == (data, plan.MapItems(str))
+    items = object()
+    assert frames.with_record_batches(on_frames, items) == (on_frames, items)
 
 
 def test_frames_count_as_records_only_in_stages_whose_tasks_can_be_divided():

@@ -4,8 +4,9 @@ import random
 
 from planning import read
 
-from map_reduce import Options, reducers
+from map_reduce import Csv, Options, reducers
 from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.seed_analysis import SeedAnalysis
 from map_reduce.client.pipeline.planning.seed_paths import (
     STEPS_BEFORE_SEED_PATHS_MAX,
     add_seed_paths,
@@ -178,3 +179,25 @@ def test_seeded_batch_is_retried_in_a_later_stage_only_if_bad_records_are_skippe
         operations = [step.item_operation for step in ordered]
         assert plan.NumberBatches(3) in operations
         assert [one.is_retry for one in operations if type(one) is plan.TryBatches] == expected
+
+
+def test_aggregate_ignores_order_only_if_its_keys_and_sums_are_exact(tmp_path):
+    (tmp_path / "a.csv").write_text("k,x\na,1\n")
+    rows = read(Csv(tmp_path / "a.csv", types={"x": float}))
+    total = "x", reducers.sum
+    cases = [
+        (rows.aggregate("k", a=total, b=reducers.count), True),
+        (rows.aggregate("k", a=total, b=("x", reducers.min)), False),
+        (rows.aggregate(["k", "x"], a=total), False),
+        (rows.join(rows, "k", "left", merge=True).aggregate("k", a=total), True),
+        (rows.join(rows, "k", "right", merge=True).aggregate("k", a=total), False),
+        (rows.join(rows, "k", "outer", merge=True).aggregate("k", a=total), False),
+        (rows.filter(draw).aggregate("k", a=total), False),
+        (rows.filter(bool, retry=1).aggregate("k", a=total), False),
+        (rows.map_batches(list).aggregate(a=reducers.count), False),
+        (COUNTS.reduce_by_key(reducers.sum), False),
+    ]
+    for number, (pipeline, expected) in enumerate(cases):
+        ordered = steps.topological_order(pipeline._step)
+        [reduction] = [step for step in ordered if isinstance(step, steps.ReduceStep)]
+        assert SeedAnalysis(ordered).ignores_order(reduction) == expected, number

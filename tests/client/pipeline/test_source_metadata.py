@@ -163,3 +163,20 @@ def test_map_that_a_function_converts_or_rebuilds_causes_no_warning(server, tmp_
 
     built = rows.map(dict).map_batches(build, format="arrow")
     assert save(built, tmp_path, mode="overwrite").field("tags").type == TAGS
+
+
+def test_geometry_types_are_kept_only_if_every_subset_of_the_rows_has_them(server, tmp_path):
+    places = write_places(tmp_path / "a.parquet", geometry_types=["Point", "Polygon"])
+    schema = save(server.read(places), tmp_path)
+    assert read_geo(schema)["columns"]["shape"]["geometry_types"] == []
+
+
+def test_entry_survives_a_dropped_column_whose_name_is_only_part_of_a_word(server, tmp_path):
+    places = write_places(tmp_path / "a.parquet", {"note": "valid identity"})
+    schema = save(server.read(places).drop("id"), tmp_path)
+    assert schema.metadata[b"note"] == b"valid identity"
+
+
+def test_side_that_only_selects_rows_does_not_affect_the_metadata(server, places, tmp_path):
+    other = server.read(write_places(tmp_path / "b.parquet", {"license": "MIT"}))
+    assert save(places.join(other, "id", "semi"), tmp_path).metadata[b"license"] == b"CC0"
