@@ -25,7 +25,7 @@ from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_result_id
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.call_cache import CallResultKey
-from map_reduce.messages.entry_names import has_v0_3_call_results
+from map_reduce.messages.entry_names import ResultFileName, has_v0_3_call_results
 from map_reduce.messages.identifiers import digest_of
 
 KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
@@ -536,3 +536,86 @@ def ask(number):
 with ServerInterface("embedded") as server:
     server.read(range(120), options=Options(cache=True)).map(ask, retry=1).count()
 """
+
+
+class TwoCopies:
+    """A store whose nearest copy of each file has zeros in place of ``damaged``."""
+
+    def __init__(self, store, damaged):
+        self.store, self.damaged = store, damaged
+
+    def __getattr__(self, name):
+        return getattr(self.store, name)
+
+    def read_ranges(self, ranges, *, best_copy=False):
+        read = self.store.read_ranges(ranges)
+        if best_copy:
+            return read
+        zeros = bytes(len(self.damaged))
+        return {
+            entry: [part.replace(self.damaged, zeros) for part in parts]
+            for entry, parts in read.items()
+        }
+
+
+class TestReplicas:
+    @pytest.mark.parametrize("damaged", [b"answer 1;", b"Reply"], ids=["row", "index"])
+    def test_lookup_and_merge_use_best_copy_of_damaged_file(self, store, add, tmp_path, damaged):
+        add(store, [row(0), row(1)], [row(2)])
+        assert found(TwoCopies(store, damaged), 3) == [0, 1, 2]
+        assert merge_all(TwoCopies(store, damaged), tmp_path)
+        assert found(store, 3) == [0, 1, 2]
+
+    def test_merged_file_has_oldest_time_and_no_duplicates(self, store, add, tmp_path):
+        add(store, [row(0), row(1)], [row(1), row(2)])
+        before = [ResultFileName.parse(entry.name) for entry in files.list_files(store, KEY)]
+        assert merge_all(store, tmp_path)
+        [entry] = files.list_files(store, KEY)
+        assert ResultFileName.parse(entry.name)[:2] == (min(before).stored_at_us, 3)
+        assert not merge_all(store, tmp_path)
+
+
+class TestMergePlan:
+    """Tests which files are merged. Each file is given as (rows, size in bytes, label)."""
+
+    @staticmethod
+    def plan(described, bytes_max=1 << 24, succeeds=True):
+        labels = {
+            CacheEntry(KEY, str(ResultFileName(age, rows, 1, "0" * 16)), size_bytes): label
+            for age, (rows, size_bytes, label) in enumerate(described)
+        }
+        store = SimpleNamespace(
+            limit_bytes=lambda: bytes_max * files.FILES_IN_LIMIT_MIN,
+            read_labels=lambda entries: {entry: labels[entry] for entry in entries},
+        )
+        merger, batches = Merger(store, None), []
+        merger.merge = lambda batch: batches.append([*map([*labels].index, batch)]) or succeeds
+        assert merger.merge_tiers([*labels][::-1]) == (len(batches) if succeeds else 0)
+        return batches
+
+    def test_merge_needs_enough_files_with_same_tier_and_label(self):
+        count = merging.FAN_IN
+        for rows, last, is_merged in [
+            (1, (count - 1, 1, "a"), True),
+            (1, (count, 1, "a"), False),
+            (count, (count**2 - 1, 1, "a"), True),
+            (count, (count**2, 1, "a"), False),
+            (1, (1, 1, "b"), False),
+        ]:
+            batches = self.plan([(rows, 1, "a")] * (count - 1) + [last])
+            assert batches == ([[*range(count)]] if is_merged else [])
+
+    def test_file_is_final_only_with_both_many_rows_and_many_bytes(self):
+        rows, size_bytes = merging.FINAL_ROWS, merging.FINAL_BYTES
+        assert not self.plan([(rows, size_bytes, "a")] * merging.FAN_IN)
+        assert self.plan([(rows - 1, size_bytes, "a")] * merging.FAN_IN)
+        assert self.plan([(rows, size_bytes - 1, "a")] * merging.FAN_IN)
+
+    def test_batches_respect_limits_and_stop_at_first_failure(self, monkeypatch):
+        described = [(1, 10, "a")] * 17
+        pairs = [[age, age + 1] for age in range(0, 16, 2)]
+        assert self.plan(described, bytes_max=20) == pairs
+        assert self.plan(described, bytes_max=19) == []
+        assert self.plan(described, bytes_max=20, succeeds=False) == pairs[:1]
+        monkeypatch.setattr(merging, "MERGE_INPUTS_MAX", 2)
+        assert self.plan(described) == pairs
