@@ -3,6 +3,7 @@
 import os
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -12,6 +13,7 @@ from map_reduce.client.cache import edited_files
 from map_reduce.client.inputs.stable.path_items import PROBES, PathFinder
 from map_reduce.client.loops import windows
 from map_reduce.errors import MapReduceWarning
+from map_reduce.messages.tally import BadRecord, Tally
 
 CACHED = Options(cache=True)
 
@@ -191,3 +193,73 @@ def test_search_does_not_compare_classes_of_items():
         __hash__ = type.__hash__
 
     assert PathFinder().find([Incomparable("Item", (), {})()]) == []
+
+
+class TestFileWatch:
+    @pytest.fixture(autouse=True)
+    def stamps(self, monkeypatch):
+        stamps = {}
+        monkeypatch.setattr(edited_files, "load_metadata", lambda keys: dict(stamps))
+        monkeypatch.setattr(edited_files, "store_metadata", stamps.update)
+        return stamps
+
+    @staticmethod
+    def start(paths, is_reused, **options):
+        """Start a run, and return its watch and the names of the files that it reports."""
+        watch = edited_files.FileWatch(**options)
+        uses = [edited_files.PathUse(str(path), b"id", is_reused) for path in paths]
+        return watch, list_reported(watch.check, uses)
+
+    def run(self, paths, is_reused=True):
+        watch, reported = self.start(paths, is_reused)
+        watch.finish_job(None)
+        return reported
+
+    @pytest.mark.parametrize(
+        ("text", "mtime_s", "is_edited"),
+        [("1", 1, False), ("1", 2, False), ("2", 2, True), ("11", 1, True), ("", 2, True)],
+    )
+    def test_file_is_reported_only_if_its_contents_differ(self, paths, text, mtime_s, is_edited):
+        self.run(paths[:2], is_reused=False)
+        for path in paths[:2]:
+            path.write_text(text)
+            os.utime(path, (mtime_s, mtime_s))
+        for _ in range(2):
+            assert self.run(paths[:2]) == (["0.txt"] if is_edited else [])
+
+    def test_recomputed_deleted_and_written_files_are_not_reported(self, paths):
+        self.run(paths[:3])
+        paths[0].write_text("2")
+        paths[1].unlink()
+        assert self.start(paths[:1], is_reused=False)[1] == []
+        watch, _ = self.start(paths[2:3], is_reused=False)
+        append(paths[2])
+        watch.finish_job(None)
+        append(paths[2])
+        assert self.run(paths[:3]) == []
+
+    @pytest.mark.parametrize(
+        ("phase", "records", "counts", "stamped"),
+        [
+            ("done", [], {}, 2),
+            ("failed", [], {}, 0),
+            ("done", ["'0.txt'"], {"records_skipped": 1}, 1),
+            ("done", ["'0.txt'"], {"records_skipped": 1, "extra_failed": 1}, 0),
+            ("done", ["'unknown'"], {"records_skipped": 1}, 0),
+        ],
+    )
+    def test_assumed_reuse_stamps_only_successes(
+        self, paths, stamps, phase, records, counts, stamped
+    ):
+        watch, _ = self.start(paths[:2], is_reused=True, assumes_reuse=True)
+        tally = Tally(skipped=tuple(BadRecord("", record, "") for record in records), **counts)
+        watch.finish_job(SimpleNamespace(progress=SimpleNamespace(phase=phase), tally=tally))
+        assert len(stamps) == stamped
+
+    def test_item_is_reused_if_a_cached_range_covers_it(self):
+        items = [SimpleNamespace(position=number, path="path") for number in range(6)]
+        content = SimpleNamespace(paths=items, digest=b"digest")
+        ranges = [SimpleNamespace(first=1, last=3), SimpleNamespace(first=4, last=None)]
+        split = SimpleNamespace(ranges=ranges)
+        uses = edited_files.list_chunk_uses(b"", [None, content, content], [split, None, split])
+        assert [use.is_reused for use in uses] == [False, True, True, False, True, True]
