@@ -8,13 +8,16 @@ import sys
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest import mock
 
 import msgspec
 import pytest
 
 from map_reduce.cache import delayed_sync, eviction_order, folder_store
 from map_reduce.cache.call_results import files, merging, reader
-from map_reduce.cache.call_results.file_format import encode_index
+from map_reduce.cache.call_results import writer as writer_module
+from map_reduce.cache.call_results.file_format import build_index_row, decode_index, encode_index
+from map_reduce.cache.call_results.index import LARGE_GROUP, NO_SLOT, CallResultIndex
 from map_reduce.cache.call_results.merging import Merger
 from map_reduce.cache.call_results.reader import CallResultReader
 from map_reduce.cache.call_results.writer import CallResultWriter
@@ -619,3 +622,68 @@ class TestMergePlan:
         assert self.plan(described, bytes_max=20, succeeds=False) == pairs[:1]
         monkeypatch.setattr(merging, "MERGE_INPUTS_MAX", 2)
         assert self.plan(described) == pairs
+
+
+class TestWriter:
+    def test_files_are_merged_by_chance_and_once_on_close(self, store, tmp_path, monkeypatch):
+        def add_row(drawn, **changes):
+            def urandom(size):
+                return bytes([drawn]) if size == 1 else os.urandom(size)
+
+            monkeypatch.setattr(writer_module, "os", SimpleNamespace(urandom=urandom))
+            writer.add(TOKENS, [row(0, **changes)])
+
+        # The first merge fills the next tier, so it takes three rounds.
+        merge_tiers = mock.Mock(side_effect=[1, 1, 0, 0, 0])
+        monkeypatch.setattr(Merger, "merge_tiers", merge_tiers)
+        writer = CallResultWriter(store, KEY, OWNER, tmp_path)
+        for action, rounds in [
+            (lambda: add_row(0, has_failed=True), 0),
+            (writer.close, 0),
+            (lambda: add_row(1), 0),
+            (lambda: add_row(merging.FAN_IN), 3),
+            (lambda: add_row(0), 4),
+            (writer.close, 5),
+            (writer.close, 5),
+        ]:
+            action()
+            assert merge_tiers.call_count == rounds
+
+    def test_unwritable_scratch_folder_is_recorded_as_failure(self, store, tmp_path):
+        (tmp_path / "file").touch()
+        CallResultWriter(store, KEY, OWNER, tmp_path / "file").add(TOKENS, [row(0)])
+        assert store.last_failure.reason.startswith("cannot write to")
+
+
+class TestIndex:
+    @staticmethod
+    def file(name, rows):
+        described = [build_index_row(one, one.answer_id, 10) for one in rows]
+        entry = CacheEntry(KEY, name, 0)
+        return files.ResultFile(entry), decode_index(encode_index(described, {}))
+
+    @pytest.mark.parametrize("origin", ["here", "elsewhere"])
+    def test_dropped_results_are_no_longer_selected(self, origin):
+        count = LARGE_GROUP + 1
+        index = CallResultIndex([self.file("a", [row(n, "a", "here") for n in range(count)])])
+        for slot in range(count):
+            assert index.select(key_of("a", origin)) == slot
+            assert index.list_slots({0}) == [*range(slot, count)]
+            index.drop([slot])
+        assert index.select(key_of("a", origin)) == NO_SLOT
+
+    def test_relocation_moves_results_and_drops_duplicates_and_missing_ones(self):
+        index = CallResultIndex([self.file("a", map(row, [0, 1, 2])), self.file("b", [row(1)])])
+        merged = self.file("merged", map(row, [7, 1]))
+        others = [self.file("unrelated", [row(9)]), merged, self.file("c", [row(0)])]
+        index.relocate(range(4), others)
+        assert [file.entry.name for file in index.files] == ["a", "b", "merged", "c"]
+        assert [index.list_slots({number}) for number in range(4)] == [[], [], [1], [0]]
+        assert index.offsets[1] == merged[1].offsets[1]
+        assert [index.select(key_of(number)) for number in range(3)] == [0, 1, NO_SLOT]
+
+    def test_misses_do_not_count_towards_byte_limit(self, store, add, monkeypatch):
+        add(store, [row(number, size=1000) for number in range(3)])
+        monkeypatch.setattr(reader, "FOUND_BYTES_MAX", 1500)
+        keys = [*map(key_of, [7, 8, 0, 9, 1, 2])]
+        assert numbers_of(CallResultReader(store, KEY).find(keys)) == [None, None, 0, None, 1]

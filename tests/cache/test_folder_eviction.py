@@ -143,3 +143,10 @@ def test_only_errors_of_deleted_files_are_suppressed():
             raise OSError(number, "deleted")
     with pytest.raises(PermissionError), folder_eviction.suppress_missing():
         raise OSError(errno.EACCES, "denied")
+
+
+def test_size_of_key_includes_its_folder_and_allocated_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr(folder_eviction, "allocated_bytes", lambda status: 1 << 20)
+    Folder(tmp_path).write("a", 5, {"m": 1, "n": 1})
+    [key] = folder_eviction.stored_keys(tmp_path / "keys")
+    assert (key.used_at_s, sum(key.files.values())) == (5, 3 << 20)

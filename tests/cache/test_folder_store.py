@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.cache import delayed_sync, folder_eviction
+from map_reduce.cache import delayed_sync, folder_eviction, folder_store
 from map_reduce.cache.folder_store import FolderStore
+from map_reduce.cache.legacy_layout import FOLDER_MARKER
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli import run
 from map_reduce.cli.entry_point import main
@@ -21,7 +22,7 @@ from map_reduce.cli.parser import build_parser
 from map_reduce.dht.blocks.disk_space import DiskSpace
 from map_reduce.errors import ConfigError
 from map_reduce.job import Cache
-from map_reduce.messages.cache import derive_key
+from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.system.files import allocated_bytes
 from map_reduce.system.paths import to_extended_folder_path
 
@@ -244,3 +245,87 @@ def test_cache_is_rejected_on_external_engine():
         pytest.raises(ConfigError, match="needs an embedded node or a ring"),
     ):
         _ = server._flushed_session().cache
+
+
+def test_merged_entry_is_synced_before_its_parts_are_deleted(folder, monkeypatch):
+    store = FolderStore(folder, 4)
+    put(store, folder, A, label="first")
+    parts, synced = store.find([A])[A], []
+    entries = folder / "entries-1"
+
+    def sync_path(path):
+        synced.append((path.parent.name, sorted(os.listdir(entries / "keys" / A))))
+
+    monkeypatch.setattr(folder_store, "sync_path", sync_path)
+    units = (entries / "usage").stat().st_size
+    (source := folder.parent / "merged").write_bytes(bytes(folder_eviction.UNIT_BYTES))
+    assert store.replace(parts, "m", source)
+    assert synced == [("new", ["n"]), ("keys", ["m", "n"])]
+    assert [*store.read_labels(store.find([A])[A]).values()] == ["first"]
+    assert ((entries / "usage").stat().st_size, source.exists()) == (units + 1, False)
+
+
+def test_new_entry_is_counted_and_scheduled_for_sync(folder, monkeypatch):
+    store, scheduled = FolderStore(folder, 4), set()
+    monkeypatch.setattr(delayed_sync.DelayedSync, "add", lambda _, *paths: scheduled.update(paths))
+    entries = folder / "entries-1"
+    # Only the first entry under a key also pays for the key's folder.
+    for units in (2, 3):
+        put(store, folder, A)
+        assert (entries / "usage").stat().st_size == units
+    assert {path.name for path in scheduled} == {"cache", "entries-1", "keys", A, "n"}
+    assert (entries / FOLDER_MARKER).exists()
+
+
+def test_clearing_a_label_deletes_its_keys_and_corrects_the_size(folder):
+    store = FolderStore(folder, 4)
+    put(store, folder, A, bytes(1 << 20), label="x" * 200)
+    put(store, folder, B)
+    store.clear("x" * 200)
+    assert os.listdir(folder / "entries-1" / "keys") == [B]
+    assert (folder / "entries-1" / "usage").stat().st_size < 100
+
+
+def test_invalid_keys_and_names_are_neither_stored_nor_read(folder):
+    store = FolderStore(folder, 4)
+    put(store, folder, A)
+    for key, name in [(f"./{A}", "n"), (A, "./n")]:
+        assert store.read_ranges({CacheEntry(key, name, 4): [(0, 4)]}) == {}
+        with pytest.raises(ValueError, match="not the key and name"):
+            store.put(key, name, folder / "source", EntryOwner("0" * 64, "job"))
+    assert store.find([f"./{A}"]) == {}
+
+
+def test_missing_files_cause_no_warning_but_a_rejected_entry_does(folder, caplog):
+    store = FolderStore(folder, 1)
+    assert not store.put(A, "n", folder.parent / "missing", EntryOwner("0" * 64, "job"))
+    assert store.fetch(CacheEntry(A, "n", 4), folder.parent / "fetched") is None
+    assert not (folder.parent / "fetched").exists()
+    assert (store.last_failure.reason, "cannot" in caplog.text) == ("", False)
+    assert not put(store, folder, A, bytes(1 << 20))
+    assert "larger than the limit" in store.last_failure.reason
+    assert "cannot write to" in caplog.text
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize(("name", "mode"), [("", 0o720), ("entries-1", 0o702)])
+def test_folder_that_becomes_writable_by_others_is_no_longer_used(folder, name, mode):
+    store = FolderStore(folder, 4)
+    put(store, folder, A)
+    [entry] = store.find([A])[A]
+    (folder / name).chmod(mode)
+    assert (store.find([A]), store.read(entry), store.read_labels([entry])) == ({}, None, {})
+    assert not put(store, folder, B)
+    assert "other users can write" in folder_store.diagnose_folder(folder / name)
+    with pytest.raises(ConfigError, match="other users can write"):
+        store.listing()
+
+
+def test_diagnosis_reports_another_folder_or_a_full_disk(folder, monkeypatch):
+    put(FolderStore(folder, 4), folder, A)
+    disk = DiskSpace(total_bytes=1000, free_bytes=101)
+    monkeypatch.setattr(folder_store, "measure", lambda _: disk)
+    assert folder_store.diagnose_folder(folder, "entries-1") == ""
+    assert "mount the shared disk" in folder_store.diagnose_folder(folder, "missing")
+    disk = DiskSpace(total_bytes=1000, free_bytes=100)
+    assert "nearly full" in folder_store.diagnose_folder(folder)

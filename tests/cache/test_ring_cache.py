@@ -458,3 +458,12 @@ def test_requests_that_include_blocks_of_jobs_are_rejected(make_ring):
     ):
         assert isinstance(ring.handle(ring.me, message), Rejected)
     assert len(ring.blocks[ring.me].refs()) == 3
+
+
+def test_unresponsive_nodes_are_awaited_only_if_there_are_no_others(ring):
+    ring.ask = lambda messages, timeout_s, enough, for_all: enough
+    messages = dict.fromkeys(ring.members)
+    ring.down = {*ring.members[1:]}
+    assert ring.requests.request_all(messages)({ring.me: None})
+    ring.down = {*ring.members}
+    assert not ring.requests.request_all(messages)({ring.me: None})

@@ -273,6 +273,7 @@ class TestQueue:
         cluster.submit()
         cluster.process_events()
         cluster.pool.close()
+        assert cluster.engine.executor.queued[0][0].cancelled()
         cluster.settle()
         assert (len(cluster.seen), len(cluster.outcomes), cluster.pool.busy()) == (1, 1, 0)
         assert (cluster.engine.is_closed, cluster.opened[0].closed) == (True, [True])
@@ -354,6 +355,21 @@ class TestFailures:
         cluster.settle()
         assert isinstance(cluster.outcomes[task][0], MapOutput)
         assert (cluster.calls[-1][0].tried, cluster.calls[-1][0].omitted) == (("a",), ())
+
+    def test_site_that_has_run_an_attempt_is_tried_even_if_the_poll_misses_it(self, cluster):
+        cluster.site = "b"
+        cluster.run()
+        cluster.site = "a"
+        cluster.work = lambda task: (LOCAL_FAILURE, None) if cluster.site == "a" else MAPPED
+        # The declined copy holds its slot, so the next copy goes to the other site.
+        cluster.clock.sleep = lambda _: cluster.calls[-1][0].tried and setattr(cluster, "site", "b")
+        assert isinstance(cluster.run(), MapOutput)
+
+    def test_attempt_fails_if_its_inputs_cannot_be_probed(self, cluster):
+        task = cluster.submit(reduce_of((cluster.run().name, 0, 2)))
+        cluster.engine.submit = mock.Mock(side_effect=ConnectionError("engine is gone"))
+        cluster.settle()
+        assert "engine is gone" in cluster.outcomes[task][0].failure.message
 
     def test_failure_that_is_not_local_is_reported_without_a_search(self, cluster):
         failed = Failed(Failure("ValueError", "bug"), retry=False)
