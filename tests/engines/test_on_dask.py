@@ -139,12 +139,14 @@ def test_future_reports_reply_or_error_and_stops_a_cancelled_call(engine, client
     plain, replicated, failed, cancelled = engine.submit(calls)
     results, replies = client.submitted[::2], client.submitted[1::2]
     assert cancelled.cancel()
+    engine.survey, replies[2].status = mock.Mock(), "error"
     for reply, value in zip(replies, [(b"a", 5), (b"b", 6), ValueError(), (b"", 0)], strict=True):
         reply.value = value
         reply.finish()
     assert plain.result(0) == (b"a", ((results[0],), 5, False, None))
     assert replicated.result(0).kept.checksum == zlib.crc32(b"b")
     assert isinstance(failed.exception(0), ValueError)
+    engine.survey.assert_called_once()
     assert not plain.cancel()
     client.cancel.assert_called_once_with([replies[3], results[3]])
     assert client.run.call_args.args == (calls[3].stop,)

@@ -139,6 +139,7 @@ def test_only_large_uploads_to_a_cluster_are_checkpointed(engine, on_spark):
 def test_job_is_cancelled_only_with_its_last_call(engine):
     call = EngineCall(concatenate, b"")
     run(engine, call)
+    assert engine.context.setJobGroup.call_args.args[0] == "map-reduce-0"
     for count, future in enumerate(engine.submit([call, call])):
         future.cancel()
         assert engine.context.cancelJobGroup.call_args_list == [mock.call("map-reduce-1")] * count
