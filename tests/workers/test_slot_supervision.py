@@ -10,7 +10,7 @@ from map_reduce.messages import CheckWork, TaskRules
 from map_reduce.messages.call_streams import FeedCallStream
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
-from map_reduce.messages.work import Cause, Rest, WorkerChoice
+from map_reduce.messages.work import Cause, Rest, SampleWork, WorkerChoice
 from map_reduce.workers import frames
 from map_reduce.workers.call_channel import CallLink, CallStreamLink
 from map_reduce.workers.frames import Ended, Recall, Recalled, Report, Run
@@ -402,3 +402,63 @@ def test_closed_pool_drops_queue_and_rejects_tasks(node, world):
     assert not node.pool.withdraw(make_order(task=1).attempt)
     with pytest.raises(Refused):
         node.submit()
+
+
+def test_attempt_is_sent_ahead_only_if_each_slot_has_queued_task(world):
+    node = Node(world, slots=2)
+    node.submit_short(*[0.001] * 6)
+    node.run()
+    assert [number for number, _, _ in node.runs] == [0, 2, 3, 4, 5, 1]
+    assert [finished for _, _, finished in node.runs] == [0, 1, 1, 2, 4, 5]
+
+
+def test_other_jobs_task_is_not_sent_ahead(node):
+    node.submit_short(0.001, 0.001)
+    node.submit_short(0.001, job="other")
+    node.run()
+    assert [*node.results.values()] == [(FAILED, None)] * 3
+    assert node.sent_ahead == []
+
+
+def test_failures_do_not_open_additional_slots(node):
+    node.submit_short(1, 1, 1)
+    node.run()
+    assert node.pids == [1, 1, 1]
+
+
+def test_worker_is_not_reused_after_sample(node):
+    node.submit_short(0.001, 0.001, work=SampleWork((), 1))
+    checks = node.pool._checks.slots
+    assert [one._step() for one in checks] == [True, True]
+    node.world.run_background()
+    assert [worker.is_reaped for worker in node.world.workers if worker.job] == [True, True]
+
+
+def test_search_delivers_only_entries_that_are_new(node):
+    def write(name):
+        def event(worker):
+            entry_path(node.folder, 0, name).touch()
+            worker.inbox.append(frames.CacheEntryWritten(0, name))
+
+        return event
+
+    entries = []
+    node.trace(TraceEntry("batch", 0, 0.0, "batch", ""))
+    task = node.submit(
+        (1, write("a")),
+        (2, lambda worker: write(f"b{worker.pid}")(worker)),
+        (3, sets(closed=True)),
+        careful=True,
+    )
+    task.made_entry = lambda name, path: entries.append(name)
+    node.run()
+    assert entries == ["a", "b1", "b2"]
+
+
+def test_spares_are_limited_to_slots_and_renewed_only_for_new_modules(node, world):
+    node.pool.expect(5)
+    for is_importing, started in [(False, 1), (True, 2)]:
+        world.preload_pipelines = lambda is_importing=is_importing: is_importing
+        node.pool.expect_pipelines()
+        world.run_background()
+        assert (len(world.workers), len(world.live)) == (started, 1)

@@ -12,7 +12,7 @@ from simulated_workers import FAILED, Parked, make_order
 from map_reduce.messages import TaskRules
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.messages.work import Cause
+from map_reduce.messages.work import Cause, Sampled
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.process_state import ProcessState
 from map_reduce.workers import frames
@@ -219,3 +219,24 @@ def test_traced_attempt_logs_and_clears_its_record(node):
 def test_launch_options_survive_command_line(tmp_path):
     launch = LaunchSettings("node", 0, tmp_path, 9, Limits(1, 2, 3, 4))
     assert worker.LaunchOptions.read(launch.arguments()) == ("node", 9, (1, 2, 3, 4))
+
+
+def test_only_interrupted_sample_needs_new_worker(node):
+    outcomes = iter([Sampled(b"", 0), Sampled(b"", 0, cut_short=True)])
+    node.attempt = lambda tracker: (next(outcomes), None)
+    assert [bool(one.recycle) for one in node.serve(*map(node.run, range(3)))] == [False, True]
+
+
+def test_records_are_returned_but_printing_reduce_is_not_restarted(node):
+    def attempt(tracker):
+        for window, partitions, printed in [(1, 2, 0), (0, 2, 0), (0, 0, 0), (0, 0, 9)]:
+            tracker.window = MagicMock(**{"release.return_value": window or None})
+            tracker.partitions = MagicMock(**{"release.return_value": partitions or None})
+            tracker.share = lambda now_s: 3
+            worker.OutputMarker().stdout_bytes = printed
+            node.watch()
+        return FAILED, None
+
+    node.attempt = attempt
+    node.serve(node.run(0))
+    assert [message.rest for message in node.list_sent(frames.ReturnRecords)] == [1, 2, 3]

@@ -240,3 +240,47 @@ def test_named_modules_are_preloaded_for_all_unlimited_jobs(monkeypatch):
         monkeypatch.setattr(FakeServer, "status", status)
         with pytest.raises(ConfigError, match=text):
             WorkerSpawner(None).preload_named(["mine"])
+
+
+def test_job_does_not_wait_for_server_that_mostly_imports_other_packages(servers):
+    for is_importing, packages, is_shared in [
+        (True, ["numpy", "a"], True),
+        (True, ["numpy", "a", "b"], False),
+        (False, ["numpy", "a", "b"], True),
+    ]:
+        workers = WorkerSpawner(None, in_script=True)
+        workers.preload(["numpy"])
+        server = servers[-1]
+        server.modules = dict.fromkeys(packages)
+        server.is_serving, server.is_importing = False, is_importing
+        assert (start(workers, b"numpy x").fork_server is server) == is_shared
+
+
+def test_pipelines_are_announced_once_and_only_to_general_server_in_use(servers):
+    for packages, expected in [([], [True, False]), (["numpy"], [False, False])]:
+        workers = WorkerSpawner(None, in_script=True)
+        assert not workers.preload_pipelines()
+        workers.prepare()
+        servers[-1].import_pipelines = lambda: None
+        workers.preload(packages)
+        assert [workers.preload_pipelines() for _ in range(2)] == expected
+
+
+def test_no_server_is_started_if_system_cannot_fork(servers, monkeypatch):
+    monkeypatch.setattr(spawner, "HAS_FORK_SERVER", False)
+    for in_script in (False, True):
+        workers = WorkerSpawner(None, in_script=in_script)
+        workers.preload_named(["mine"])
+        report_imports(workers, b"numpy", "a", "b")
+        assert start(workers, b"numpy").fork_server is None
+    assert not servers
+
+
+def test_import_costs_omit_packages_that_setting_cannot_help(monkeypatch):
+    recorded = {}
+    monkeypatch.setattr(spawner.IMPORT_COSTS, "record", recorded.__setitem__)
+    workers = WorkerSpawner(None)
+    workers.preload_named(["named"])
+    seconds = dict.fromkeys(["numpy", "named", "polars.io", "other"], 1.0)
+    workers.record_slow_imports(JOB, Imported((), {}, seconds))
+    assert recorded == {"job": {"other": 1.0}}
