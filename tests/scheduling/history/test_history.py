@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import threading
 from collections.abc import Sequence
 from pathlib import Path
@@ -29,6 +30,8 @@ from map_reduce.messages import (
     Tally,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.scheduling.history import gossip as gossip_module
+from map_reduce.scheduling.history import store as store_module
 from map_reduce.scheduling.history.entries import (
     PAST_BYTES_MAX,
     decode_entry,
@@ -423,3 +426,60 @@ def test_only_provisional_entry_can_be_replaced(tmp_path):
             True,
             [[1]],
         )
+
+
+def test_missed_entries_are_fetched_once_page_by_page(tmp_path, monkeypatch):
+    monkeypatch.setattr(store_module, "PAST_JOBS_MAX", 5)
+    monkeypatch.setattr(gossip_module, "PAST_LINES_MAX", 2)
+    there, here = history(tmp_path / "there"), history(tmp_path / "here")
+    there.add([encode_entry(job(number)) for number in range(12)])
+    here.record(job(7))
+    batches, cursor = [], GossipCursor(-1, 99)
+
+    def respond(ask):
+        if isinstance(ask.message, GetNewPastJobIds):
+            return there.news(ask.message)
+        batches.append([int(job_id, 16) for job_id in ask.message.job_ids])
+        return there.get_lines(ask.message)
+
+    for _ in range(4):
+        lines, cursor = perform(fetch_missed(*members(1), cursor, here.has_final_outcome), respond)
+        here.add(lines)
+    assert batches == [[0, 1], [2, 3], [4], [5, 6], [8, 9], [10, 11]]
+    assert cursor.upto == 12
+    assert pages(here) == [[11, 10, 9, 8, 7], [6, 5, 4, 3, 2], [1, 0]]
+    assert pages(here, job(3).job_id) == [[3]]
+
+
+def test_polling_node_sees_every_new_or_replaced_entry_in_order(tmp_path):
+    for seed in range(3):
+        rng, store = random.Random(seed), history(tmp_path / str(seed))
+        model, cursor = {}, GetNewPastJobIds(0, 0)
+        for _ in range(15):
+            changed = []
+            for number in rng.sample(range(8), 2):
+                failure = SCRIPT_ABSENT if rng.random() < 0.7 else None
+                new = msgspec.structs.replace(
+                    job(number, NOW_S + rng.randrange(5)), failure=failure
+                )
+                store.record(new)
+                old = model.get(number)
+                if not old or (old.failure and (not failure or new.ended_at_s > old.ended_at_s)):
+                    model[number] = new
+                    changed.append(new.job_id)
+            news = store.news(cursor)
+            cursor = GetNewPastJobIds(news.incarnation, news.upto)
+            assert news.job_ids == tuple(changed)
+            assert numbers(store) == sorted(model, key=lambda n: (model[n].ended_at_s, n))[::-1]
+
+
+def test_gossip_polls_soon_while_alone_and_slowly_after_a_rejection(tmp_path):
+    me, peer = members(2)
+    nodes = [NodeSlots(me, 1)]
+    peers = SimpleNamespace(member=me, ask=lambda ask: None)
+    gossip = HistoryGossip(history(tmp_path), peers, lambda: nodes)
+    gossip.step()
+    assert gossip.pause_s == FAST_POLL_S
+    nodes.append(NodeSlots(peer, 1))
+    gossip.step()
+    assert gossip.pause_s == POLL_S

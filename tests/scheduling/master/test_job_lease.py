@@ -1,7 +1,22 @@
 """How the lease of one job grows under overload, and shrinks afterwards."""
 
-from map_reduce.messages.timeouts import LEASE_S, STRETCHED_LEASE_TIMES_MAX
-from map_reduce.scheduling.master.leases import WRITES_PER_LEASE, JobLease, LeasePolicy
+from contextlib import ExitStack
+
+import pytest
+
+from map_reduce.messages.timeouts import (
+    LEASE_S,
+    LEASE_TIMES_MAX,
+    RENEWALS_PER_LEASE,
+    RENEWALS_PER_S_MAX,
+    STRETCHED_LEASE_TIMES_MAX,
+)
+from map_reduce.scheduling.master.leases import (
+    STRETCH_DECAY,
+    WRITES_PER_LEASE,
+    JobLease,
+    LeasePolicy,
+)
 
 QUICK_S = 0.01
 
@@ -42,3 +57,31 @@ def test_single_long_pause_only_doubles_lease() -> None:
     lease = JobLease(LeasePolicy(LEASE_S))
     lease.record_write(3600.0)
     assert lease.length_s == 2 * LEASE_S
+
+
+def test_lease_follows_number_of_active_masters_and_lag_up_to_limit() -> None:
+    for lag_s in (0.0, 2.0):
+        policy = LeasePolicy(LEASE_S, lambda lag_s=lag_s: lag_s)
+        rising = []
+        with ExitStack() as masters:
+            for count in range(250):
+                needed_s = max(LEASE_S, count * RENEWALS_PER_LEASE / RENEWALS_PER_S_MAX) + lag_s
+                rising.append(policy.lease_s)
+                assert rising[-1] == pytest.approx(min(needed_s, LEASE_TIMES_MAX * LEASE_S))
+                with pytest.raises(KeyError), policy.track_active_master():
+                    raise KeyError
+                assert policy.lease_s == rising[-1]
+                masters.enter_context(policy.track_active_master())
+        assert policy.lease_s == rising[0]
+
+
+def test_stretched_lease_shrinks_only_at_renewals_and_not_below_what_writes_need() -> None:
+    lease = taken_over(10 * LEASE_S)
+    lease.record_claim(LEASE_S)
+    lease.record_write(QUICK_S)
+    assert lease.length_s == lease.takeover_duration_s(LEASE_S) == 20 * LEASE_S
+    lease.record_renewal()
+    assert lease.length_s == pytest.approx(STRETCH_DECAY * 20 * LEASE_S)
+    lease.record_write(10.0)
+    lease.record_renewal()
+    assert lease.length_s == WRITES_PER_LEASE * 10.0

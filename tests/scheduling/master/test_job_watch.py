@@ -159,3 +159,39 @@ def test_master_is_replaced_if_it_stops_responding_and_renewing_its_lease(story)
             watch.record_no_response(denied=what == "denied")
     watch.record_no_response(denied=False)
     assert run(watch, now_s + 3 * LEASE_S, rank=2, start_s=now_s) is not None
+
+
+def test_new_master_gets_whole_lease_even_if_old_master_denied_its_role():
+    for lease in (Lease(2, B), Lease(2, A)):
+        for is_from_record in (True, False):
+            watch = watching()
+            watch.record_no_response(denied=True)
+            if is_from_record:
+                watch.update_from_record(lease, 6, 1.0)
+            else:
+                watch.record_other_master(lease, 1.0)
+            assert (watch.lease, watch.has_live_master) == (lease, True)
+            watch.record_no_response(denied=False)
+            assert 1 + LEASE_S <= run(watch, 10, start_s=1) <= 1.2 + LEASE_S
+
+
+def test_denial_persists_across_timeouts_renewals_and_outdated_leases():
+    watch = watching(epoch=2)
+    watch.record_no_response(denied=True)
+    watch.record_no_response(denied=False)
+    watch.record_other_master(Lease(1, B), 0.5)
+    watch.update_from_record(Lease(2, A), 6, 1.0)
+    watch.update_from_record(Lease(1, B), 5, 1.0)
+    assert watch.step(1.0, 0) is WatchStep.TAKE
+    watch.record_other_master(Lease(2, B), 1.0)
+    assert watch.has_live_master
+
+
+def test_longer_lease_spreads_out_reads_and_takeovers():
+    watch = watching()
+    watch.update_from_record(Lease(1, A, lease_s=4 * LEASE_S), 6, 0.0)
+    watch.record_no_response(denied=False)
+    assert watch.step(4 * LEASE_S / 3 - 0.01, 0) is WatchStep.REST
+    assert watch.step(4 * LEASE_S / 3, 0) is WatchStep.READ
+    due_s = 4 * (LEASE_S + 2 * TAKEOVER_STAGGER_S)
+    assert due_s <= run(watch, 99, rank=2) <= due_s + 0.11

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,6 +11,7 @@ from hypothesis import strategies as st
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import RANGES_MAX, ReduceWork, Source
 from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.runner import shuffle_plan
 from map_reduce.scheduling.runner.shuffle_plan import FetchPlan
 
 NODES = [Address("10.0.0.1", 1), Address("10.0.0.2", 1), Address("10.0.0.3", 1)]
@@ -112,3 +115,40 @@ def test_only_requested_source_can_be_reported_as_lost():
     assert plan.find_source_by_name(run, f"{PREFIX}1") == work.sources[1]
     with pytest.raises(ProtocolError, match="not asked for"):
         plan.find_source_by_name(run, f"{PREFIX}2")
+
+
+def test_requeued_requests_still_write_each_byte_once_at_its_offset():
+    for seed in range(40):
+        rng = random.Random(seed)
+        shapes = [(rng.randrange(2), rng.randrange(30), rng.randrange(20)) for _ in range(6)]
+        plan = FetchPlan(work_of(shapes), range(6), NODES[0], begin=3)
+        file, in_flight = {}, []
+        for _ in range(500):
+            bytes_max = rng.randint(1, 25)
+            if rng.random() < 0.6 and (run := plan.take(rng.choice(plan.nodes), bytes_max)):
+                assert 0 < run.length_bytes <= bytes_max
+                in_flight.append(run)
+            elif in_flight:
+                run = in_flight.pop(rng.randrange(len(in_flight)))
+                if rng.random() < 0.5:
+                    plan.put_back(run)
+                    continue
+                rows = plan.message_for(run).rows
+                reply = b"".join(content(PREFIX + name, *span) for name, *span in rows)
+                assert len(reply) == run.length_bytes
+                file.update(enumerate(reply, run.at))
+                plan.mark_received(run)
+        assert plan.left_bytes == 0
+        assert sorted(file) == [*range(3, 3 + sum(length for _, _, length in shapes))]
+        for number, (_, offset, length) in enumerate(shapes):
+            written = bytes(file[plan.places[number] + index] for index in range(length))
+            assert written == content(f"{PREFIX}{number}", offset, length)
+
+
+def test_request_has_limited_number_of_ranges_and_is_retried_first(monkeypatch):
+    monkeypatch.setattr(shuffle_plan, "RANGES_MAX", 3)
+    plan = FetchPlan(work_of([(1, 0, 0), *[(1, 0, 2)] * 7]), range(8), NODES[0])
+    assert plan.runs(NODES[1], 100) == 3
+    plan.put_back(plan.take(NODES[1], 100))
+    runs = iter(lambda: plan.take(NODES[1], 100), None)
+    assert [[part.number for part in run.parts] for run in runs] == [[1, 2, 3], [4, 5, 6], [7]]
