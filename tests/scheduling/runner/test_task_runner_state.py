@@ -3,6 +3,8 @@
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
+from scheduling_fakes import died
 
 from map_reduce.messages import (
     AdoptJob,
@@ -14,10 +16,18 @@ from map_reduce.messages import (
     Done,
     Functions,
     JobAdopted,
+    KeptOutput,
     MapOutput,
+    MapWork,
+    OutputKey,
+    OutputPart,
+    ReduceOutput,
     Rejected,
+    Rest,
     StartAttempt,
+    StopAttempt,
     TaskRules,
+    names,
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import SLOW_S_MAX, TASKS_SILENT_S
@@ -27,14 +37,14 @@ ME = Member(Address("me", 1), 1)
 FIRST, SECOND = Address("first", 1), Address("second", 1)
 
 
-def services(now_s=lambda: 0.0):
+def services(now_s=lambda: 0.0, has_output=lambda name: True):
     return TaskRunnerState(
         now_s=now_s,
         attempts_max=8,
         slots=2,
         give_up_s=30,
         is_over=lambda job_id: False,
-        has_output=lambda name: True,
+        has_output=has_output,
     )
 
 
@@ -173,3 +183,85 @@ def test_slow_master_gets_longer_timeout_before_job_is_abandoned():
     assert not here.record_lookup("job", None, is_slow=True)
     now[0] = SLOW_S_MAX
     assert here.record_lookup("job", None, is_slow=True)
+
+
+def test_adoption_resends_only_available_uncommitted_outcomes_of_its_stage():
+    lost = MapOutput("lost", (), Counts())
+    reduced = ReduceOutput(OutputPart(0, b"", None), Counts())
+    message = AdoptJob("job", 2, SECOND, b"\x00\x02", b"\x04", (), ((3, 40),), 1)
+    for phase, task, first, stage, outcome, is_resent in [
+        ("map", 9, 0, 1, made(), False),
+        ("map", 8, 0, 1, made(), True),
+        ("map", 16, 0, 1, made(), True),
+        ("map", 2, 0, 1, made(), True),
+        ("map", 9, 40, 1, made(), True),
+        ("map", 3, 40, 1, made(), False),
+        ("map", 3, 0, 1, made(), True),
+        ("map", 3, 0, 0, made(), False),
+        ("map", 3, 0, 1, lost, False),
+        ("map", 3, 0, 1, replace(lost, kept=KeptOutput(reduced.part)), True),
+        ("map", 3, 0, 1, died(), False),
+        ("reduce", 2, 0, 1, reduced, False),
+        ("reduce", 9, 0, 1, reduced, True),
+    ]:
+        here = services(has_output=lambda name: name != "lost")
+        started = replace(order(), attempt=AttemptId("job", phase, task, 0, 1, first, stage))
+        here.take(started)
+        here.ended(started, outcome)
+        here.reported(started.attempt, 1)
+        assert here.adopt(message)[0].attempts == (started.attempt,) * is_resent, started.attempt
+
+
+def test_adoption_reports_lost_outputs_and_where_each_attempt_stops():
+    present = names.map_output(AttemptId("job", "map", 5, 6, 7, 8, 1))
+    here = services(has_output=lambda name: name in (present, made().name))
+    work = MapWork(None, 1, last=30)
+    running, returned, finished = orders = [
+        replace(order(), attempt=AttemptId("job", "map", task, 0, stage=1), work=work)
+        for task in range(3)
+    ]
+    for started in (*orders, order(job="other")):
+        here.take(started)
+    for started, end in (running, 0), (returned, 20), (finished, 10):
+        here.record_returned_records(started, Rest(end, 30, 0, 0.0, 0.0))
+    here.ended(finished, made())
+    here.reported(finished.attempt, 1)
+    keys = OutputKey(5, 6, 7, 8), OutputKey(5, 6, 7, 0)
+    response, _ = here.adopt(replace(adoption(), outputs=keys, stage=1))
+    assert response == JobAdopted(tuple(one.attempt for one in orders), keys[1:], (30, 20, 10))
+    assert isinstance(here.adopt(adoption(1))[0], Rejected)
+    assert isinstance(here.check_epoch(StopAttempt(running.attempt, 1)), Rejected)
+    assert here.check_epoch(StopAttempt(running.attempt, 2)) is None
+
+
+def test_acknowledgement_of_earlier_returned_records_does_not_cover_later_ones():
+    here, started = services(), order()
+    here.take(started)
+    here.record_returned_records(started, Rest(20, 30, 0, 0.0, 0.0))
+    _, earlier = here.returned_records_report(started, ME)
+    here.record_returned_records(started, Rest(10, 30, 0, 0.0, 0.0))
+    here.mark_returned_records_reported(earlier)
+    assert here.returned_records_report(started, ME)[1].rest.first == 10
+
+
+def test_late_results_of_stopped_attempt_are_ignored_even_if_it_was_started_again():
+    here, stopped = services(), order()
+    here.take(stopped)
+    here.record_returned_records(stopped, rest := Rest(20, 30, 0, 0.0, 0.0))
+    here.sharing.add(stopped.attempt)
+    here.pieces[stopped.attempt] = here.call_links[stopped.attempt] = "state"
+    here.forget(stopped.attempt)
+    here.take(order())
+    here.ended(stopped, made())
+    here.record_returned_records(stopped, rest)
+    assert not here.record_partial_output(stopped, made())
+    assert not any(
+        [here.unreported, here.unreported_rests, here.sharing, here.pieces, here.call_links]
+    )
+    assert here.adopt(adoption())[0].ends == ()
+
+
+def test_full_node_still_gives_another_job_its_fair_share():
+    here = services()
+    for job, share in ("a", 8), ("b", 4), ("c", 2):
+        assert sum(here.take(order(task, job=job))[1] for task in range(10)) == share
