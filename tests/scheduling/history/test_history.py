@@ -483,3 +483,55 @@ def test_gossip_polls_soon_while_alone_and_slowly_after_a_rejection(tmp_path):
     nodes.append(NodeSlots(peer, 1))
     gossip.step()
     assert gossip.pause_s == POLL_S
+
+
+def test_oversized_entry_loses_only_as_much_as_necessary():
+    replace, large = msgspec.structs.replace, "x" * PAST_BYTES_MAX
+    bad, failure = BadRecord("here", "record", "error"), Failure("E", "message", b"e", "out", b"c")
+    tally = Tally((("count", 1),), skipped=(bad,), warnings=(("kind", "text"),))
+    entry = replace(job(1), failure=failure, tally=tally, command="python words.py")
+    no_records = replace(tally, skipped=())
+    bare = replace(entry, tally=no_records, failure=Failure("E", "message"))
+    for changes, expected in [
+        (
+            {"tally": replace(tally, stacks=(("a", 1.0), (large, 1.0)))},
+            replace(entry, tally=replace(tally, stacks=(("a", 1.0),))),
+        ),
+        ({"tally": replace(tally, skipped=(bad, replace(bad, record=large)))}, entry),
+        (
+            {"failure": replace(failure, exception=large.encode())},
+            replace(bare, failure=replace(failure, exception=b"")),
+        ),
+        (
+            {"failure": replace(failure, call=large.encode())},
+            replace(bare, failure=Failure("E", "message", output="out")),
+        ),
+        ({"failure": replace(failure, output=large)}, bare),
+        (
+            {"failure": replace(failure, message=large)},
+            replace(bare, failure=Failure("E", large[: len(large) // 2])),
+        ),
+        (
+            {"failure": None, "tally": replace(tally, warnings=(*tally.warnings, ("kind", large)))},
+            replace(bare, failure=None),
+        ),
+    ]:
+        assert decode_entry(encode_entry(replace(entry, **changes))) == expected
+
+
+def test_full_history_accepts_only_jobs_newer_than_its_oldest(tmp_path):
+    store = history(tmp_path, jobs_max=3)
+    for number, expected in (5, [5]), (3, [5, 3]), (2, [5, 3, 2]), (1, [5, 3, 2]), (4, [5, 4, 3]):
+        store.record(job(number))
+        assert numbers(store) == expected
+
+
+def test_entries_of_deleted_file_are_forgotten(tmp_path):
+    store = history(tmp_path)
+    store.record(job(1))
+    (tmp_path / CURRENT_FILE).rename(tmp_path / PREVIOUS_FILE)
+    store.record(job(2))
+    assert numbers(store) == [2, 1]
+    (tmp_path / PREVIOUS_FILE).unlink()
+    assert store.list_jobs(ListPastJobs(math.inf, "", "")).known == 1
+    assert [store.has_final_outcome(job(number).job_id) for number in (1, 2)] == [False, True]

@@ -81,3 +81,20 @@ def test_live_output_labels_lines_and_tolerates_closed_stream() -> None:
     to.close()
     live.show("job", [line(2)])
     live.show("job", [line(3)])
+
+
+def test_latest_lines_are_listed_for_jobs_that_printed_most_recently() -> None:
+    printed = PrintedLines()
+    for place, job_id in enumerate("abcaa"):
+        printed.add(job_id, [line(place)])
+    printed.add("b", [])
+    assert printed.latest(2, 2) == [("a", [line(3), line(4)], 3), ("c", [line(2)], 1)]
+
+
+def test_lines_are_unseen_only_without_listener() -> None:
+    printed, heard = PrintedLines(), []
+    printed.add("a", [line(0)])
+    assert (printed.has_unseen_lines("a"), printed.has_unseen_lines("b")) == (True, False)
+    printed.listener = lambda *lines: heard.append(lines)
+    printed.add("a", [line(1)])
+    assert (printed.has_unseen_lines("a"), heard) == (False, [("a", [line(1)])])
