@@ -4,6 +4,7 @@ import shutil
 import threading
 import time
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from waiting import eventually
@@ -20,10 +21,11 @@ from map_reduce.messages.call_streams import (
 )
 from map_reduce.messages.calls import Allowance, CallLimits, CallStatus, CallWork
 from map_reduce.messages.jobs import NoJob
-from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
+from map_reduce.messages.local_files import BAD_RECORDS_FILE, OPEN_JOURNAL_FILE
 from map_reduce.messages.loops import (
     AwaitLoopResultsCached,
     BatchEnded,
+    BatchProgressed,
     BatchWithdrawn,
     DropData,
     EndLoop,
@@ -485,3 +487,72 @@ def test_only_idle_call_stream_can_be_closed_for_another_job():
             link.feed(feed, ())
         link.end_if_idle()
     assert [feed for feed, _ in link.feeds] == [busy, FeedCallStream(id_, (), ends=True)]
+
+
+def test_early_results_move_to_file_only_above_inline_limit(node):
+    node.order(0, PUT_CODE, start(0))
+    limit = lender_module.INLINE_PART_BYTES_MAX
+    small, large = (
+        BatchProgressed(id_of(0), 4, OutputPart(2, bytes(size), None))
+        for size in (limit, limit + 1)
+    )
+    for event in (small, large):
+        node.pool.tasks[0].progressed(event)
+    inline, stored = node.events().events
+    assert (inline, stored.first, stored.part.records, stored.part.inline) == (small, 4, 2, b"")
+    assert stored.part.ref.size_bytes == limit + 1
+    assert node.ask(GetLoopData(JOB, stored.part.ref.name, 0, 2 * limit)).data == large.part.inline
+    node.events(2)
+    assert node.files == [b"code"]
+
+
+def test_lines_are_sent_only_on_request_and_bad_records_are_deleted(node):
+    node.order(0, PUT_CODE, start(0), replace(start(1), rules=TaskRules(sends_lines=True)))
+    for count, task in enumerate(node.pool.tasks, 1):
+        task.wrote(["line"] * count)
+        task.made_entry(BAD_RECORDS_FILE, node.write_results())
+    assert ([event.part.records for event in node.events().events], node.files) == ([2], [b"code"])
+
+
+def test_numbers_of_running_and_remembered_loops_are_limited(node, monkeypatch):
+    def open_loop(job_id, link=1):
+        return node.ask(SendLoopOrders(job_id, link, 0, ()))
+
+    monkeypatch.setattr(lender_module, "LOOPS_MAX", 2)
+    assert open_loop("a") == open_loop("b") == open_loop("b", link=2) == CAPACITY
+    assert isinstance(open_loop("c"), Rejected)
+    node.lender.end("a", "stop")
+    node.lender.end("b", "stop")
+    assert (open_loop("a"), open_loop("c")) == (LoopFinished("stop"), CAPACITY)
+    node.lender.end("c", "stop")
+    assert (open_loop("a"), open_loop("b")) == (CAPACITY, LoopFinished("stop"))
+
+
+def test_only_status_events_are_dropped_from_long_backlog(node, monkeypatch):
+    monkeypatch.setattr(lender_module, "LOOPS_MAX", 2)
+    quotas = [SetCallQuota(id_of(0), 1, Allowance(version)) for version in range(1, 6)]
+    node.order(0, PUT_CODE, start(0, LANE), *quotas)
+    node.pool.tasks[0].ended(DONE, None)
+    *statuses, last = node.events().events
+    assert [event.status.allowance.version for event in statuses] == [1, 2, 3]
+    assert last == BatchEnded(id_of(0), DONE)
+
+
+def test_full_node_rejects_new_loops_but_runs_orders_that_need_no_space(node):
+    node.order(0, PUT_CODE)
+    node.refusal = lambda: "its disk is full"
+    assert node.order(1, start(0)) == CAPACITY
+    assert isinstance(node.order(0, link=2), Rejected)
+
+
+def test_newest_absent_scripts_share_limit_on_retained_events(node, leave, monkeypatch):
+    job_ids = [letter * 64 for letter in "bcd"]
+    for job_id in job_ids:
+        order = replace(start(0, LANE), attempt=AttemptId(job_id, "map", 0, 0))
+        node.ask(SendLoopOrders(job_id, 1, 0, (PUT_CODE, order)))
+        node.pool.tasks[-1].ended(DONE, None)
+    event_bytes = len(msgspec.msgpack.encode(BatchEnded(id_of(0), DONE)))
+    monkeypatch.setattr(lender_module, "CLEARED_BYTES_MAX", 2 * event_bytes)
+    leave()
+    replies = [node.ask(GetLoopEvents(job_id, 1, 0, 1)) for job_id in job_ids]
+    assert [reply == LinkCleared() for reply in replies] == [True, False, False]

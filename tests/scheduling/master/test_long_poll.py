@@ -3,10 +3,23 @@
 from __future__ import annotations
 
 import resource
+from unittest.mock import Mock
 
 import pytest
 
-from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Message, Ping, Request
+from map_reduce.messages import (
+    HOLD_S_MAX,
+    BuildBlocks,
+    GetCheck,
+    GetJob,
+    GetLoopEvents,
+    KeepPartsAlive,
+    Message,
+    Ping,
+    Request,
+)
+from map_reduce.messages.loops import KeepLoopAlive, keep_alive_name
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.long_poll import (
     DESCRIPTORS_PER_POLL,
@@ -148,3 +161,25 @@ def test_long_poll_limit_leaves_most_file_descriptors_free(
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (descriptors, descriptors))
     assert holds_max() == holds
+
+
+def test_each_kind_of_request_is_held_under_its_name_and_time_limit() -> None:
+    long_s, busy = 1e6, {"build"}
+    polls = LongPolls(
+        ChangeListeners(), bool, bool, lambda message: not busy, busy.__contains__, holds_max=9
+    )
+    cases = [
+        (GetLoopEvents("loop", 1, 0, 0, hold_s=long_s), "loop", HOLD_S_MAX),
+        (KeepLoopAlive("loop", 1, hold_s=long_s), keep_alive_name("loop", 1), CUT_OFF_S_MAX),
+        (Mock(BuildBlocks, hold_s=long_s), "build", HOLD_S_MAX),
+        (KeepPartsAlive("script", hold_s=long_s), "script", CUT_OFF_S_MAX),
+    ]
+    cases[2][0].name = "build"
+    for body, name, hold_s in cases:
+        assert not polls.is_held(name)
+        poll = polls.try_hold(Request("", None, body))
+        assert (poll.name, poll.hold_s, polls.is_held(name)) == (name, hold_s, True)
+    assert polls.list_names("scr") == ("script",)
+    busy.clear()
+    is_held = [polls.try_hold(Request("", None, body)) is not None for body, _, _ in cases]
+    assert is_held == [False, False, False, True]

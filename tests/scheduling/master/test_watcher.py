@@ -15,19 +15,27 @@ from map_reduce.dht.records.record import Birth
 from map_reduce.dht.transport.effects import Ask
 from map_reduce.errors import ClusterError, NotListening
 from map_reduce.messages import (
+    CUT_OFF,
+    OVER,
+    AttemptsRunning,
     BlockRef,
+    Busy,
     Done,
     EndJob,
+    Figures,
     Functions,
     GetJob,
+    JobFinished,
     JobSpec,
     JobsWatched,
     MarkFetched,
     NoJob,
+    OutputPart,
     Progress,
     Stage,
     StageInput,
     StagePlan,
+    Tally,
     WatchJobs,
 )
 from map_reduce.messages.identifiers import Address, Member
@@ -158,7 +166,8 @@ class World:
                         record.initial_state, value=self.lease.encode(), version=self.version
                     )
                 case ChangeRecord(_, change):
-                    self.lease = Lease.decode(change(self.lease.encode()))
+                    if (value := change(self.lease.encode())) is not None:
+                        self.lease = Lease.decode(value)
                 case Ask(address, EndJob() as message):
                     self.ended.append((address, message.blocks))
                     answer = Done()
@@ -402,3 +411,77 @@ def test_watcher_has_at_most_one_pending_request_to_master(world):
     for _ in range(5):
         world.watcher.step()
     assert len(world._steps) == 1
+
+
+def test_master_that_is_cut_off_is_replaced_only_after_its_lease(world):
+    world.rounds(2 * LEASE_S)
+    world.epoch = CUT_OFF
+    world.rounds(LEASE_S - 0.25)
+    assert not world.taken
+    world.rounds(2 * LEASE_S)
+    assert world.taken
+
+
+def test_job_counts_as_finished_once_its_master_says_so(world):
+    report = AttemptsRunning(JOB, OTHER, ())
+    world.rounds(0.25)
+    assert not world.watcher.has_started(JOB)
+    world.rounds(2 * LEASE_S)
+    assert (world.watcher.has_started(JOB), world.watcher.handle_report(report)) == (
+        True,
+        NoJob(JOB),
+    )
+    assert world.watcher.status(GetJob(JOB)).master == MASTER
+    world.epoch = OVER
+    world.rounds(0.25)
+    assert world.watcher.handle_report(report) == JobFinished(JOB)
+    assert world.watcher.status(GetJob(JOB)) == Busy()
+
+
+def test_finished_job_has_no_master_and_details_only_on_first_page(world):
+    parts = tuple(OutputPart(number, b"", None) for number in range(2))
+    ending = JobEnd(Progress("done"), parts, tally=Tally(records_skipped=1), figures=Figures(2.0))
+    world.lease = Lease(3, MASTER, 0.0, JobState(None, ending).encode())
+    assert world.watcher.status(GetJob(JOB)) == Busy()
+    world.rounds(0.25)
+    first, later = (world.watcher.status(GetJob(JOB, first_part)) for first_part in (0, 1))
+    assert (first.name, first.master, first.epoch) == ("a job", None, 3)
+    assert (first.parts, first.tally, first.figures) == (parts, ending.tally, ending.figures)
+    assert (later.parts, later.parts_total) == (parts[1:], 2)
+    assert (later.tally, later.figures) == (Tally(), Figures())
+    world.watcher.over(JOB, blocks=True)
+    assert not world.watcher.has_jobs
+
+
+def test_later_cancellation_replaces_neither_first_reason_nor_release(world):
+    for reason in ("first", "second"):
+        world.watcher.cancel(JOB, reason, release=reason == "first")
+        world.rounds(0.25)
+    assert JobState.decode(world.lease.payload).cancel == "first"
+    world.watcher.over(JOB, blocks=False)
+    world.rounds(1)
+    assert len(world.ended) == len(NODES)
+
+
+def test_fetch_of_unfinished_job_is_not_recorded(world):
+    before = world.lease
+    assert world.watcher.mark_fetched(MarkFetched(JOB)) == Done()
+    world.rounds(1)
+    assert world.lease == before
+
+
+def test_watcher_adopts_lease_that_its_own_master_lost_to(world):
+    assert world.watcher.has_jobs
+    world.rounds(0.25)
+    world.watcher.left(JOB, Lease(4, OTHER), "replaced")
+    world.watcher.left(JOB, None, "")
+    assert [(line.epoch, line.note) for line in world.watcher.lines()] == [(4, "replaced")]
+
+
+def test_job_is_unknown_once_its_specification_is_deleted(world):
+    world.rounds(0.25)
+    world.ref_of = lambda name: None
+    world.watcher.changed(JOB)
+    assert not world.watcher.cancel(JOB, "cancelled")
+    assert world.watcher.mark_fetched(MarkFetched(JOB)) == NoJob(JOB)
+    assert world.watcher.status(GetJob(JOB)) == NoJob(JOB)
