@@ -25,7 +25,7 @@ from map_reduce.messages.work import (
     Rest,
     StartAttempt,
 )
-from map_reduce.scheduling.loops.batches import PART_BYTES
+from map_reduce.scheduling.loops.batches import BACKUP_AFTER_S, BACKUP_AFTER_TIMES, PART_BYTES
 from map_reduce.scheduling.loops.ledger import LoopBatch
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.scheduling.loops.scheduler import LOSSES_MAX
@@ -405,3 +405,70 @@ def test_only_earlier_items_start_while_result_buffer_is_full():
     story.ledger.record_taken([2])
     assert started(story.act()) == [(A, range(5, 6)), (A, range(6, 7))]
     assert story.ledger.untaken_bytes == 0
+
+
+@pytest.mark.parametrize("last_task_s", [0.0, 2.0])
+def test_one_backup_starts_on_another_node_once_batch_is_slow(last_task_s):
+    story = LoopStory({A: 2, B: 2}, backups=True)
+    story.add(1, 1)
+    end(story, 1, MapOutput("", (), Counts(wall_s=last_task_s)))
+    assert story.tick(max(BACKUP_AFTER_S, BACKUP_AFTER_TIMES * last_task_s)) == []
+    assert started(story.tick(0.01)) == [(B, range(1))]
+    assert story.tick(100) == []
+
+
+def test_no_backup_starts_before_first_result_or_without_free_slot():
+    story = LoopStory({A: 1, B: 2}, backups=True)
+    story.add(1)
+    assert story.tick(100) == []
+    story = LoopStory({A: 1, B: 1}, backups=True)
+    story.add(1, 1, 1, 1)
+    end(story, 1)
+    assert story.tick(100) == []
+
+
+def test_only_queued_batches_are_withdrawn_for_free_slots():
+    story = LoopStory({A: 2})
+    story.add(1, 1, 1)
+    story.scheduler.record_capacity(B, LoopCapacity(3))
+    assert stopped(story.act()) == [(2, True)]
+
+
+def test_queued_batch_is_timed_from_when_it_gets_slot():
+    story = LoopStory({A: 1})
+    story.add(1, 1, 1)
+    story.tick(5)
+    end(story, 0)
+    running, queued = story.scheduler.attempts.values()
+    assert (running.waits, running.since_s, queued.waits) == (False, 5, True)
+    story.scheduler.finish(is_done=False)
+    assert (story.scheduler.attempts, story.scheduler.metrics.failed) == ({}, 0)
+
+
+def test_single_worker_limit_allows_no_queued_batch():
+    story = LoopStory({A: 1}, workers_max=1)
+    assert started(story.add(1, 1)) == [(A, range(1))]
+
+
+def test_batch_that_releases_all_its_items_is_requeued_without_outcome():
+    story = LoopStory({A: 1})
+    story.add(1)
+    released = MapOutput("", (), Counts(), Tally((("calls", 1),)), Rest(0, 1, 0, 0.0, 0.0))
+    assert started(end(story, 0, released)) == [(A, range(1))]
+    assert (story.answered, story.ledger.tally.shown().counters) == ([], (("calls", 1),))
+
+
+def test_node_with_local_failure_gets_no_new_batches_for_a_while():
+    story = LoopStory({A: 9, B: 1})
+    story.add(1)
+    end(story, 0, Failed(Failure("ClusterError", "disk full"), retry=True, is_local=True))
+    assert started(story.add(1)) == [(B, range(1, 2))]
+    story.now_s += 1000
+    assert started(story.add(1)) == [(A, range(2, 3))]
+    assert story.scheduler.metrics.failed == 1
+
+
+def test_order_has_fallback_node_only_if_another_node_exists():
+    for slots, expected in ({A: 1}, False), ({A: 1, B: 1}, True):
+        [(_, order)] = LoopStory(slots).add(1)
+        assert order.work.has_fallback_node == expected

@@ -14,7 +14,13 @@ from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, CallStreamStat
 from map_reduce.messages.orders import SetCallQuota, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Cause, Counts, Failed, Failure, MapOutput, StartAttempt
-from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_RESPONSE_S, STREAM_COST_S
+from map_reduce.scheduling.loops import call_streams
+from map_reduce.scheduling.loops.call_streams import (
+    FEW_ITEMS,
+    RATE_WINDOW_S,
+    SLOW_RESPONSE_S,
+    STREAM_COST_S,
+)
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 
 DONE = MapOutput("", (), Counts())
@@ -429,3 +435,72 @@ def test_node_without_success_gets_one_item_as_its_probe():
     other.answer(other.fed[2])
     assert probe.node == broken.node
     assert len(probe.fed) == 1
+
+
+def test_progress_sums_streams_and_counts_each_call_once():
+    story, first, second = begin({A: 2}, 4, 4)
+    first.report(admitted=2, waiting=1, started=3, retried=1)
+    second.report(admitted=2, started=2)
+    first.say(counts=Counts(calls_started=2))
+    first.report(admitted=2, waiting=1, started=3, retried=1)
+    story.tick(RATE_WINDOW_S)
+    calls = story.scheduler.calls
+    assert (calls.started, calls.retried, calls.waiting, calls.per_s) == (
+        5,
+        1,
+        1,
+        5 / RATE_WINDOW_S,
+    )
+    story.tick(RATE_WINDOW_S / 2)
+    assert story.scheduler.calls.per_s == calls.per_s / 2
+    second.end(MapOutput("", (), Counts(calls_started=6, calls_retried=2)))
+    assert (story.scheduler.calls.started, story.scheduler.calls.retried) == (9, 3)
+
+
+def test_stream_results_update_counters_times_and_reused_items():
+    story, lane = begin({A: 1}, 2, 2)
+    results = ItemResult(0, b"", stored_id=7), ItemResult(1, b"")
+    lane.say(results=results, tally=Tally((("calls", 2),)), counts=Counts(user_s=3.0))
+    assert [outcome.stored_id for outcome in story.ledger.outcomes] == [7, None]
+    assert story.ledger.tally.shown().counters == (("calls", 2),)
+    summary = story.scheduler.metrics.summarise(1, 1)
+    assert (summary.cpu_s, summary.attempts, summary.repeated) == (3.0, 2, 0)
+
+
+def test_large_feed_is_split_without_losing_items(monkeypatch):
+    monkeypatch.setattr(call_streams, "FEED_ITEMS_MAX", 3)
+    _, lane = begin({A: 1}, 7, 4)
+    assert ([len(feed.items) for feed in lane.feeds], lane.fed) == ([3, 3, 1], [*range(7)])
+
+
+def test_retried_call_opens_all_deferred_streams():
+    story, first, _ = begin({A: 8}, 100, 8)
+    first.report(started=2, retried=1)
+    story.tick(0.1)
+    assert len(lanes_of(story)) == 8
+
+
+def test_items_can_move_only_with_another_node_and_concurrent_calls():
+    for slots, concurrency, expected in (
+        ({A: 2}, 2, False),
+        ({A: 1, B: 1}, 1, False),
+        ({A: 1, B: 1}, 2, True),
+    ):
+        _, lane, *_ = begin(slots, 2, concurrency)
+        assert lane.order.work.calls.can_move == expected
+
+
+def test_each_urgent_retry_waits_full_time_before_it_preempts():
+    story, lane = begin({A: 1}, 9, 2)
+    lane.answer(0, failed_at(0, "MemoryError"))
+    story.tick(0.1)
+    lane.end()
+    (lane := lanes_of(story)[-1]).begin()
+    lane.answer(0)
+    story.tick(10 * URGENT_WAIT_S)
+    lane.answer(1, failed_at(1, "MemoryError"))
+    story.tick(0.1)
+    story.tick(URGENT_WAIT_S / 2)
+    assert stopped(story) == []
+    story.tick(URGENT_WAIT_S)
+    assert stopped(story) == [lane.id]

@@ -1,7 +1,10 @@
 """A loop estimates its remaining time."""
 
 import pytest
+from msgspec.structs import replace
 
+from map_reduce.messages import Counts, Figures
+from map_reduce.scheduling.loops import metrics as metrics_module
 from map_reduce.scheduling.loops.ledger import LoopLedger
 from map_reduce.scheduling.loops.metrics import LoopMetrics
 
@@ -23,3 +26,34 @@ def test_remaining_time_is_estimated_from_call_rate():
 
 def test_loop_of_unknown_length_has_no_time_estimate():
     assert estimate(None) is None
+
+
+def test_summary_adds_up_attempts_and_samples_median_evenly(monkeypatch):
+    monkeypatch.setattr(metrics_module, "SAMPLED_TIMES_MAX", 20)
+    metrics = LoopMetrics(0.0, None)
+    counts = Counts(
+        bytes_in=1, user_s=2, watched_s=3, in_user_code_s=4, reading_s=5, grouping_s=6, writing_s=7
+    )
+    for wall_s in range(100, 0, -1):
+        metrics.count_attempt(has_failed=False)
+        metrics.add(replace(counts, wall_s=wall_s))
+    metrics.count_attempt(has_failed=True)
+    metrics.count_item()
+    metrics.add_stream_time(Counts(user_s=1, wall_s=50))
+    summary = metrics.summarise(2, 8)
+    assert summary.map_s.median == pytest.approx(50, abs=8)
+    assert summary == Figures(
+        cpu_s=201,
+        watched_s=300,
+        in_user_code_s=400,
+        input_bytes=100,
+        nodes=2,
+        slots=8,
+        attempts=102,
+        repeated=1,
+        map_s=replace(summary.map_s, count=101, total=5100, largest=100),
+        reading_s=500,
+        grouping_s=600,
+        writing_s=700,
+    )
+    assert metrics.failed == 1

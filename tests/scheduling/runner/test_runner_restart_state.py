@@ -59,3 +59,26 @@ def test_restored_data_of_finished_or_unknown_job_is_deleted(
     verify_and_prune(jobs, **answers)
     assert (not store.map_outputs()) == is_deleted
     assert (not DiskAttemptLog(tmp_path / "attempts").read()) == is_deleted
+
+
+def test_restored_job_is_kept_for_whole_timeout_after_it_was_last_known(tmp_path):
+    now_s = [0.0]
+    _, jobs = restart(tmp_path, lambda: now_s[0])
+    for now_s[0], known, is_deleted in [
+        (UNKNOWN_S_MAX, "a status", False),
+        (2 * UNKNOWN_S_MAX - 1, None, False),
+        (2 * UNKNOWN_S_MAX, None, True),
+    ]:
+        verify_and_prune(jobs, known)
+        assert jobs.is_empty == is_deleted
+
+
+def test_attempt_log_deletes_only_job_files_without_valid_attempts(tmp_path):
+    log = DiskAttemptLog(tmp_path)
+    for attempt in (ATTEMPT, ATTEMPT, AttemptId("not a job id", "map", 0, 0)):
+        log.add(attempt)
+    for name in ("b" * 64, "notes"):
+        (tmp_path / name).write_bytes((tmp_path / JOB).read_bytes())
+    log.delete("notes")
+    assert log.read() == [ATTEMPT] * 2
+    assert {path.name for path in tmp_path.iterdir()} == {JOB, "notes"}
