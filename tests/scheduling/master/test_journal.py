@@ -11,10 +11,27 @@ from record_ring import GONE_AFTER_S, Clock, RecordRing
 from map_reduce.dht.records.lease import Lease
 from map_reduce.dht.records.record import Birth
 from map_reduce.dht.records.repair_plan import TURN_S
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Unreachable
-from map_reduce.messages import BlockRef, Functions, InlineItems, JobSpec, Progress
+from map_reduce.messages import (
+    BlockRef,
+    Functions,
+    InlineItems,
+    JobSpec,
+    OutputPart,
+    Progress,
+    Tally,
+)
+from map_reduce.scheduling.effects import StoreBlock
 from map_reduce.scheduling.jobs.effects import Commit
-from map_reduce.scheduling.jobs.stored_state import JobEnd, Shard, shard_labels
+from map_reduce.scheduling.jobs.stored_state import (
+    JobEnd,
+    Shard,
+    decode_parts,
+    part_bytes,
+    shard_labels,
+)
+from map_reduce.scheduling.master import journal as journal_module
 from map_reduce.scheduling.master.journal import (
     CREATE_SHARDS_AFTER_S,
     CREATE_SHARDS_RETRY_S,
@@ -263,3 +280,31 @@ def test_fenced_master_cannot_read_ledger(ring):
     assert second.read_ledger(len(spec.splits), spec.partitions).maps == ()
     with pytest.raises(FencedError, match="epoch 2"):
         first.read_ledger(len(spec.splits), spec.partitions)
+
+
+def test_long_lists_of_final_state_move_to_blocks_only_above_their_limits(ring, monkeypatch):
+    birth, spec = spec_of(ring, splits=1, partitions=1)
+    writer, _ = master_of(ring, birth, spec, ring.nodes[0])
+    part, block = OutputPart(1, b"data", None), BlockRef("bad", 1, b"")
+    monkeypatch.setattr(journal_module, "PARTS_BYTES_MAX", part_bytes(part))
+    monkeypatch.setattr(journal_module, "BAD_BLOCKS_MAX", 1)
+    stored = {}
+
+    def execute(effect):
+        if isinstance(effect, StoreBlock):
+            stored[effect.name] = effect.data
+            return BlockRef(effect.name, len(effect.data), b"")
+        return writer._driver.finish(wait_for(effect))
+
+    def wait_for(effect):
+        return (yield effect)
+
+    for count in (1, 2):
+        end = JobEnd(Progress("done"), (part,) * count, tally=Tally(bad_blocks=(block,) * count))
+        perform(writer.journal.write(Commit(count, (), None, end, ())), execute)
+        ending = writer.journal.state.ending
+        assert (ending.parts, ending.tally.bad_blocks) == (
+            ((part,), (block,)) if count == 1 else ((), ())
+        )
+    assert decode_parts(stored[ending.parts_ref.name]) == end.parts
+    assert stored[ending.tally.bad_list.name] == msgspec.msgpack.encode(end.tally.bad_blocks)

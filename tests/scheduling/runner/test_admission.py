@@ -16,6 +16,7 @@ from map_reduce.scheduling.runner.admission import (
     SEATED_S_MAX,
     SEATED_WORK_S_MAX,
     SEATS,
+    Admission,
 )
 from map_reduce.scheduling.runner.retained_outcomes import NO_FUNCTIONS
 from map_reduce.scheduling.runner.state import TaskRunnerState
@@ -104,3 +105,18 @@ def test_job_is_admitted_whenever_slot_is_free():
     node = Node(slots=SEATS + 1)
     assert node.takes("next")
     assert not node.takes("another")
+
+
+def test_job_is_new_until_its_seat_expires_by_idleness_age_or_work():
+    for active, limit_s in (set(), SEATED_IDLE_S_MAX), ({"job"}, SEATED_S_MAX):
+        seats = Admission()
+        assert seats.is_new("job")
+        seats.admit("job", 100.0)
+        seats.admit("job", 100.5)
+        assert (seats.free_seats(active, 100 + limit_s), seats.is_new("job")) == (SEATS - 1, True)
+        assert (seats.free_seats(active, 100.1 + limit_s), seats.is_new("job")) == (SEATS, False)
+    seats.forget("job")
+    seats.admit("job", 0.0)
+    for now_s, free in (5.0, SEATS - 1), (6.0, SEATS):
+        seats.add_work("job", SEATED_WORK_S_MAX / 2, now_s)
+        assert seats.free_seats(set(), now_s) == free
