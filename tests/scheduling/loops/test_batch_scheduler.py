@@ -14,6 +14,7 @@ from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import COUNTERS_MAX, Tally
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX, NO_NODE_S_MAX
 from map_reduce.messages.work import (
+    HEAVY_S,
     BatchProgressed,
     Counts,
     Failed,
@@ -25,7 +26,12 @@ from map_reduce.messages.work import (
     Rest,
     StartAttempt,
 )
-from map_reduce.scheduling.loops.batches import BACKUP_AFTER_S, BACKUP_AFTER_TIMES, PART_BYTES
+from map_reduce.scheduling.loops.batches import (
+    BACKUP_AFTER_S,
+    BACKUP_AFTER_TIMES,
+    PART_BYTES,
+    SLOWDOWN_FACTOR_MAX,
+)
 from map_reduce.scheduling.loops.ledger import LoopBatch
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.scheduling.loops.scheduler import LOSSES_MAX
@@ -472,3 +478,19 @@ def test_order_has_fallback_node_only_if_another_node_exists():
     for slots, expected in ({A: 1}, False), ({A: 1, B: 1}, True):
         [(_, order)] = LoopStory(slots).add(1)
         assert order.work.has_fallback_node == expected
+
+
+def test_success_resets_backoff_of_node():
+    story = LoopStory({A: 1})
+    story.add(1)
+    end(story, 0, Failed(Failure("ClusterError", "disk full"), retry=True, is_local=True))
+    assert story.scheduler.nodes[A].refusals == 1
+    end(story, 0)
+    assert story.scheduler.nodes[A].refusals == 0
+
+
+def test_slow_item_threshold_follows_expected_item_time_if_known():
+    for item_s, expected_s in (0.0, HEAVY_S), (2.0, 2.0 * SLOWDOWN_FACTOR_MAX):
+        story = LoopStory({A: 1})
+        story.scheduler.add(LoopBatch(InlineItems(b"", 1, 0, False), None, item_s=item_s))
+        assert [order.work.patience_s for _, order in story.act()] == [expected_s]

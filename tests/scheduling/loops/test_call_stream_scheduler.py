@@ -504,3 +504,11 @@ def test_each_urgent_retry_waits_full_time_before_it_preempts():
     assert stopped(story) == []
     story.tick(URGENT_WAIT_S)
     assert stopped(story) == [lane.id]
+
+
+def test_stream_gets_more_items_when_its_quota_grows():
+    _, busy, quiet = begin({A: 2}, 99, 8)
+    busy.report(admitted=4, wanted=8, started=4)
+    for _ in range(2):
+        quiet.report(admitted=1, wanted=1, started=1)
+    assert len(busy.fed) == 2 * busy.allowance.calls == 14

@@ -377,3 +377,11 @@ def test_job_restarts_only_if_no_results_were_streamed(world, is_read):
     if not is_read:
         assert (world.events[-1], world.journal.restarts) == (FIRST, world.stages.restarts)
         assert world.context.scheduler.call_args.kwargs["elapsed_s"] == 4.0
+
+
+def test_master_adopts_labels_and_result_ttl_of_specification(world):
+    labels = {"owner": "ann", "title": "a title", "work_key": "key", "submitted_at_s": 5.0}
+    world.spec = replace(SPEC, rules=replace(SPEC.rules, result_ttl_s=9.0), **labels)
+    master = world.begin()
+    assert (master.result_ttl_s, master.state.name) == (9.0, SPEC.name)
+    assert {name: getattr(master.state, name) for name in labels} == labels

@@ -116,3 +116,9 @@ def test_stream_restarts_in_new_epoch_and_stops_at_failure(state):
         ]
     state.scheduler.ending = JobEnd(Progress("failed"), failure=FAILURE)
     assert [read(2, 1), read(1, 3)] == [((), False), ((), True)]
+
+
+def test_details_are_empty_until_scheduler_exists(state):
+    state.scheduler = None
+    status = state.status(GetJob("job", tally=True))
+    assert (status.tally, status.figures, status.awaits_gpus) == (Tally(), Figures(), False)

@@ -485,3 +485,12 @@ def test_job_is_unknown_once_its_specification_is_deleted(world):
     assert not world.watcher.cancel(JOB, "cancelled")
     assert world.watcher.mark_fetched(MarkFetched(JOB)) == NoJob(JOB)
     assert world.watcher.status(GetJob(JOB)) == NoJob(JOB)
+
+
+def test_fetch_is_recorded_even_if_watcher_is_busy_with_job(world):
+    world.lease = Lease(1, None, 0.0, JobState(None, JobEnd(Progress("done"))).encode())
+    assert world.watcher.status(GetJob(JOB)) == Busy()
+    world.watcher.mark_fetched(MarkFetched(JOB))
+    world.rounds(1)
+    assert JobState.decode(world.lease.payload).fetched_at_s
+    assert not world.watcher.has_ended("unknown")

@@ -171,3 +171,9 @@ def test_only_os_error_blames_this_node():
     ):
         failed = fetch_failure(member(1).address, order(), error)
         assert (failed.failure.kind, failed.is_local, failed.retry) == (kind, is_local, True)
+
+
+def test_split_that_is_one_remote_block_is_not_fetched(tmp_path):
+    node = Node(tmp_path, is_remote=lambda name: True)
+    local = node.input_of(order(split=PartItems(b"", block("ab"), 1)))
+    assert (node.requested, local.gaps) == ([], (LocalGap(local.split, 0, "ab"),))

@@ -121,6 +121,7 @@ def test_map_output_stays_on_node_and_output_of_failure_is_deleted(tmp_path):
         assert (node.outputs.has(name), node.blocks.read(name, 0, 9)) == (True, (b"data", 4))
     path.write_bytes(b"data")
     assert (node.put(died(), path), path.exists()) == (died(), False)
+    assert node.put(MAPPED) == MAPPED
 
 
 def test_bad_records_and_spool_are_stored_and_added_to_outcome(tmp_path):

@@ -279,3 +279,12 @@ def test_new_master_receives_restored_work_of_its_stage(node):
         "job",
         4,
     )
+
+
+def test_runner_has_jobs_while_it_serves_or_has_restored_any(node):
+    assert not node.runner.has_jobs
+    node.restored.is_empty = False
+    assert node.runner.has_jobs
+    node.restored.is_empty = True
+    node.start(order())
+    assert node.runner.has_jobs
