@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -57,3 +59,42 @@ def test_remembered_addresses_are_bounded_and_rotate() -> None:
     assert acquaintances.list_remembered_addresses() == (*last, seed)
     turns = {acquaintances.next_remembered_address() for _ in range(REMEMBERED_MAX + 1)}
     assert turns == {*last, seed}
+
+
+def test_most_recently_remembered_addresses_are_kept() -> None:
+    rng = random.Random(0)
+    peers = KnownPeers(ME)
+    dropped: list[Address] = []
+    seeds: list[Address] = []
+    for member in rng.choices(CROWD[:30], k=200):
+        if rng.random() < 0.5:
+            peers.remember_dropped(member)
+            dropped.insert(0, member.address)
+        else:
+            peers.remember_seeds([ME.address, member.address])
+            seeds.insert(0, member.address)
+        recent = {a for log in (dropped, seeds) for a in [*dict.fromkeys(log)][:REMEMBERED_MAX]}
+        assert sorted(peers.list_remembered_addresses()) == sorted(recent)
+
+
+def test_remembered_peers_are_in_view_only_if_all_are_live_members() -> None:
+    peers = KnownPeers(ME)
+    seed, dropped, other = CROWD[:6:2]
+    peers.remember_seeds([seed.address])
+    peers.remember_dropped(dropped)
+    for member in (seed, dropped):
+        assert not peers.all_remembered_peers_in_view()
+        peers.learn([member])
+    assert peers.all_remembered_peers_in_view()
+    peers.learn([other])
+    assert peers.all_remembered_peers_in_view()
+    peers.forget(seed)
+    assert not peers.all_remembered_peers_in_view()
+
+
+def test_gossip_visits_every_member_within_three_rounds() -> None:
+    peers = KnownPeers(ME)
+    assert peers.next_partner() is None
+    for count, member in enumerate(CROWD[:40:2], 1):
+        peers.learn([member])
+        assert {peers.next_partner() for _ in range(3 * count)} == set(peers.view())
