@@ -73,3 +73,34 @@ def test_number_of_suspect_blocks_is_bounded():
     while checks.next(lambda: (), 0.0) is not None:
         found += 1
     assert found == SUSPECTS_MAX
+
+
+def due_times(schedule, start_s, end_s, place=lambda now_s: PLACES[0]):
+    """Poll the schedule every 0.25 s, and return the times at which a pass was due."""
+    times = (step / 4 for step in range(4 * start_s, 4 * end_s))
+    return [now_s for now_s in times if schedule.claim_due_pass(place(now_s), now_s)]
+
+
+def test_constant_change_after_quiet_period_postpones_each_pass_by_the_maximum():
+    schedule = RepairSchedule(SETTLE_S, INTERVAL_S, PLACES[0], 0.0)
+    assert due_times(schedule, 0, 50) == [SETTLE_S, SETTLE_S + INTERVAL_S]
+    changing = due_times(schedule, 50, 75, lambda now_s: (None, (now_s,)))
+    assert changing == [50 + count * UNSETTLED_MAX * SETTLE_S for count in (1, 2)]
+    assert due_times(schedule, 75, 90) == [75 + SETTLE_S]
+
+
+def test_successful_pass_resets_backoff_and_keeps_earlier_request():
+    schedule = RepairSchedule(SETTLE_S, INTERVAL_S, PLACES[0], 0.0)
+    for now_s, failed in ((1, True), (40, True), (80, False), (120, True)):
+        assert schedule.claim_due_pass(PLACES[0], now_s)
+        schedule.ended(busy=False, failed=failed, now_s=now_s)
+    assert due_times(schedule, 120, 125) == [120 + 2 * SETTLE_S]
+    schedule.schedule_soon(125)
+    schedule.schedule_soon(125.5)
+    schedule.ended(busy=False, failed=False, now_s=125.5)
+    assert due_times(schedule, 126, 130) == [125 + SETTLE_S]
+
+
+def test_next_scrubbing_round_is_timed_from_last_block_of_previous_round():
+    checks = ScrubQueue(["a"], 0.0, round_s=10.0)
+    assert [checks.next(lambda: "x", now_s) for now_s in (8, 17.5, 18)] == ["a", None, "x"]
