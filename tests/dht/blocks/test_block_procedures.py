@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.dht.blocks.effects import AdoptBlock, LoadPiece, StorePiece, Throttle, UseLocalCopy
-from map_reduce.dht.blocks.transfer import LocalDiskFull, fetch, read, read_local_copy, store
+from map_reduce.dht.blocks.transfer import LocalDiskFull, fetch, read, read_local_copy, send, store
 from map_reduce.dht.transport import Ask
 from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import (
@@ -244,3 +245,20 @@ def test_invalid_response_causes_cluster_error_in_store_read_and_fetch():
         fetch(block(b"hello"), ring.line, set()),
     ):
         assert isinstance(ring.perform(procedure), ClusterError)
+
+
+def test_send_stops_at_end_of_data_if_peer_never_confirms():
+    # In the second case, the local copy is shorter than the block.
+    for local, expected in ((b"12345678", [0, 4]), (b"12", [0, 2])):
+        offsets = []
+
+        def execute(effect, local=local, offsets=offsets):
+            if isinstance(effect, LoadPiece):
+                offsets.append(effect.offset)
+                assert len(offsets) <= 2
+                return local[effect.offset : effect.offset + effect.length_bytes]
+            return ChunkStored(complete=False)
+
+        with pytest.raises(Refused, match="still waiting"):
+            perform(send(block(b"12345678"), MEMBERS[0], piece_bytes=4), execute)
+        assert offsets == expected

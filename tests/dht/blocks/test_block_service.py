@@ -301,3 +301,21 @@ def test_uploaded_block_with_unchecked_digest_is_rejected(tmp_path):
     )
     with pytest.raises(BlockCorruptError):
         store.put_chunk(BlockRef("job/x", 5, UNCHECKED), 0, b"hello")
+
+
+def test_node_that_failed_is_not_sent_later_series(blocks, replicas, monkeypatch):
+    monkeypatch.setattr("map_reduce.dht.blocks.client_transfer.SERIES_BYTES_MAX", 1)
+    dead = MEMBERS[0].address
+    replicas.dead.add(dead)
+    blocks.put_all({BlockRef(f"job/{n}", 1, digest_of(b"x")): b"x" for n in range(3)})
+    assert [peer for peer, _ in replicas.asked].count(dead) == 1
+    assert replicas.copies() == [0, 3, 3, 3, 3, 0, 0]
+
+
+def test_closed_service_makes_only_one_attempt(replicas):
+    blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda at: MEMBERS, replicas=1, store_s_max=1)
+    replicas.dead.add(MEMBERS[0].address)
+    blocks.close()
+    with pytest.raises(Unreachable):
+        blocks.put("job/x", b"x")
+    assert len(replicas.asked) == 1

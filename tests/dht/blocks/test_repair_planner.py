@@ -265,3 +265,27 @@ def test_block_is_rejected_if_other_data_has_its_name():
     planner = World({ME: [ref]}).planner
     assert planner.find_rejection_reason(ref) is None
     assert "different data" in planner.find_rejection_reason(BlockRef(ref.name, 2, b"?")).reason
+
+
+def test_leaving_member_deletes_job_that_peer_knows_to_be_deleted():
+    world, job = World({ME: owned_by(ME)}), EndedJob("job", blocks=True)
+    for peer in (B, C):
+        world.deletions[peer].record(job)
+    assert perform(world.planner.hand_over(99), world.execute) == ()
+    assert (world.seen(DeleteJobBlocks), world.seen(PutChunk)) == ([DeleteJobBlocks(job)], [])
+
+
+def test_stray_is_kept_unless_owner_confirms_its_group():
+    refs = owned_by(B)
+    for reply in (Done(), Route(owns=False, members=(B, C)), Route(owns=True, members=(C, B))):
+        world = World(dict.fromkeys(RING, refs))
+
+        def execute(ask, world=world, reply=reply):
+            is_confirmation = ask.peer == B and isinstance(ask.message, FindSuccessor)
+            return reply if is_confirmation else world.execute(ask)
+
+        planning = handoff.plan_misplaced_blocks(
+            ME, world.blocks[ME], world.deletions[ME], set(), replicas=2
+        )
+        plan = perform(planning, execute)
+        assert (plan.discards, plan.problems) == ((), (f"{B} has not finished joining the ring",))

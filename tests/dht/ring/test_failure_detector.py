@@ -203,3 +203,12 @@ def test_detector_forgets_oldest_members_above_limit(times: Times, monkeypatch) 
         for member in members:
             record(member)
         assert [*filter(query, members)] == members[1:]
+
+
+def test_no_death_is_announced_in_first_rounds_after_pause() -> None:
+    now = [0.0]
+    detector = FailureDetector(lambda: now[0], dead_after_s=0.0)
+    now[0] += 10
+    for _ in range(3):
+        detector.failed(PEER, refused=True)
+    assert [detector.tick() for _ in range(4)] == [[], [], [], [PEER]]
