@@ -5,21 +5,34 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of, sizes_of
 
 from map_reduce.messages import (
+    AttemptId,
     BlockItems,
     BlockRef,
     Counts,
     Figures,
+    Functions,
     MapOutput,
     OutputPart,
+    PartItems,
     Progress,
     ReduceOutput,
     Spread,
+    names,
 )
 from map_reduce.scheduling.jobs.events import AttemptRefused
-from map_reduce.scheduling.jobs.stats import estimate_disk_usage, summarize_distribution
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.states import TaskStep
+from map_reduce.scheduling.jobs.stats import (
+    InputMetrics,
+    compute_metrics,
+    count_replica_bytes,
+    estimate_disk_usage,
+    summarize_distribution,
+)
 from map_reduce.util.hints import describe_full_disk
 
 
@@ -149,3 +162,76 @@ def test_spread_reports_count_total_median_and_maximum(values):
         assert result.largest == max(values)
         assert sum(value < result.median for value in values) <= len(values) / 2
         assert sum(value > result.median for value in values) <= len(values) / 2
+
+
+def test_each_metric_sums_its_own_count_over_the_right_tasks():
+    fields = Counts.__struct_fields__
+    unit = {name: number for number, name in enumerate(fields, 1)}
+
+    def commit(task, output):
+        task.step(TaskStep.STARTED)
+        ledger.commit(task, AttemptId("job", task.phase, task.index, 0), member(1), output)
+
+    def scale(factor):
+        return Counts(**{name: factor * value for name, value in unit.items()})
+
+    ledger = Ledger()
+    ledger.create_map_tasks(replace(job(items(0), items(1)), partitions=3))
+    for task, factor in zip(ledger.maps, (1, 10), strict=True):
+        commit(task, MapOutput("", (10, 20, 40), scale(factor), stored_sizes=(1, 2, 4)))
+    # The first reduce task has been replaced, and the last one is unfinished.
+    ledger.create_reduce_tasks((0, 1, 2, 3))
+    for task, factor in zip(ledger.finals[1:3], (100, 1000), strict=True):
+        part = OutputPart(1, b"", BlockRef("job/result/0", factor, b""))
+        commit(task, ReduceOutput(part, scale(factor)))
+    ledger.finals[3].part = OutputPart(0, b"", None)
+    nodes = cluster_of([], member(1), member(2), member(3)).scheduler.nodes
+    result = compute_metrics(InputMetrics(Spread(), 7, "cached", 5, 3), 3, ledger, nodes, 5)
+    assert (result.cpu_s, result.input_bytes) == (1111 * unit["user_s"], 11 * unit["bytes_in"])
+    for name in (
+        "watched_s",
+        "in_user_code_s",
+        "reading_s",
+        "grouping_s",
+        "writing_s",
+        "spilled_bytes",
+    ):
+        assert getattr(result, name) == 1111 * unit[name], name
+    for name in (
+        "records_reused",
+        "items_reused",
+        "entries_unusable",
+        "calls_started",
+        "calls_retried",
+    ):
+        assert getattr(result, name) == 11 * unit[name], name
+    assert (result.shuffled_bytes, result.shuffle_moved_bytes) == (140, 14)
+    assert (result.stored_bytes, result.intermediate_bytes) == (1107, 5)
+    assert (result.uploaded_bytes, result.copied_bytes, result.cache) == (3, 2 * 1103, "cached")
+    assert (result.map_s.total, result.reduce_s.total) == (
+        11 * unit["wall_s"],
+        1100 * unit["wall_s"],
+    )
+    assert (result.reduce_s.count, result.reduce_bytes) == (2, Spread(3, 140, 40, 80))
+
+
+def test_input_metrics_include_chunks_and_functions_of_job():
+    name = names.result(AttemptId("job", "map", 0, 0), intermediate=True)
+    intermediate = BlockRef(name, 1, b"")
+    chunks = (b"inline", intermediate, BlockRef("other/0", 10, b""), BlockRef("job/0", 100, b""))
+    spec = replace(
+        job(PartItems(b"", None, 3, pieces=chunks)),
+        functions=Functions(b"", BlockRef("job/functions", 1000, b""), b""),
+        uploaded_bytes=5,
+    )
+    metrics = InputMetrics.of(spec)
+    assert (metrics.stored_bytes, metrics.intermediate_bytes, metrics.uploaded_bytes) == (
+        1101,
+        1,
+        5,
+    )
+
+
+def test_replica_bytes_are_limited_by_nodes_and_lower_for_intermediate_data():
+    for nodes, replicas, expected in [(0, 5, 0), (1, 5, 0), (2, 5, 101), (3, 5, 201), (9, 5, 402)]:
+        assert count_replica_bytes(101, 1, nodes, replicas) == expected

@@ -14,10 +14,13 @@ from map_reduce.scheduling.jobs.partitioning import (
     PARTITIONS_MAX,
     REDUCE_TASK_BYTES_MAX,
     REDUCE_TASK_BYTES_MIN,
+    SPLITS_USUAL_MAX,
     check_partition_count,
     group_partitions,
     partitions_for,
     reduce_tasks_max,
+    split_bytes_for,
+    splits_max_for,
 )
 
 MIB = 1 << 20
@@ -123,3 +126,46 @@ def test_partition_grouping_minimizes_size_of_largest_group(sizes, tasks_max):
 def test_hot_partition_is_isolated_and_other_ranges_are_balanced():
     sizes = [10] * 8 + [1000] + [10] * 8
     assert group_partitions(sizes, 5) == ((0, 4), (4, 8), (8, 9), (9, 13), (13, 17))
+
+
+def test_split_size_is_rounded_up_and_split_limit_grows_with_slots():
+    assert [split_bytes_for(size, 10) for size in (0, 1, 100, 101)] == [0, 1, 10, 11]
+    assert splits_max_for(1) == SPLITS_USUAL_MAX
+    assert splits_max_for(SPLITS_USUAL_MAX) == 4 * SPLITS_USUAL_MAX
+
+
+def test_partition_count_at_its_limits_is_chosen_and_accepted():
+    for splits, slots, input_bytes, expected in [
+        (0, 4, 1000, 1),
+        (1, 0, 0, 1),
+        (1, 2, 160, 16),
+        (1, 2, 161, 17),
+        (SPLITS_USUAL_MAX, 2, GIB, PARTITIONS_MAX),
+        (SPLITS_USUAL_MAX + 1, 2, GIB, PARTITIONS_MAX - 1),
+        (CELLS_MAX + 1, 2, GIB, 1),
+    ]:
+        assert partitions_for(splits, slots, input_bytes, 10) == expected
+        check_partition_count(splits, expected)
+
+
+def test_reduce_task_count_changes_exactly_at_size_thresholds():
+    for size, expected in [
+        (0, 1),
+        (MIB, 1),
+        (MIB + 1, 2),
+        (4 * MIB + 1, 4),
+        (7 * MIB, 4),
+        (7 * MIB + 1, 8),
+        (96 * MIB - 1, 8),
+        (96 * MIB, 12),
+        (128 * MIB, 16),
+        (4 * GIB, 16),
+        (4 * GIB + 1, 17),
+    ]:
+        assert reduce_tasks_max(size, 4) == expected
+    assert reduce_tasks_max(90 * MIB, 4, task_bytes_max=10 * MIB) == 9
+    assert [reduce_tasks_max(192 * MIB, 4, maps) for maps in (64, 65)] == [12, 8]
+
+
+def test_empty_partitions_never_get_their_own_reduce_task():
+    assert group_partitions([0, 9, 0, 1, 1, 0], 6) == ((0, 3), (3, 4), (4, 6))

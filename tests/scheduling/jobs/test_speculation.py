@@ -614,3 +614,13 @@ def test_only_sole_attempts_that_were_queued_long_enough_move():
         attempts, MapTask, idle, 10
     )
     assert [*moves] == [(due, idle.nodes[0])]
+
+
+def test_running_and_new_backups_together_never_exceed_limit():
+    idle = speculation.IdleNodes([make_node(2)], 12)
+    for running, expected in enumerate([3, 2, 1, 0, 0]):
+        attempts = [make_attempt() for _ in range(10)]
+        attempts += [make_attempt(each.task, backup=True) for each in attempts[:running]]
+        by_id = {attempt.id: attempt for attempt in attempts}
+        wanted = speculation.BackupPolicy(10.0, on=True).wanted(by_id, MapTask, idle, 100)
+        assert len([*wanted]) == expected

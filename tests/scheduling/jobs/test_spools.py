@@ -2,10 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
-from scheduling_fakes import FakeCluster, died, job, member, scheduler_of, source_part
+from scheduling_fakes import FakeCluster, died, failed_at, job, member, scheduler_of, source_part
 
 from map_reduce.messages import PartItems, Rest
 from map_reduce.messages.splits import SourcePart
+from map_reduce.messages.tally import Handover
 from map_reduce.scheduling.jobs.tasks import StageTasks
 
 
@@ -75,3 +76,27 @@ def test_new_master_continues_with_the_spool(cluster, is_stored):
     cluster.settle()
     cluster.check_result()
     assert list_reads(cluster) == [(0, None)]
+
+
+def test_head_output_is_valid_only_with_both_or_neither_of_spool_and_remaining_records(cluster):
+    [(node, attempt)] = cluster.running()
+    output = cluster.spool(node, attempt, 2).outcome
+    ledger = cluster.scheduler.ledger
+    outputs = [
+        replace(output, rest=rest, spool=stored)
+        for rest in (output.rest, None)
+        for stored in (output.spool, None)
+    ]
+    [head] = ledger.maps
+    assert [ledger.is_valid_outcome(head, each) for each in outputs] == [True, False, False, True]
+    assert ledger.is_valid_outcome(ledger.part(head, 2, 0), outputs[1])
+
+
+def test_spooled_tasks_inherit_no_failures_of_earlier_reads(cluster):
+    cluster.end_one("map", 0, failed_at("map", 5))
+    cluster.take_all()
+    [head] = cluster.scheduler.ledger.maps
+    head.known_bad, head.handovers = (head.endings[0].suspect,), (Handover(5),)
+    spool(cluster)
+    tasks = cluster.scheduler.ledger.map_tasks()
+    assert {(t.endings, t.known_bad, t.handovers, t.records) for t in tasks} == {((), (), (), 10)}

@@ -14,7 +14,9 @@ from map_reduce.dht.records.repair_plan import TURN_S
 from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Unreachable
 from map_reduce.messages import (
+    AttemptsBegun,
     BlockRef,
+    Counts,
     Functions,
     InlineItems,
     JobSpec,
@@ -24,8 +26,13 @@ from map_reduce.messages import (
 )
 from map_reduce.scheduling.effects import StoreBlock
 from map_reduce.scheduling.jobs.effects import Commit
+from map_reduce.scheduling.jobs.events import LedgerContents
 from map_reduce.scheduling.jobs.stored_state import (
+    FailureHistory,
+    FinalWin,
     JobEnd,
+    JobState,
+    MapWin,
     Shard,
     decode_parts,
     part_bytes,
@@ -308,3 +315,36 @@ def test_long_lists_of_final_state_move_to_blocks_only_above_their_limits(ring, 
         )
     assert decode_parts(stored[ending.parts_ref.name]) == end.parts
     assert stored[ending.tally.bad_list.name] == msgspec.msgpack.encode(end.tally.bad_blocks)
+
+
+def test_new_master_reads_all_entries_of_all_shards(ring):
+    birth, spec = spec_of(ring, splits=300)
+    me = ring.nodes[0].me
+    maps = tuple(MapWin(n, 0, 1, me, "output", (), Counts(), Tally()) for n in range(4))
+    part = OutputPart(0, b"", None)
+    finals = tuple(FinalWin(n, 0, 1, me, part, Counts(), Tally()) for n in range(4))
+    histories = tuple(FailureHistory("map", n, (), ()) for n in range(4))
+    begun = tuple(AttemptsBegun("map", n, 0, 1, 2) for n in range(4))
+    shards = tuple(
+        (label, Shard((maps[n],), (finals[n],), (histories[n],), (begun[n],)))
+        for n, label in enumerate(["maps/0", "maps/1", "finals/0", "finals/1"])
+    )
+    cuts = tuple(range(2, PARTITIONS + 1, 2))
+    first, _ = master_of(ring, birth, spec, ring.nodes[0])
+    first.write(Commit(1, shards, cuts, None, ()))
+    first.write(Commit(2, (), None, None, (), calls_reserved=9))
+    second, _ = master_of(ring, birth, spec, ring.nodes[1], seen_epoch=1)
+    contents = second.read_ledger(len(spec.splits), spec.partitions)
+    assert contents == LedgerContents(cuts, maps, finals, histories, begun, 9)
+
+
+def test_reservation_and_gpu_flag_survive_later_writes_and_takeover(ring):
+    birth, spec = spec_of(ring, splits=2, partitions=2)
+    first, _ = master_of(ring, birth, spec, ring.nodes[0])
+    first.journal.had_gpus = True
+    first.write(Commit(1, (), None, None, (), calls_reserved=9))
+    first.write(Commit(2, (), (2,), None, ()))
+    second, _ = master_of(ring, birth, spec, ring.nodes[1], seen_epoch=1)
+    assert second.renew() == JobState((2,), calls_reserved=9, had_gpus=True)
+    with pytest.raises(FencedError):
+        master_of(ring, birth, spec, ring.nodes[2], seen_epoch=1)
