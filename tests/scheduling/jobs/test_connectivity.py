@@ -22,13 +22,14 @@ from map_reduce.scheduling.jobs.connectivity import (
     FIRST_CALL_S_MAX,
     HOLD_S_MAX,
     PARTIAL_MOVES_MAX,
+    SUSPECT_ERRORS,
     Connectivity,
     Reach,
 )
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.task_queue import TaskQueue
-from map_reduce.scheduling.jobs.tasks import Attempt, MapTask
+from map_reduce.scheduling.jobs.tasks import Attempt, Disconnect, MapTask, ReduceTask
 
 ID = AttemptId("job", "map", 0, 0)
 SKIPPED = MapOutput("", (), Counts(), Tally(records_skipped=1))
@@ -384,3 +385,149 @@ def test_records_after_moved_ones_can_return_to_their_node(ring, moved, avoids):
     task = MapTask(0, size_bytes=1, avoid=avoid, moved=frozenset(moved))
     assert bool(task.divide(2, 0).avoid) == avoids
     assert task.avoid == avoid
+
+
+def test_pause_doubles_with_each_probe_and_is_reset_by_success(ring):
+    for _ in range(2):
+        ring.suspect()
+        ring.fail(ring.own)
+        ring.fail(ring.own, cause=Cause.TASK)
+        ring.fail(ring.own)
+        for factor in (1, 2, 4):
+            ring.policy.start_probe(ring.own.node, 100)
+            ring.succeed(ring.other, 100 + factor * EXCLUSION_S_MIN - 0.1)
+            assert not ring.gets_task()
+            ring.succeed(ring.other, 100 + factor * EXCLUSION_S_MIN)
+            assert ring.gets_task()
+        ring.succeed(ring.own)
+        assert not ring.policy.is_in_doubt(ring.own.node)
+
+
+def test_success_resets_duration_of_exclusion(ring):
+    ring.exclude()
+    ring.succeed(ring.own)
+    ring.exclude()
+    ring.succeed(ring.other, EXCLUSION_S_MIN)
+    assert ring.state is Reach.PROBING
+
+
+def test_working_node_is_in_doubt_only_after_enough_errors_since_its_last_success(ring):
+    for _ in range(2):
+        ring.succeed(ring.own)
+        for errors in range(1, SUSPECT_ERRORS + 1):
+            failed = Failed(Failure("", ""), True, disconnected=(0,))
+            ring.policy.record_failure(ring.own, failed, 0)
+            ring.fail(ring.own)
+            assert ring.policy.is_in_doubt(ring.own.node) == (errors == SUSPECT_ERRORS)
+
+
+def test_record_that_stays_held_counts_as_errors_only_once(ring):
+    ring.succeed(ring.own)
+    for held, is_in_doubt in [((0,), False), ((0,), False), ((0, 1), True)]:
+        ring.report(ring.own, held=held)
+        ring.fail(ring.own)
+        assert ring.policy.is_in_doubt(ring.own.node) == is_in_doubt
+
+
+def test_move_distrusts_node_only_without_retries_and_until_its_next_success():
+    for has_retry in (False, True):
+        ring = TwoNodes()
+        ring.has_retry = has_retry
+        ring.succeed(ring.other, admitted=0)
+        assert ring.hold(ring.own) == "move"
+        ring.fail(ring.own)
+        assert ring.report(ring.own).is_distrusted != has_retry
+        assert ring.policy.is_in_doubt(ring.own.node) == has_retry
+        assert not ring.succeed(ring.own).is_distrusted
+
+
+def test_verdicts_carry_round_only_after_first_error(ring):
+    assert ring.succeed(ring.own) is None
+    ring.hold(ring.own)
+    assert ring.report(ring.other).round == ring.policy.round == 1
+
+
+def test_error_round_is_the_later_of_attempt_start_and_reported_call(ring):
+    ring.suspect()
+    attempt = ring.start(ring.own.node)
+    assert ring.policy.get_error_round(attempt) == 2
+    for reported, expected in [(1, 2), (3, 3)]:
+        ring.report(attempt, error_round=reported)
+        assert ring.fail(attempt).disconnects == (Disconnect(attempt.node, 0, expected),)
+
+
+def test_rounds_of_previous_master_prove_nothing(ring):
+    ring.has_retry = False
+    ring.succeed(ring.own, success_round=99)
+    ring.suspect()
+    assert ring.hold(ring.own, error_round=99) == "probe"
+
+
+def test_repeated_report_of_success_is_not_a_new_success(ring):
+    ring.report(ring.own, last_success=1)
+    ring.hold(ring.own, last_success=1)
+    ring.report(ring.own, last_success=1)
+    assert ring.state is Reach.FAILING
+
+
+def test_output_shows_that_node_works_only_if_a_call_has_succeeded():
+    task = MapTask(0, size_bytes=1)
+    for finished, output, works in [
+        (task, MapOutput("", (), Counts()), True),
+        (task, MapOutput("", (), Counts(2, records_reused=1)), True),
+        (task, MapOutput("", (), Counts(2, records_reused=2)), False),
+        (task, SKIPPED, False),
+        (task, replace(SKIPPED, has_succeeded=True), True),
+        (ReduceTask(0, first=0, last=1), b"", False),
+    ]:
+        ring = TwoNodes()
+        ring.policy.record_output(ring.own, finished, output, 0)
+        assert ring.state is (Reach.WORKING if works else Reach.UNTESTED)
+
+
+def test_probe_is_confirmed_only_by_task_that_has_its_record(ring):
+    ring.suspect()
+    ring.hold(ring.own)
+    task = ring.fail(ring.own)
+    ring.finish(task.divide(1, 0))
+    assert ring.state is Reach.SUSPECT
+    ring.finish(task)
+    assert ring.state is Reach.EXCLUDED
+    assert not ring.policy.keeps_remaining_records(ring.own, skips=True)
+
+
+def test_probing_node_is_excluded_again_only_by_error_of_new_attempt(ring):
+    ring.exclude()
+    ring.succeed(ring.other, EXCLUSION_S_MIN)
+    ring.fail(ring.own, cause=Cause.TASK)
+    assert ring.state is Reach.PROBING
+    ring.fail(ring.start(ring.own.node), cause=Cause.TASK)
+    assert ring.state is Reach.EXCLUDED
+
+
+def test_successful_move_cancels_out_one_dead_address(ring):
+    ring.succeed(ring.own)
+    ring.suspect()
+    dead = replace(SKIPPED, streak=FailureStreak(failures=1, outages=1))
+    for output, expected in [(dead, True), (dead, True), (b"", True), (b"", False)]:
+        ring.finish(ring.fail(ring.own), output)
+        assert ring.report(ring.own).has_dead_addresses == expected
+
+
+def test_only_own_moves_since_last_success_count_against_remaining_records(ring):
+    ring.suspect()
+    ring.succeed(ring.own)
+    now = ring.policy.round
+    for node, started, stays in [
+        (ring.other.node, now, True),
+        (ring.own.node, now - 1, True),
+        (ring.own.node, now, False),
+    ]:
+        ring.own.task.disconnects = (Disconnect(node, 0, started),) * (PARTIAL_MOVES_MAX + 1)
+        assert ring.policy.keeps_remaining_records(ring.own, skips=False) == stays
+
+
+def test_records_never_move_to_excluded_node(ring):
+    ring.succeed(ring.own)
+    ring.exclude()
+    assert ring.hold(ring.start(ring.list_nodes(1, 3))) == "stay"

@@ -12,8 +12,16 @@ from map_reduce.messages.call_streams import (
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, CallStreamStatus, LoopCapacity
 from map_reduce.messages.orders import SetCallQuota, StopAttempt
-from map_reduce.messages.tally import Tally
-from map_reduce.messages.work import Cause, Counts, Failed, Failure, MapOutput, StartAttempt
+from map_reduce.messages.tally import Handover, Tally
+from map_reduce.messages.work import (
+    Cause,
+    Counts,
+    Failed,
+    Failure,
+    MapOutput,
+    StartAttempt,
+    WorkerChoice,
+)
 from map_reduce.scheduling.loops import call_streams
 from map_reduce.scheduling.loops.call_streams import (
     FEW_ITEMS,
@@ -512,3 +520,68 @@ def test_stream_gets_more_items_when_its_quota_grows():
     for _ in range(2):
         quiet.report(admitted=1, wanted=1, started=1)
     assert len(busy.fed) == 2 * busy.allowance.calls == 14
+
+
+def hand_over(lane, number, *, is_declared=False):
+    """Make a stream hand an item over to a new worker, and return the handover."""
+    handover = Handover(0, 1, is_declared)
+    lane.answer(number, Failed(Failure("", ""), True, cause=Cause.HANDOVER, handovers=(handover,)))
+    return handover
+
+
+def test_handed_over_items_share_one_new_worker():
+    story, old = begin({A: 1}, 2, 4, length=2)
+    handovers = [hand_over(old, number) for number in (0, 1)]
+    story.scheduler.record_capacity(A, LoopCapacity(4))
+    old.end()
+    story.tick(0.1)
+    [_, new] = lanes_of(story)
+    assert (old.order.worker, new.order.worker) == (WorkerChoice.ANY, WorkerChoice.NEW)
+    assert new.order.handover == handovers[0]
+    new.begin()
+    assert new.fed == [0, 1]
+    assert [item.handover for item in new.feeds[0].items] == handovers
+
+
+def test_handed_over_item_does_not_go_to_existing_worker():
+    story, first, second = begin({A: 2}, 1, 4)
+    hand_over(first, 0)
+    first.end()
+    story.tick(0.1)
+    # The other stream runs out of items and ends (rule 5).
+    second.end()
+    [*_, new] = lanes_of(story)
+    new.begin()
+    assert (second.fed, new.fed, new.order.worker) == ([], [0], WorkerChoice.NEW)
+
+
+def test_handed_over_item_does_not_go_to_worker_that_started_before_its_own_broke():
+    story, first, second = begin({A: 2}, 2, 2)
+    assert (first.fed, second.fed) == ([0, 1], [])
+    first.say(returned=(1,), is_closing=True)
+    hand_over(first, 0)
+    first.end()
+    story.tick(0.1)
+    earlier = lanes_of(story)[-1]
+    earlier.begin()
+    assert second.fed + earlier.fed == [1, 0]
+    hand_over(second, 1)
+    second.end()
+    story.tick(0.1)
+    later = lanes_of(story)[-1]
+    later.begin()
+    assert (earlier.fed, later.fed) == ([0], [1])
+
+
+def test_item_that_declared_its_worker_broken_is_isolated_only_from_concurrent_calls():
+    for concurrency, is_declared, is_isolated in [
+        (2, True, True),
+        (1, True, False),
+        (2, False, False),
+    ]:
+        story, old = begin({A: 1}, 1, concurrency)
+        hand_over(old, 0, is_declared=is_declared)
+        old.end()
+        [_, new] = lanes_of(story)
+        new.begin()
+        assert (new.order.careful, new.fed) == (is_isolated, [0])

@@ -38,13 +38,13 @@ from map_reduce.messages import (
     Tally,
     WatchJobs,
 )
-from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
 from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import LEASE_S
 from map_reduce.scheduling.effects import FetchBlock
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.scheduler import SchedulerLimits
-from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState
+from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState, encode_parts
 from map_reduce.scheduling.master import watcher
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.context import MasterContext
@@ -494,3 +494,89 @@ def test_fetch_is_recorded_even_if_watcher_is_busy_with_job(world):
     world.rounds(1)
     assert JobState.decode(world.lease.payload).fetched_at_s
     assert not world.watcher.has_ended("unknown")
+
+
+def test_deletion_waits_one_turn_per_closer_node_and_is_not_repeated_immediately():
+    for me in NODES:
+        world = World()
+        world.watcher._context = msgspec.structs.replace(world.watcher._context, me=Me(me))
+        rank = sorted(NODES, key=lambda node: distance(identifier_of(JOB), node.identifier)).index(
+            me
+        )
+        world.rounds(2 * LEASE_S)
+        due_s = world.now + TTL_S + (1 + rank) * TTL_STAGGER_S
+        world.watcher.over(JOB, blocks=False)
+        world.now = due_s
+        # A repeated announcement does not extend the job's lifetime.
+        world.watcher.over(JOB, blocks=False)
+        world.rounds(0.25)
+        assert not world.ended
+        world.rounds(1)
+        assert len(world.ended) == len(NODES)
+
+
+def test_own_job_is_neither_listed_nor_taken_over(world):
+    world.watcher._is_mine = lambda job_id: True
+    world.epoch = None
+    world.rounds(3 * LEASE_S)
+    assert (world.taken, world.watcher.lines()) == ([], ())
+
+
+def test_second_fetch_does_not_change_recorded_time():
+    fetched_at_s = time.time() - 100
+    world = finished_world("done", 200, fetched_at_s=fetched_at_s)
+    world.watcher.mark_fetched(MarkFetched(JOB))
+    world.rounds(0.5)
+    assert JobState.decode(world.lease.payload).fetched_at_s == fetched_at_s
+
+
+def test_cancellation_does_not_change_record_of_finished_job(world):
+    before = world.lease = Lease(1, None, 0.0, JobState(None, JobEnd(Progress("done"))).encode())
+    world.watcher.cancel(JOB, "too late")
+    world.rounds(0.5)
+    assert world.lease == before
+
+
+def test_finished_job_record_is_reread_once_per_interval():
+    world = finished_world("done", 0)
+    reads = len(world.past)
+    for elapsed_s, expected in [(watcher.REREAD_S - 100, 0), (100, 1), (100, 1)]:
+        world.now += elapsed_s
+        world.rounds(1)
+        assert len(world.past) - reads == expected
+
+
+def test_final_state_is_cached_only_within_limit(monkeypatch):
+    for limit in (0, 1):
+        monkeypatch.setattr(watcher, "FINAL_STATES_CACHED_MAX", limit)
+        world = finished_world("done", 0)
+        assert (world.watcher.status(GetJob(JOB)) == Busy()) == (limit == 0)
+
+
+def test_long_list_of_parts_is_loaded_from_its_block(world):
+    world.rounds(2 * LEASE_S)
+    parts = (OutputPart(1, b"part", None),)
+    # The fake store returns these bytes for any block.
+    world.spec = encode_parts(parts)
+    ending = JobEnd(Progress("done"), parts_ref=BlockRef("parts", 1, b""))
+    world.lease = Lease(1, None, 0.0, JobState(None, ending).encode())
+    world.watcher.over(JOB, blocks=False)
+    assert world.watcher.status(GetJob(JOB)) == Busy()
+    world.rounds(0.25)
+    assert world.watcher.status(GetJob(JOB)).parts == parts
+
+
+def test_response_of_replaced_master_is_ignored(world):
+    world.rounds(2 * LEASE_S)
+    world.watcher.step()
+    world.watcher.left(JOB, Lease(2, OTHER, LEASE_S), "")
+    world.epoch = OVER
+    world._finish(world._steps.popleft())
+    assert not world.watcher.has_ended(JOB)
+
+
+def test_pause_between_rounds_grows_with_job_count_within_limits(world, monkeypatch):
+    world.rounds(0.25)
+    for rate, pause_s in [(100, watcher.PAUSE_S_MIN), (2, 0.5), (0.1, watcher.PAUSE_S_MAX)]:
+        monkeypatch.setattr(watcher, "JOBS_PER_S_MAX", rate)
+        assert world.watcher.pause_s == pause_s
