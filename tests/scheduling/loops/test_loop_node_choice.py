@@ -1,4 +1,4 @@
-"""The nodes and workers that both kinds of loop scheduler choose, and when they abandon them."""
+"""The nodes that a loop scheduler chooses for its tasks."""
 
 from loop_story import A, B, C, LoopStory
 
