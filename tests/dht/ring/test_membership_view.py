@@ -7,7 +7,16 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.dht.ring.view import SECTORS, TOMBSTONES_MAX, MembershipView
+from map_reduce.dht.ring.view import (
+    AROUND_MAX,
+    FRESH_TRANSMISSIONS,
+    NEAREST_SENT,
+    NEWS_MAX,
+    RESPONSE_SIGHTINGS_MAX,
+    SECTORS,
+    TOMBSTONES_MAX,
+    MembershipView,
+)
 from map_reduce.messages import Sighting
 from map_reduce.messages.identifiers import Address, Member, distance
 
@@ -247,3 +256,120 @@ def test_clockwise_from_lists_members_in_ring_order(hosts: list[int], place: int
     start = Address(f"n{place}", 1).identifier
     expected = sorted(others, key=lambda m: distance(start, m.identifier))
     assert list(view.clockwise_from(start)) == expected
+
+
+def clockwise(count: int) -> list[Member]:
+    members = (Member(Address("peer", port), 1) for port in range(count))
+    return sorted(members, key=lambda m: distance(ME.identifier, m.identifier))
+
+
+def view_without_updates(members: Iterable[Member] = ()) -> MembershipView:
+    view = MembershipView(ME)
+    view.learn(members)
+    view.clear_updates()
+    return view
+
+
+def test_members_around_target_are_limited_on_each_side() -> None:
+    members = clockwise(50)
+    view = view_without_updates(members)
+    for at, target in enumerate(members):
+        expected = members[:at][-AROUND_MAX:] + members[at:][:AROUND_MAX]
+        assert view.list_members_around(target.identifier) == expected
+
+
+def test_update_is_sent_logarithmic_number_of_times_and_is_fresh_at_first() -> None:
+    for size, transmissions in ((2, 6), (3, 9), (6, 9), (7, 12)):
+        members = clockwise(size)
+        view = view_without_updates(members)
+        merged(view, living(members[0], 1))
+        fresh = [view.has_recent_updates for _ in range(20) if view.news(100.0)]
+        assert (len(fresh), sum(fresh)) == (transmissions, FRESH_TRANSMISSIONS - 1)
+        assert not view.has_updates
+
+
+def test_repeated_change_becomes_newest_update_in_message_of_limited_size() -> None:
+    first, *others = clockwise(NEWS_MAX + 2)
+    view = view_without_updates()
+    merged(view, living(first), *map(living, others), living(first, 1))
+    assert view.news(100.0) == (living(first, 1), *map(living, others[::-1][: NEWS_MAX - 1]))
+
+
+def test_only_deaths_and_corrections_are_forwarded_from_sightings_that_are_not_news() -> None:
+    view = view_without_updates()
+    assert view.merge([living(A), gone(B, silent_s=0.0)], 100.0, never, news=False) == []
+    assert view.news(100.0) == (gone(B, silent_s=0.0),)
+    view.clear_updates()
+    merged(view, gone(B), living(A))
+    view.gone(B, 90.0)
+    assert not view.has_updates
+    merged(view, living(B))
+    assert members_of(view.news(100.0)) == {B}
+
+
+def test_reported_silence_is_shortened_by_clock_error() -> None:
+    for heard_s, believed in ((4.0, True), (5.0, True), (6.0, False)):
+        view = view_without_updates([A])
+        view.merge([gone(A, silent_s=100.0)], 100.0, {A: heard_s}.get, news=True)
+        assert view.is_gone(A) == believed
+
+
+def test_contact_revives_only_same_incarnation_and_only_after_its_silence_started() -> None:
+    view = view_without_updates()
+    merged(view, living(A, 3))
+    view.gone(A, 90.0)
+    assert view.sighting(A.address, 80.0) == gone(A, 3, 0.0)
+    view.clear_updates()
+    view.record_alive(A, 90.0)
+    view.record_alive(A_AGAIN, 95.0)
+    assert (view.is_gone(A), view.is_gone(A_AGAIN), view.has_updates) == (True, False, False)
+    view.record_alive(A, 95.0)
+    assert view.news(95.0) == (living(A, 4),)
+
+
+def test_later_incarnation_does_not_inherit_version() -> None:
+    view = view_without_updates()
+    merged(view, living(A, 3))
+    view.forget(A_AGAIN)
+    assert view.list_live_members() == (A,)
+    view.forget(A)
+    assert not view.has_updates
+    view.learn([A])
+    assert view.sighting(A.address, 0.0) == living(A, 3)
+    view.gone(A_AGAIN, 0.0)
+    assert view.sighting(A.address, 0.0) == gone(A_AGAIN, 0, 0.0)
+
+
+def test_sighting_of_other_incarnation_at_own_address_is_ignored() -> None:
+    view, later = view_without_updates(), Member(ME.address, 2)
+    view.learn([later])
+    assert merged(view, gone(later, 4), living(later)) == []
+    assert (view.version, view.has_updates, view.list_live_members()) == (0, False, ())
+
+
+def test_oldest_tombstone_and_oldest_forgotten_version_are_evicted_at_limit() -> None:
+    renewed, oldest, *others = members = clockwise(TOMBSTONES_MAX + 1)
+    buried, forgetful = view_without_updates(), view_without_updates()
+    for version, member in enumerate((renewed, oldest, renewed, *others), 1):
+        merged(buried, gone(member, version))
+        merged(forgetful, living(member, version))
+        forgetful.forget(member)
+    forgetful.learn(members)
+    assert [m for m in members if not buried.is_gone(m)] == [oldest]
+    assert [m for m in members if forgetful.sighting(m.address, 0.0) == living(m)] == [oldest]
+
+
+def test_gossip_response_is_empty_for_equal_views_and_otherwise_bounded() -> None:
+    members = clockwise(RESPONSE_SIGHTINGS_MAX + 1)
+    view = view_without_updates(members)
+    assert view.find_differing_sightings(view.digests(), members[0], 0.0) == ()
+    assert view.find_differing_sightings((), None, 0.0) == tuple(
+        map(living, members[:NEAREST_SENT])
+    )
+    assert len(view.find_differing_sightings((1,) * SECTORS, None, 0.0)) == RESPONSE_SIGHTINGS_MAX
+
+
+def test_digests_depend_on_incarnations_and_own_version() -> None:
+    views = [view_without_updates(members) for members in ([], [A], [A_AGAIN], [])]
+    merged(views[-1], gone(ME))
+    assert len({view.digests() for view in views}) == len(views)
