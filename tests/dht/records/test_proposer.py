@@ -3,6 +3,7 @@
 import pytest
 from register_cluster import Cluster, proposer, replica
 
+from map_reduce.dht.records import paxos
 from map_reduce.dht.records.paxos import Acceptor, ChangeOutcome
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import Rejected
@@ -414,3 +415,142 @@ def test_forget_job_clears_cached_record_state():
     assert p.known(cluster.record) != at_first
     p.forget_job(cluster.record.name)
     assert p.known(cluster.record) == at_first
+
+
+def needs_prepare(cluster, p, record):
+    """Write to a record, and return whether the write had a prepare phase."""
+    cluster.requests.clear()
+    assert cluster.run(p.compare_and_set(record, append)).changed
+    return any(isinstance(message, PrepareRecord) for _, message in cluster.requests)
+
+
+def records_of(cluster, count, **fields):
+    return [cluster.record._replace(name=f"job{number}", **fields) for number in range(count)]
+
+
+def test_state_keeps_distinct_ballots_of_latest_writes():
+    cluster, p, ballots = Cluster(), proposer(), []
+    for _ in range(paxos.WRITERS_MAX + 2):
+        state = cluster.run(p.compare_and_set(cluster.record, append)).state
+        ballots.append(cluster.requests[-1][1].ballot)
+        assert state.writers == tuple(ballots[-paxos.WRITERS_MAX :])
+    assert ballots == sorted(set(ballots))
+
+
+def test_retry_finds_own_write_at_oldest_position_in_history():
+    cluster, rival = Cluster(), proposer(2)
+
+    class Waits(list):
+        def append(self, attempt):
+            super().append(attempt)
+            for _ in range(paxos.WRITERS_MAX - 1 if attempt == 1 else 0):
+                cluster.run(rival.compare_and_set(cluster.record, append))
+
+    waits = Waits()
+    write = proposer().compare_and_set(cluster.record, append)
+    outcome = cluster.run(write, lambda m: {1} if is_accept(m) and not waits else {1, 2, 3}, waits)
+    assert (outcome.changed, outcome.state.version) == (True, 1)
+
+
+def test_least_recently_written_record_loses_fast_write(monkeypatch):
+    monkeypatch.setattr(paxos, "OWN_WRITES_MAX", 2)
+    cluster, p = Cluster(), proposer()
+    a, b, c = records_of(cluster, 3)
+    prepared = [needs_prepare(cluster, p, record) for record in (a, b, a, c, a, b)]
+    assert prepared == [True, True, False, True, False, True]
+    p.forget(a)
+    p.forget_job(b.name)
+    assert needs_prepare(cluster, p, a)
+    assert needs_prepare(cluster, p, b)
+
+
+def test_fast_first_write_is_used_once_per_record_and_for_limited_records(monkeypatch):
+    monkeypatch.setattr(paxos, "FAST_FIRST_WRITES_MAX", 2)
+    cluster, p = Cluster(), proposer()
+    a, b, c, d = records_of(cluster, 4, first=p.me)
+    assert not needs_prepare(cluster, p, a)
+    p.forget(a)
+    assert [needs_prepare(cluster, p, record) for record in (a, b, c)] == [True, False, True]
+    p.forget_job(a.name)
+    assert not needs_prepare(cluster, p, d)
+
+
+def test_hints_keep_cached_members_and_evict_least_recently_used(monkeypatch):
+    monkeypatch.setattr(paxos, "HINTS_MAX", 2)
+    cluster, p = Cluster(), proposer()
+    a, b, c = records = records_of(cluster, 3)
+    for number, record in enumerate((a, b, a, c), 10):
+        p.hint(record, (replica(number),))
+    assert [p.known(r).members for r in records] == [(replica(10),), b.members, (replica(13),)]
+    p.forget(a)
+    for record in records:
+        p.forget_job(record.name)
+        assert p.known(record) == (0, record.members)
+
+
+def test_added_hints_precede_known_members_and_are_bounded():
+    record, p = Cluster().record, proposer()
+    added = tuple(map(replica, range(10, 9 + paxos.ASKED_MAX)))
+    p.add_hints(record, added)
+    assert p.known(record).members == (*added, record.members[0])
+
+
+def test_one_buried_replica_decides_every_operation():
+    cluster, p = Cluster(), proposer()
+    record = cluster.record
+    cluster.acceptors[cluster.replicas[0]].bury(record.name, 0)
+    assert cluster.run(p.read(record), {1}) == record.buried
+    assert cluster.run(p.delete(record), {1}) is None
+    for change in (p.compare_and_set(record, append), p.reconfigure(record, cluster.replicas)):
+        with pytest.raises(Refused, match="was deleted"):
+            cluster.run(change, {1})
+    with pytest.raises(Undecided, match="was deleted"):
+        cluster.run(p.compare_and_set(record._replace(first=p.me), append), {1})
+
+
+def test_repeated_deletion_and_unchanged_members_create_no_new_version():
+    cluster, p = Cluster(), proposer()
+    state = cluster.run(p.reconfigure(cluster.record, cluster.record.members))
+    assert state == cluster.record.initial_state
+    for _ in range(2):
+        cluster.run(p.delete(cluster.record))
+    with pytest.raises(Refused):
+        cluster.run(p.compare_and_set(cluster.record, append))
+    state = cluster.run(p.read(cluster.record))
+    assert (state.version, state.value) == (1, None)
+
+
+def test_proposer_outbids_rival_after_one_conflict():
+    cluster, rival, waits = Cluster(), proposer(2), []
+    for _ in range(5):
+        cluster.run(rival.compare_and_set(cluster.record, to(None)))
+    assert cluster.run(proposer().compare_and_set(cluster.record, append), None, waits).changed
+    assert waits == [1]
+
+
+def test_proposer_with_stale_epoch_catches_up_without_backoff():
+    cluster, mover, late, waits = Cluster(size=6), proposer(1), proposer(2), []
+    cluster.run(mover.reconfigure(cluster.record, cluster.replicas[3:]))
+    assert needs_prepare(cluster, mover, cluster.record)
+    cluster.run(late.compare_and_set(cluster.record, append), None, waits)
+    assert late.known(cluster.record) == (2, cluster.replicas[3:])
+    assert cluster.requests[-1][1].ballot.epoch == 2
+    assert waits == []
+
+
+def test_acceptor_forgets_only_buried_records():
+    cluster = Cluster()
+    acceptor, name = cluster.acceptors[cluster.replicas[0]], cluster.record.name
+    cluster.run(proposer().compare_and_set(cluster.record, append))
+    assert acceptor.forget(name) == ()
+    assert acceptor.bury_job(name, 7) == (paxos.Persist(paxos.Held(name, buried_s=7)),)
+    assert Acceptor(acceptor.me, acceptor.all_entries()).bury_job(name, 8) == ()
+    assert acceptor.forget(name) == (paxos.Persist(paxos.Held(name)),)
+    assert (acceptor.all_entries(), acceptor.bury_job(name, 9)) == ((), ())
+
+
+def test_recorded_address_is_most_frequent_address_of_that_identity():
+    configs = [(replica(9), replica(number, identity=7)) for number in (1, 2, 2, 3)]
+    entries = [paxos.Held("job", state=RecordState(None, (c,), 0, 0, (), born=c)) for c in configs]
+    assert paxos.find_recorded_address(7, [paxos.Held("new"), *entries]) == replica(2).address
+    assert paxos.find_recorded_address(8, entries) is None
