@@ -9,7 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.dht.transport import wire
-from map_reduce.dht.transport.batching import ITEMS_MAX, SENDERS_MAX, BatchSender, handle_each
+from map_reduce.dht.transport.batching import (
+    BYTES_MAX,
+    ITEMS_MAX,
+    SENDERS_MAX,
+    BatchSender,
+    handle_each,
+)
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, ProtocolError, Unreachable
 from map_reduce.messages import (
@@ -140,6 +146,28 @@ def test_batch_size_is_bounded(post, network, callbacks):
     together(post, network, callbacks, *range(1, 2 * ITEMS_MAX + 2))
     callbacks.await_all(2 * ITEMS_MAX + 2)
     assert [len(tasks) for _, tasks in network.requests] == [1, ITEMS_MAX, ITEMS_MAX, 1]
+
+
+def test_batch_is_limited_by_encoded_size_of_items(post, network, callbacks):
+    for task in range(3):
+        large = StopAttempt(AttemptId("job", "s" * (BYTES_MAX // 3), task, 0), 1)
+        post.put(NODE.address, task, large, callbacks.hear(task))
+    post.flush()
+    callbacks.await_all(3)
+    assert [tasks for _, tasks in network.requests] == [[0, 1], [2]]
+
+
+def test_withdrawn_message_is_not_sent_and_closed_sender_queues_nothing(post, network, callbacks):
+    put(post, callbacks, 0, 1)
+    assert post.has(NODE.address, 0)
+    assert [post.withdraw(NODE.address, 0) for _ in range(2)] == [True, False]
+    post.flush()
+    callbacks.await_all(1)
+    put(post, callbacks, 2, peer=OTHER)
+    assert network.requests == [(NODE.address, [1])]
+    post.close()
+    put(post, callbacks, 3, peer=OTHER)
+    assert not any(post.has(OTHER.address, task) for task in (2, 3))
 
 
 def test_each_batched_message_gets_its_own_response(post, network, callbacks):

@@ -55,6 +55,27 @@ def test_peers_are_served_round_robin():
     assert turns == ["a", "b", "a", "a"]
 
 
+def test_batch_can_fill_byte_limit_exactly():
+    for excess, expected in ((0, (0, 1)), (1, (0,))):
+        box = outbox()
+        for item, size in enumerate((BYTES_MAX - 1, 1 + excess, 1)):
+            box.put("a", item, item, size)
+        assert box.needs_sender()
+        assert box.take().items == expected
+
+
+def test_starting_and_sending_senders_both_count_towards_limit():
+    box = outbox()
+    for peer in range(SENDERS_MAX + 1):
+        box.put(peer, 0, "item", 1)
+        assert box.needs_sender() == (peer < SENDERS_MAX)
+        assert not box.needs_sender()
+    batch = box.take()
+    assert not box.needs_sender()
+    box.done(batch.peer)
+    assert not box.needs_sender()
+
+
 def test_only_queued_message_can_be_withdrawn():
     box = outbox()
     box.put("a", 1, "first", 1)

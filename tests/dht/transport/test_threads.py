@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import logging
 import threading
+from types import SimpleNamespace
 
 import pytest
 from waiting import eventually
 
-from map_reduce.dht.transport.threads import DaemonThreadPool, PeriodicThread
+from map_reduce.dht.transport import threads as threads_module
+from map_reduce.dht.transport.threads import (
+    JITTER,
+    DaemonThreadPool,
+    PeriodicThread,
+    map_concurrently,
+    run_logging_errors,
+)
+from map_reduce.errors import Unreachable
 
 
 def test_calls_run_concurrently_up_to_thread_limit():
@@ -172,3 +181,68 @@ def test_periodic_thread_reports_elapsed_time_of_current_step():
     go_on.set()
     loop.close()
     assert loop.step_elapsed_s == 0
+
+
+def test_close_discards_queued_calls():
+    pool = DaemonThreadPool("pool", threads_max=1)
+    queued, closed, ran = threading.Event(), threading.Event(), []
+    pool.run(lambda: (queued.wait(60), pool.close(), closed.set()))
+    pool.run(lambda: ran.append(1))
+    queued.set()
+    assert closed.wait(60)
+    pool.close()
+    assert ran == []
+
+
+def test_periodic_thread_applies_initial_delay_and_jitter_and_reports_lateness(monkeypatch):
+    now_s, waits, late, finished = [100.0], [], [], threading.Event()
+    monkeypatch.setattr(threads_module, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+
+    def oversleep(timeout_s):
+        waits.append(timeout_s)
+        now_s[0] += timeout_s + 3
+        if len(waits) == 50:
+            finished.set()
+        return finished.is_set()
+
+    loop = PeriodicThread("loop", (list, lambda: 10.0), after_s=7, on_late_wakeup=late.append)
+    loop._stop.wait = oversleep
+    loop._random.seed(0)
+    loop.start()
+    assert finished.wait(60)
+    loop.close()
+    assert waits[:2] == [7, 0]
+    assert 10 * (1 - JITTER) <= min(waits[2:]) < 9 < 11 < max(waits[2:]) <= 10 * (1 + JITTER)
+    assert late == pytest.approx([3] * 47)
+
+
+def test_library_error_is_logged_as_warning_and_bug_as_error(caplog):
+    def fail():
+        raise Unreachable("no response")
+
+    run_logging_errors(fail, "task")
+    run_logging_errors(lambda: 1 // 0, "task")
+    assert [record.levelname for record in caplog.records] == ["WARNING", "ERROR"]
+
+
+def test_concurrent_map_keeps_order_and_starts_only_needed_threads(monkeypatch):
+    start, started = threading.Thread.start, []
+    monkeypatch.setattr(threading.Thread, "start", lambda t: (started.append(t), start(t)))
+    for count, helpers in ((0, 0), (1, 0), (2, 1), (3, 2), (9, 2)):
+        started.clear()
+        assert map_concurrently(str, range(count), 3) == [*map(str, range(count))]
+        assert len(started) == helpers
+
+
+def test_concurrent_map_stops_after_errors_and_raises_that_of_earliest_item():
+    together, called = threading.Barrier(3, timeout=60), []
+
+    def fail(item):
+        called.append(item)
+        if item < 3:
+            together.wait()
+        raise ValueError(item)
+
+    with pytest.raises(ValueError, match="0"):
+        map_concurrently(fail, range(6), 3)
+    assert sorted(called) == [0, 1, 2]
