@@ -250,6 +250,14 @@ def test_get_skips_damaged_copies(blocks, replicas):
     assert blocks.get(ref) == b"hello"
 
 
+def test_fetch_leaves_no_bytes_of_damaged_copy_in_file(blocks, replicas, tmp_path):
+    ref = blocks.put("job/x", b"hello")
+    for damaged in (b"hell", b"hallo", b"hallo, and more"):
+        for member in MEMBERS[:4]:
+            replicas.stores[member.address]._whole["job/x"] = damaged
+        assert blocks.fetch(ref, tmp_path / "fetched").read_bytes() == b"hello"
+
+
 def test_missing_block_error_lists_queried_nodes(blocks, replicas):
     ref = blocks.put("job/x", b"hello")
     for store in replicas.stores.values():
