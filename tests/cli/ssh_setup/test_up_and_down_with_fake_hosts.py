@@ -377,6 +377,74 @@ def test_duplicate_and_loopback_addresses_are_rejected(world):
     assert "c: other hosts cannot reach it" in world.err
 
 
+def test_loopback_address_is_accepted_only_for_a_single_host(world, monkeypatch):
+    monkeypatch.setattr(up, "find_closed_ports", lambda targets: [])
+    world.run("up a=127.0.0.1")
+    assert world.running == "a"
+    world.run("up b", 1)
+    assert "a: other hosts cannot reach it at 127.0.0.1" in world.err
+    assert "b:" not in world.err
+
+
+def test_unreachable_host_keeps_its_address_and_its_own_error(world):
+    world.run("up a b")
+    world.lose("a")
+    world.run("up c=a.invalid", 1)
+    assert "c: has the address of a" in world.err
+    world["d"].is_reachable = False
+    world.run("up d=b.invalid", 1)
+    assert "d: cannot be reached" in world.err
+
+
+def test_each_platform_is_packed_once_and_only_if_a_host_needs_it(world):
+    world["c"].cpu = "arm"
+    world.run("up a b c")
+    assert world.out.count("packing 1 MiB") == 2
+    slow = [line[0] for line in world.out.splitlines() if "no C extension" in line]
+    assert slow == ["c"]
+    world.run("up d")
+    assert world.out.count("packing") == 1
+    assert world.steps("install") == ["install d"]
+
+
+def test_failed_installation_leaves_running_node_untouched(three):
+    three.release = "r2"
+    three["a"].failures["install"] = 1
+    three.run("up", 1)
+    assert [three[name].running["release"] for name in "abc"] == ["r1", "r2", "r2"]
+    assert three["a"].releases == ["r1"]
+    assert (three.saved, three.events[-1]) == ("abc", "accept bca")
+
+
+def test_host_that_fails_to_start_is_saved_but_not_awaited(world):
+    world["a"].failures["start"] = 1
+    world.run("up a b c", 1)
+    assert (world.saved, world.running) == ("abc", "bc")
+    assert world.steps("wait", "accept") == ["wait bc"]
+    assert "2 nodes are up" in world.out
+    assert "remove_other_releases" not in world["a"].requests
+
+
+def test_rollback_keeps_previous_release_installed(three):
+    three.release = "r2"
+    three["a"].failures["start"] = 1
+    three.run("up", 1)
+    assert three.steps("stop", "start", "accept") == ["stop a", "start a"]
+    assert (three["a"].running["release"], three["a"].releases) == ("r1", ["r1", "r2"])
+    assert "(running as before: a, b, c)" in three.err
+
+
+def test_lost_hosts_are_replaced_by_new_hosts_but_not_by_restarted_ones(three):
+    three.lose("a")
+    three.lose("b")
+    three["c"].running = None
+    three.run("up c", 1)
+    assert three.saved == "abc"
+    three.run("up d e")
+    assert three.saved == three.running == "cde"
+    assert three.out.count("a new host has replaced it") == 2
+
+
 def test_new_host_is_excluded_if_a_port_between_hosts_is_closed(three):
     for link in (("a", "d", 9001), ("d", "b", 9000)):
         three.blocked = {link}
