@@ -185,3 +185,62 @@ def test_stored_side_is_packed_unless_it_is_likely_to_be_broadcast():
             if feed.operations and isinstance(probe := feed.operations[0], plan.ProbeStored):
                 assert probe.is_packed == stages[feed.input.stage - 1].packs
         assert not any(stage.packs for stage in plan_stages(pipeline, is_stable=True))
+
+
+def test_sources_are_measured_only_if_the_plan_depends_on_their_sizes():
+    for how, broadcast, is_stable, expected in [
+        ("inner", False, False, True),
+        ("inner", False, True, True),
+        ("inner", True, False, False),
+        ("inner", True, True, False),
+        ("left", False, False, True),
+        ("left", False, True, False),
+        ("outer", False, False, False),
+    ]:
+        measured = []
+        left = sized(1)
+        left._step.sources[0].size_bytes = lambda measured=measured: measured.append(1) or 1
+        plan_stages(left.join(sized(2), "k", how, broadcast=broadcast), is_stable=is_stable)
+        assert bool(measured) == expected, (how, broadcast, is_stable)
+
+
+def test_stable_plan_chooses_the_side_by_input_size_alone():
+    small, large = sized(10), sized(20)
+    for reduced in large, large.filter(bool), large.count_by():
+        assert find_first_side(small.join(reduced, "k"), is_stable=True, counts=True) == "left"
+        assert find_first_side(reduced.join(small, "k"), is_stable=True, counts=True) == "right"
+
+
+def test_filter_changes_the_chosen_side_only_if_that_side_is_known_to_be_picklable():
+    small, filtered = sized(10), sized(20).filter(bool)
+    for first, second, expected in [
+        (filtered, small.map(dict), "left"),
+        (small.map(dict), filtered, "right"),
+        (small, filtered.map(dict), "left"),
+    ]:
+        assert find_first_side(first.join(second, "k"), counts=True) == expected
+
+
+def test_filter_shrinks_the_size_estimate_only_for_an_inner_join_in_any_order():
+    side = sized(HUGE).filter(bool).map(dict)
+    for how, counts, packs in ("inner", True, False), ("inner", False, True), ("left", True, True):
+        stages = plan_stages(sized(2 * HUGE).join(side, "k", how), counts=counts)
+        assert stages[0].packs == packs
+
+
+def test_stable_plan_stores_the_results_of_functions_before_a_join_that_can_broadcast():
+    for how, is_stable, added in ("inner", True, 1), ("outer", True, 0), ("inner", False, 0):
+        plain, mapped = (
+            plan_stages(side.join(sized(2), "k", how), is_stable=is_stable)
+            for side in (sized(1), sized(1).map(dict))
+        )
+        assert len(mapped) - len(plain) == added
+
+
+def test_only_the_right_side_of_a_required_broadcast_must_fit_in_memory():
+    for how, merge, expected in [
+        ("inner", False, [plan.BroadcastPairs, plan.StorePairs]),
+        ("left", True, [plan.BroadcastRows, plan.StorePairs]),
+    ]:
+        stages = plan_stages(sized(1).join(sized(2), "k", how, merge=merge, broadcast=True))
+        assert [type(stage.output) for stage in stages[:2]] == expected

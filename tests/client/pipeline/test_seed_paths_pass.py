@@ -1,7 +1,9 @@
 """Where a seed or a sample adds seed paths, seeders and sorts to a pipeline that is never run."""
 
 import random
+from types import SimpleNamespace
 
+from msgspec.structs import replace
 from planning import read
 
 from map_reduce import Csv, Options, reducers
@@ -201,3 +203,73 @@ def test_aggregate_ignores_order_only_if_its_keys_and_sums_are_exact(tmp_path):
         ordered = steps.topological_order(pipeline._step)
         [reduction] = [step for step in ordered if isinstance(step, steps.ReduceStep)]
         assert SeedAnalysis(ordered).ignores_order(reduction) == expected, number
+
+
+def list_operations(pipeline, **settings):
+    return [step.item_operation for step in rewrite(pipeline, **settings)]
+
+
+def test_seed_of_zero_is_treated_like_any_other_seed():
+    for pipeline in [
+        COUNTS.group_by(0),
+        COUNTS.distinct(),
+        COUNTS.aggregate(n=reducers.count),
+        COUNTS.map(draw),
+        COUNTS.sample(0.5),
+        ITEMS.map_batches(draw, 2),
+    ]:
+        for shows_order in False, True:
+            zero, one = (
+                [(type(step), type(step.item_operation)) for step in ordered]
+                for ordered in (rewrite(pipeline, seed=n, shows_order=shows_order) for n in (0, 1))
+            )
+            assert zero == one
+
+
+def test_filtering_join_needs_seed_paths_on_the_right_only_if_it_is_seeded_or_cached():
+    for how, key, cache, expected in [
+        ("semi", 0, False, [True, False]),
+        ("anti", 0, False, [True, False]),
+        ("semi", 0, True, [True, True]),
+        ("semi", draw, False, [True, True]),
+        ("left", 0, False, [True, True]),
+    ]:
+        ordered = rewrite(ITEMS.join(OTHER, key, how).map(draw), cache=cache)
+        [join] = [step for step in ordered if step.join_kind]
+        assert [isinstance(key, placed_items.PlacedKey) for key in join.keys] == expected
+        assert all(getattr(key, "is_for_join", True) for key in join.keys)
+        assert (placed_items.place_pair in [step.function for step in ordered]) == (how == "left")
+
+
+def test_unordered_source_gets_seed_paths_by_key_and_is_sorted_only_if_order_matters():
+    source = SimpleNamespace(is_unordered=True, is_table=False)
+    for sources in (source,), (*ITEMS._step.sources, source):
+        unordered = steps.ReadStep("read", "job.py:1", (), sources)
+        last = replace(ITEMS.map(draw)._step, inputs=(unordered,))
+        for shows_order in False, True:
+            rewritten = add_seed_paths(last, Options(seed=1, cache=True), shows_order=shows_order)
+            ordered = steps.topological_order(rewritten)
+            placers = [step for step in ordered if type(step.item_operation) is plan.PlaceRecords]
+            by_key = [step for step in placers if step.operation.places.by_key]
+            assert [step.inputs[0].sources for step in by_key] == [(source,)]
+            assert len(placers) == len({*map(repr, find_marks(rewritten, {}))}) == len(sources)
+            sorts = list_sorts(ordered)
+            assert [step.inputs[0] for step in sorts] == (by_key if shows_order else [])
+            assert not any(step.reverse for step in sorts)
+
+
+def test_unseeded_batches_get_seed_paths_by_position_only_if_a_sample_follows():
+    batches = ITEMS.map_batches(list, 2)
+    assert plan.PlaceByPosition() in list_operations(batches.sample(0.5), seed=None)
+    assert plan.PlaceByPosition() not in list_operations(
+        ITEMS.sample(0.5).map_batches(list, 2), seed=None
+    )
+
+
+def test_seeded_batches_with_retries_are_passed_to_the_function_as_single_items():
+    ordered = rewrite(ITEMS.map_batches(draw, 3, retry=1))
+    operations = [step.item_operation for step in ordered]
+    [call] = [one for one in operations if isinstance(one, plan.CallPlaced)]
+    assert (call.method, call.batch_size, call.seeder.seed) == ("flat_map", 0, 1)
+    assert plan.NumberBatches(3) in operations
+    assert [step.reverse for step in list_sorts(ordered)] == [False]
