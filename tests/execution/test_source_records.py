@@ -23,6 +23,7 @@ from map_reduce.execution.sources.reuse import copy_reused_records
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages import BlockRef
+from map_reduce.util.user_warnings import logged_warnings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -136,7 +137,7 @@ class SpoolingAttempt:
         self.tracker.has_idle_slots = True
         self.tracker.on_entry = lambda name, path: None
 
-    def run(self, records, step_s, *, read_s=0.0, is_urgent=False):
+    def run(self, records, step_s, *, read_s=0.0, is_urgent=False, first=0):
         """Return the records that the attempt maps, and the origins and records in its spool."""
 
         def read():
@@ -146,13 +147,14 @@ class SpoolingAttempt:
 
         self.spooler = spool.Spooler("part", self.path, self.tracker, is_urgent=is_urgent)
         mapped = []
-        for record in self.spooler.watch(read(), 0):
+        for record in self.spooler.watch(read(), first):
             self.now_s += step_s(len(mapped))
             mapped.append(record)
         if (split := self.spooler.hand_over()) is None:
             assert self.tracker.window.rest is None
             return mapped, []
-        assert (self.tracker.window.rest.first, split.count) == (len(mapped), len(records))
+        released = self.tracker.window.rest.first - first, split.count - first
+        assert released == (len(mapped), len(records))
         split = replace(split, ref=BlockRef("spool", 0, b""))
         _, *batches = read_batches(split, self.path)
         return mapped, [
@@ -241,3 +243,73 @@ def test_restarted_attempt_takes_its_spool_back(attempt):
     attempt.spooler.take_back()
     window = attempt.tracker.window
     assert (window.rest, window.last, attempt.spooler.hand_over()) == (None, None, None)
+    assert not attempt.path.exists()
+
+
+def test_released_records_are_described_relative_to_the_start_of_the_part(attempt):
+    entries = []
+    attempt.tracker.on_entry = lambda *entry: entries.append(entry)
+    attempt.tracker.window.batch_records = 50
+    for step_s, first in (1 / 512, 7), (1 / 1024, 11):
+        mapped, spooled = attempt.run(ROWS, lambda _, step_s=step_s: step_s, first=first)
+        rest = attempt.tracker.window.rest
+        assert len(mapped) % 50 == 0
+        assert [origin[1] for origin, _ in spooled] == [*range(rest.first, first + 400)]
+        assert (rest.known, rest.expected, rest.kept_bytes) == (first + 400, first + 400, 0)
+        assert (rest.record_s, rest.is_for_idle_slots) == (step_s, step_s < spool.HEAVY_S)
+    assert entries == [(spool.SPOOL_FILE, attempt.path)] * 2
+
+
+def test_spooling_needs_two_consecutive_slow_periods_or_a_very_long_one(attempt):
+    attempt.tracker.window.shows_borders = True
+    for durations_s, expected in [
+        ([spool.CONCLUSIVE_S], 2),
+        ([spool.CONCLUSIVE_S + 0.1], 1),
+        ([1.5, 1.5], 2),
+        ([1.5, *[1 / 2048] * 103], 106),
+    ]:
+        attempt.now_s = 0.0
+        mapped, _ = attempt.run(ROWS, [*durations_s, *[1.5] * 400].__getitem__)
+        assert len(mapped) == expected
+
+
+def test_preempted_attempt_spools_without_idle_slots(attempt):
+    attempt.tracker.has_idle_slots = False
+    attempt.tracker.is_preempted = True
+    attempt.tracker.is_alive = False
+    assert len(attempt.run(ROWS, lambda _: 1)[0]) == 2
+    assert attempt.tracker.is_alive
+
+
+def test_remaining_records_are_spooled_only_if_they_take_long_enough(attempt):
+    assert attempt.run(ROWS[:1], lambda _: 0, is_urgent=True) == (ROWS[:1], [])
+    # Two periods take 8 records, and the minimum remaining work is 3.2 records.
+    for count, expected in (8, 0), (11, 0), (12, 4):
+        assert len(attempt.run(ROWS[:count], lambda _: 1 / 64)[1]) == expected
+
+
+def test_urgent_attempt_keeps_uncopyable_records_without_a_warning(attempt):
+    records = [*ROWS, Lossy(), *ROWS]
+    with logged_warnings(raises=False) as log:
+        assert attempt.run(records, lambda _: 0, is_urgent=True) == (records, [])
+    assert not log.as_tuple()
+
+
+def test_no_record_is_lost_if_a_chunk_cannot_be_serialized(attempt, monkeypatch):
+    dump_lists = spool.dump_lists
+    for bad in ROWS[1], ROWS[200], ROWS[-1]:
+
+        def dump(origins, records, bad=bad):
+            if bad in records:
+                raise TypeError("cannot pickle")
+            return dump_lists(origins, records)
+
+        monkeypatch.setattr(spool, "dump_lists", dump)
+        assert attempt.run(ROWS, lambda _: 0, is_urgent=True) == (ROWS, [])
+
+
+def test_restart_without_a_spool_keeps_records_that_were_released_otherwise(attempt):
+    attempt.run(ROWS, lambda _: 0)
+    attempt.tracker.window.release_after_end(5, 0, None)
+    attempt.spooler.take_back()
+    assert attempt.tracker.window.last == 5
