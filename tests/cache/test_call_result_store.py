@@ -578,6 +578,93 @@ class TestReplicas:
         assert not merge_all(store, tmp_path)
 
 
+class TestRetries:
+    def test_retried_lookup_is_truncated_at_byte_limit(self, store, add, monkeypatch):
+        add(store, [row(number, size=1000) for number in range(4)])
+        own, keys = CallResultReader(store, KEY), [*map(key_of, [9, 0, 8, 1, 7, 2, 3])]
+        assert not own.is_empty
+        read_ranges = store.read_ranges
+
+        def fail_once(ranges, best_copy):
+            # The lower limit simulates a retry that selects larger rows.
+            monkeypatch.setattr(reader, "FOUND_BYTES_MAX", 1500)
+            monkeypatch.setattr(store, "read_ranges", read_ranges)
+            return {}
+
+        monkeypatch.setattr(store, "read_ranges", fail_once)
+        assert numbers_of(own.find(keys)) == [None, 0, None, 1, None]
+
+    def test_result_that_exactly_reaches_byte_limit_is_the_last(self, store, add, monkeypatch):
+        add(store, [row(0), row(1)])
+        [(_, index)] = files.read_indexes(store, files.list_files(store, KEY))
+        for extra_bytes, expected in [(0, [0]), (1, [0, 1])]:
+            monkeypatch.setattr(reader, "FOUND_BYTES_MAX", index.sizes[0] + extra_bytes)
+            assert numbers_of(CallResultReader(store, KEY).find([key_of(0), key_of(1)])) == expected
+
+    def test_unreadable_file_gets_limited_attempts_and_is_not_dropped(self, store, add):
+        add(store, [row(0)], [row(1)])
+        own, keys = CallResultReader(store, KEY), [*map(key_of, [9, 8, 1])]
+        assert not own.is_empty
+        for failures, expected in [(reader.READS_MAX, None), (reader.READS_MAX - 1, 1), (0, 1)]:
+            effects = [{}] * failures + [mock.DEFAULT]
+            read = mock.Mock(wraps=store.read_ranges, side_effect=effects)
+            with mock.patch.object(store, "read_ranges", read):
+                assert numbers_of(own.find(keys)) == [None, None, expected]
+            assert read.call_count == min(failures + 1, reader.READS_MAX)
+
+    @pytest.mark.parametrize("is_merged", [False, True])
+    def test_failed_read_of_best_copy_does_not_drop_results(self, store, add, tmp_path, is_merged):
+        add(store, [row(0), row(1)], [row(2)])
+        copies = TwoCopies(store, b"answer 1;")
+        own, read_ranges, reads = CallResultReader(copies, KEY), copies.read_ranges, []
+        assert not own.is_empty
+
+        def fail_first_best_copy(ranges, best_copy=False):
+            reads.append(best_copy)
+            if reads == [False, True]:
+                assert not is_merged or merge_all(store, tmp_path)
+                return {}
+            return read_ranges(ranges, best_copy=best_copy)
+
+        copies.read_ranges = fail_first_best_copy
+        with mock.patch.object(reader, "READS_MAX", 2):
+            assert found(own, 3) == [0, 1, 2]
+
+    def test_damaged_rows_are_dropped_together_and_not_read_again(self, store, add, folder):
+        add(store, [*map(row, range(4))])
+        for text in (b"answer 0", b"answer 2"):
+            damage(next(folder.iterdir()), text)
+        own = CallResultReader(store, KEY)
+        assert found(own, 1) == [None]
+        with mock.patch.object(store, "read_ranges", wraps=store.read_ranges) as read:
+            assert found(own, 4) == [None, 1, None, 3]
+        assert read.call_count == 1
+
+    def test_adjacent_rows_are_read_as_one_range(self, store, add):
+        add(store, [*map(row, range(6))])
+        own = CallResultReader(store, KEY)
+        assert not own.is_empty
+        with mock.patch.object(store, "read_ranges", wraps=store.read_ranges) as read:
+            assert numbers_of(own.find([*map(key_of, [5, 1, 0, 3, 4])])) == [5, 1, 0, 3, 4]
+        [ranges] = read.call_args.args[0].values()
+        assert (read.call_count, len(ranges)) == (1, 2)
+
+    def test_listing_is_repeated_until_stable_or_limit(self, store, add, monkeypatch):
+        add(store, *singles(reader.LISTINGS_MAX + 1))
+        entries = files.list_files(store, KEY)
+        for counts, results in [([0, 1, 2, 2, 3], 2), (range(1, 99), reader.LISTINGS_MAX)]:
+            listings = mock.Mock(side_effect=(entries[:count] for count in counts))
+            monkeypatch.setattr(reader, "list_files", listings)
+            assert len({*found(store, len(entries))} - {None}) == results
+
+    def test_closed_reader_releases_its_index(self, store, add):
+        own = CallResultReader(store, KEY)
+        assert found(own, 2) == [None, None]
+        add(store, [row(0)])
+        own.close()
+        assert found(own, 2) == [0, None]
+
+
 class TestMergePlan:
     """Tests which files are merged. Each file is given as (rows, size in bytes, label)."""
 

@@ -329,3 +329,68 @@ def test_diagnosis_reports_another_folder_or_a_full_disk(folder, monkeypatch):
     assert "mount the shared disk" in folder_store.diagnose_folder(folder, "missing")
     disk = DiskSpace(total_bytes=1000, free_bytes=100)
     assert "nearly full" in folder_store.diagnose_folder(folder)
+
+
+def test_lookup_refreshes_nfs_folders_from_the_root_down(folder, monkeypatch):
+    store = FolderStore(folder, 4)
+    put(store, folder, A)
+    opened, scandir, listdir = [], os.scandir, os.listdir
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", lambda path: opened.append(path) or scandir(path))
+        patch.setattr(os, "listdir", lambda path: opened.append(path) or listdir(path))
+        assert [*store.find([B, A])] == [A]
+    assert [Path(path).name for path in opened] == ["cache", "entries-1", "keys", B, A]
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("name", ["", "entries-1"])
+def test_nothing_is_created_in_a_folder_that_others_can_write_to(folder, name):
+    folder.mkdir(mode=0o700)
+    (shared := folder / name).mkdir(exist_ok=True)
+    shared.chmod(0o777)
+    assert not put(FolderStore(folder, 4), folder, A)
+    assert os.listdir(shared) == []
+
+
+@pytest.mark.posix
+def test_folder_that_others_can_read_is_used_but_a_writable_one_is_not_cleared(folder):
+    store = FolderStore(folder, 4)
+    put(store, folder, A)
+    folder.chmod(0o777)
+    for label in (None, "job"):
+        with pytest.raises(ConfigError, match=r"cannot clear.*other users can write"):
+            store.clear(label)
+    folder.chmod(0o755)
+    assert store.read(store.find([A])[A][0]) == b"data"
+
+
+def test_lookup_records_use_and_skips_only_entries_without_a_complete_header(folder):
+    store = FolderStore(folder, 4)
+    for key in (A, B):
+        put(store, folder, key, b"")
+    keys = folder / "entries-1/keys"
+    os.truncate(keys / B / "n", folder_store.HEADER_BYTES - 1)
+    os.utime(keys / A, (0, 0))
+    assert store.find([A, B]) == {A: [CacheEntry(A, "n", 0)]}
+    assert (keys / A).stat().st_mtime > 0
+
+
+def test_entry_that_replaces_a_damaged_one_during_a_read_is_kept(folder, monkeypatch):
+    store = FolderStore(folder, 4)
+    put(store, folder, A)
+    path, [entry] = folder / "entries-1/keys" / A / "n", store.find([A])[A]
+    with monkeypatch.context() as patch:
+        patch.setattr(folder_store, "read_entry", lambda *_: False)
+        patch.setattr(os.path, "samestat", lambda *_: False)
+        assert store.read(entry) is None
+    assert path.exists()
+
+
+def test_merge_with_a_deleted_part_changes_nothing(folder):
+    store = FolderStore(folder, 4)
+    put(store, folder, A)
+    parts = store.find([A])[A]
+    (source := folder.parent / "merged").write_bytes(b"merged")
+    assert not store.replace([*parts, CacheEntry(A, "deleted", 4)], "m", source)
+    assert store.find([A])[A] == parts
+    assert (os.listdir(folder / "entries-1/new"), source.exists()) == ([], False)
