@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import itertools
 import math
 import os
@@ -12,10 +13,13 @@ from collections.abc import Callable, Collection, Iterator
 from copy import copy
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from map_reduce.system.machine import CgroupMemory, MemoryHeadroom
+from map_reduce.workers import oom_guard
 from map_reduce.workers.oom_guard import (
     LargestWorker,
     OomGuard,
@@ -171,6 +175,159 @@ def test_guard_is_inactive_without_memory_limit(tmp_path: Path) -> None:
     assert guard.wait_s is None
     assert not guard.is_short
     assert not worker.is_stopped
+
+
+class Readings:
+    """Feeds a guard with given memory readings. The worker with the lowest pid is the largest."""
+
+    def __init__(self, limit_mb=2048, filled_bytes=LIMIT):
+        self.now_s, self.limit_bytes = 100.0, limit_mb * MIB
+        self.workers = [Worker(pid) for pid in (1, 2, 3)]
+        self.system = system = mock.Mock()
+        self.guard = OomGuard(
+            system,
+            lambda: self.now_s,
+            lambda pids, _: LargestWorker(min(pids), 70 * MIB, filled_bytes),
+            system,
+        )
+
+    def check(self, left_mb, after_s=None):
+        self.now_s += self.guard.wait_s if after_s is None else after_s
+        headroom = MemoryHeadroom(int(left_mb * MIB), self.limit_bytes)
+        self.system.measure_headroom.return_value = headroom
+        self.guard.check(self.workers)
+        return [
+            "killed" if worker.oom_kill else "paused" if worker.is_stopped else "running"
+            for worker in self.workers
+        ]
+
+
+RUNNING, KILLED = ["running"] * 3, ["killed", "paused", "paused"]
+
+
+def test_first_reading_determines_pinning_kill_and_next_check():
+    for limit_mb, left_mb, is_short, states, wait_s in [
+        (65536, 16384, False, RUNNING, 0.5),
+        (2048, 128, False, RUNNING, 128 / 16384),
+        (2048, 127, True, RUNNING, 127 / 4096),
+        (2048, 64, True, RUNNING, 64 / 4096),
+        (2048, 63, True, KILLED, 63 / 4096),
+        (512, 64, False, RUNNING, 64 / 16384),
+        (512, 32, True, RUNNING, 32 / 4096),
+        (512, 1, True, KILLED, 0.001),
+        (128, 41, False, RUNNING, 41 / 16384),
+        (128, 40, True, RUNNING, 40 / 4096),
+    ]:
+        readings = Readings(limit_mb)
+        assert readings.check(left_mb) == states
+        assert (readings.guard.is_short, readings.guard.wait_s) == (is_short, wait_s)
+        assert readings.system.pin.call_count == is_short
+        assert readings.workers[0].oom_kill == ((70, limit_mb) if states == KILLED else ())
+
+
+def test_kill_requires_workers_to_have_filled_the_low_memory_threshold():
+    assert Readings(filled_bytes=128 * MIB).check(1) == KILLED
+    readings = Readings(filled_bytes=128 * MIB - 1)
+    assert (readings.check(1), readings.guard.wait_s) == (RUNNING, 0.5)
+
+
+def test_worker_is_killed_if_memory_would_run_out_before_next_check():
+    # The check is 0.04 s late, so a third of the latest growth is expected before the next one.
+    for left_mb, states in [(460, RUNNING), (440, KILLED)]:
+        readings = Readings()
+        readings.check(0.11 * 16384)
+        assert readings.check(left_mb, after_s=0.15) == states
+
+
+def test_workers_are_unpinned_one_second_after_the_last_shortage():
+    readings = Readings(65536)
+    readings.check(100)
+    readings.check(100)
+    for after_s, is_short in [(0.49, True), (0.49, True), (0.03, False)]:
+        readings.check(60000, after_s)
+        assert readings.guard.is_short == is_short
+    assert (readings.system.pin.call_count, readings.system.unpin.call_count) == (1, 1)
+
+
+def test_lateness_raises_the_shortage_threshold_and_halves_in_five_seconds():
+    for left_mb, is_short in [(2080, True), (2100, False)]:
+        readings = Readings(65536)
+        readings.check(60000)
+        readings.check(60000, after_s=1.5)
+        for _ in range(9):
+            readings.check(60000)
+        readings.check(left_mb)
+        assert readings.guard.is_short == is_short
+
+
+def test_time_without_running_workers_does_not_count_as_lateness():
+    readings = Readings()
+    readings.check(2000)
+    readings.guard.check([Worker(0)])
+    assert readings.check(200, after_s=60) == RUNNING
+    assert not readings.guard.is_short
+
+
+def test_workers_stay_paused_for_at_most_one_second_after_a_kill():
+    readings = Readings()
+    assert readings.check(1) == KILLED
+    readings.workers.append(Worker(4))
+    assert readings.check(1, after_s=0.75) == [*KILLED, "paused"]
+    assert readings.check(100, after_s=0.25) == ["killed", "running", "paused", "paused"]
+    assert readings.guard.wait_s == 0.01
+    assert readings.check(60000, after_s=1) == ["killed", *RUNNING]
+    assert readings.guard.wait_s == 0.5
+
+
+@pytest.fixture
+def system(monkeypatch):
+    """Fake processes with two threads each. A group has ten pids, and process 99 has exited."""
+    cpus = {thread: {0, 1, 2} for thread in (0, 10, 110, 11, 111, 20, 120)}
+
+    def getpgid(pid):
+        if pid == 99:
+            raise ProcessLookupError
+        return pid - pid % 10
+
+    fake = SimpleNamespace(
+        cpus=cpus,
+        getpid=lambda: 4,
+        getpgid=getpgid,
+        listdir=lambda path: [pid := path.split("/")[2], f"1{pid}"],
+        sched_getaffinity=cpus.__getitem__,
+        sched_setaffinity=cpus.__setitem__,
+    )
+    monkeypatch.setattr(oom_guard, "os", fake)
+    return fake
+
+
+def test_pinning_covers_all_threads_of_workers_and_restores_their_affinity(system):
+    system.cpus[111] = {2}
+    before, pinning = dict(system.cpus), ProcessorPinning()
+    pinning.unpin([10], [11])
+    assert system.cpus == before
+    pinning.pin([10], [11, 20, 99])
+    assert system.cpus == before | {thread: {1} for thread in (0, 10, 110, 11, 111)}
+    pinning.unpin([10], [11, 12, 20, 99])
+    assert system.cpus == before | {12: {0, 1, 2}, 112: {0, 1, 2}}
+    # A new thread with a reused id must not get the old thread's affinity.
+    pinning.pin([10], [])
+    pinning.unpin([10], [11])
+    assert system.cpus[111] == {0, 1, 2}
+
+
+def test_largest_group_is_selected_unless_another_node_has_a_larger_worker(system, monkeypatch):
+    def open_score(path, mode):
+        if (score := {"50": b"0", "60": b"700"}.get(path.split("/")[2])) is None:
+            raise FileNotFoundError
+        return io.BytesIO(score)
+
+    used = {10: 30, 11: 40, 20: 60, 30: 5, 40: 90, 50: 80, 60: 75, 99: 500}
+    monkeypatch.setattr(oom_guard, "read_process_memory", used.get)
+    monkeypatch.setattr(oom_guard, "oom_score_of_workers", lambda: 700)
+    monkeypatch.setattr(oom_guard, "open", open_score, raising=False)
+    assert find_largest_worker([10, 20, 30], [10, 11, 40, 50, 99], 8) == (10, 70, 62 + 52)
+    assert find_largest_worker([10, 20, 30], used, 8) == (0, 0, 0)
 
 
 HOLD = """
