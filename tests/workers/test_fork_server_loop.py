@@ -150,3 +150,15 @@ def test_server_with_unsafe_threads_exits_before_forking(system):
         with pytest.raises(SystemExit):
             system.serve(request)
     assert not system.os.fork.called
+
+
+def test_preloading_finds_folders_that_were_missing_earlier(system, monkeypatch):
+    def preload(names):
+        cached_finders.append({**sys.path_importer_cache})
+        return 0
+
+    cached_finders = []
+    sys.path_importer_cache["created later"] = None
+    monkeypatch.setattr(forkserver, "preload_modules", preload)
+    system.serve(protocol.IMPORT + b"module")
+    assert cached_finders == [{}]

@@ -211,3 +211,11 @@ def test_release_name_and_wheels_reflect_package_files(laptop, tmp_path):
     assert laptop.build("none").name == built.name
     (laptop.site / "base.py").write_text("two")
     assert laptop.build("none").name != built.name
+
+
+def test_checksums_of_large_files_equal_those_in_a_wheel(tmp_path):
+    contents = {"large.bin": b"first" + bytes(2 << 20), "empty.py": b""}
+    with zipfile.ZipFile(tmp_path / "a.whl", "w") as wheel:
+        for name, data in contents.items():
+            wheel.writestr(name, data)
+    assert wheels._list_checksums(contents) == wheels._list_checksums(tmp_path / "a.whl")

@@ -18,7 +18,7 @@ from map_reduce.scheduling.history import entries
 from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState
 from map_reduce.util.redaction import redact
 
-LINK = "https://user:hunter2hunter2@example.com/data"
+LINK = "https://user:hunter2hunter2@example.com/data"  # pragma: allowlist secret
 
 
 def make_entry(text, pickled):
