@@ -43,6 +43,7 @@ class Comparison(NamedTuple):
 CLASSICS, SUITE, LOOPS = "Classic programs", "Your own functions", "One function over many items"
 ETL, ETL_JOBS = "Read, apply a function, save", "jobs that read, map and save"
 COMPARISONS = (
+    Comparison("a plain loop", "long classic programs", "Long classic programs"),
     Comparison("a plain loop", ETL_JOBS, ETL),
     Comparison("a plain loop", "classic programs", CLASSICS),
     Comparison("Pool by hand", ETL_JOBS, ETL, theirs="Pool by hand"),
