@@ -251,6 +251,9 @@ def steps_since_0_7_0():
     yield "separate items", joined.map(lambda pair: int(called(pair)[1][1])).collect()
 
 def steps_since_0_9_0():
+    rows = server.read("visits.log", options=CACHE).map(str.title).map(called)
+    parts = rows.save(f"limited{os.getpid()}", "csv", rows_per_file=2)
+    yield "saved with a limit", [part.read_text() for part in parts]
     pairs = server.read([("a", 1), ("a", 2)], options=CACHE)
     yield "pairs", pairs.map_values(called).fold_by_key(lambda a, b: called(a) + b).collect()
     yield "values", pairs.map_values(lambda number: -called(number)).collect()
