@@ -114,7 +114,7 @@ def _parse_url(given: str | sa.URL) -> sa.URL:
         # The error can quote the password, so it must not even become the next error's context.
         url = None
     if url is None:
-        raise ConfigError(f"url is not a database URL, {_EXAMPLES}")
+        raise ConfigError(f"url, the first argument, is not a database URL, {_EXAMPLES}")
     # The rest of such a password would be taken for the host, and appear in messages.
     if url.password and isinstance(given, str) and given.split(":", 2)[2].count("@") > 1:
         raise ConfigError("url has more than one @. Write %40 for all but the one before the host")

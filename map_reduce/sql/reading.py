@@ -80,10 +80,7 @@ class Query:
         file = SqliteFile.find(self.database.path) if self.database.path else None
         boundaries = []
         if self.split_by is not None:
-            with self._connect() as connection:
-                text = self._get_text(connection, self.params)
-                column = _as_subquery_column(text, self.split_by)
-                boundaries = find_boundaries(connection, column, self.params)
+            boundaries = self._find_boundaries(self.split_by)
         if not boundaries:
             yield Range(file=file)
             return
@@ -105,6 +102,19 @@ class Query:
                     yield from _to_dicts(names, rows)
             finally:
                 _discard_rest(result, self.database.backend)
+
+    def _find_boundaries(self, name: str) -> list[Any]:
+        try:
+            with self._connect() as connection:
+                text = self._get_text(connection, self.params)
+                return find_boundaries(connection, _as_subquery_column(text, name), self.params)
+        except ReadError as error:
+            # The database reports a missing column under our own name for the subquery.
+            if f"{_SUBQUERY}.{name}" not in str(error):
+                raise
+            raise ReadError(
+                f"{error}\nsplit_by={name!r} must name exactly one column that the query selects"
+            ) from None
 
     @contextmanager
     def _connect(self) -> Iterator[sa.Connection]:

@@ -2,7 +2,9 @@
 
 import math
 import pickle
+import sqlite3
 import sys
+from contextlib import closing
 from dataclasses import replace
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -193,8 +195,17 @@ def test_duplicate_column_names_are_an_error(server, db, split_by):
 @on_every_database
 def test_unknown_split_column_is_an_error(server, db):
     db.fill("int", [1, 2])
-    with pytest.raises(InputError, match="typo"):
+    with pytest.raises(InputError, match="split_by='typo' must name exactly one column"):
         server.read(Sql(db.url, "select * from t", split_by="typo")).collect()
+
+
+def test_database_passed_as_file_suggests_sql(server, tmp_path):
+    path = tmp_path / "a.db"
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("create table t (v int)")
+    for given in (path, f"sqlite:///{path}"):
+        with pytest.raises(InputError, match=r"pass Sql\(url, query\)"):
+            server.read(given).collect()
 
 
 @on("psycopg", "pymysql")
@@ -289,6 +300,7 @@ def test_other_machines_file_of_the_same_name_is_not_read(db):
         ("sqlite:///a.db", "select ?", [1], "params must be a dict"),
         ("sqlite:///a.db", "select ':a'", {"a": 1}, "does not contain :a"),
         ("sqlite:///a.db", "select 1 where 1 = :n", None, "params has no 'n'"),
+        ("select 1", "sqlite:///a.db", None, "the first argument, is not a database URL"),
         ("postgres://127.0.0.1/a", "select 1", None, "no dialect.*postgresql"),
         ("mssql+pyodbc://127.0.0.1/a", "select 1", None, "pip install pyodbc"),
     ],

@@ -44,7 +44,7 @@ _BINARY_FORMATS = (
     (b"PAR1", "a Parquet file", "for its rows, pass Parquet(…) or --input-format parquet"),
     (b"ARROW1", "an Arrow file", "for its rows, pass Parquet(…) or --input-format parquet"),
     (b"Obj\x01", "an Avro file", "read it with fastavro, and pass its records"),
-    (b"SQLite format 3\0", "an SQLite database", "pass the rows of a query"),
+    (b"SQLite format 3\0", "an SQLite database", "for its rows, pass Sql(url, query)"),
     (b"\x89HDF\r\n", "an HDF5 file", "read it with h5py or pandas, and pass its rows"),
     (
         b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1",

@@ -28,6 +28,7 @@ from map_reduce.util.redaction import redact_store_error, redact_url
 from map_reduce.util.retry_after import read_retry_after_s
 
 _PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project", "host", "port"))
+_DATABASE_URL = re.compile(r"(sqlite|postgres(ql)?|mysql|mariadb)(\+\w+)?://")
 """Storage options that are not secret, and can appear in messages."""
 
 
@@ -163,6 +164,10 @@ def read_error(
         )
     if isinstance(error, PermissionError) or status in (401, 403):
         return _permanent_error(f"no access to {name!r}: {reason}. {_access_hint(name)}")
+    if _DATABASE_URL.match(address):
+        return _permanent_error(
+            f"{name!r} is a database, not a file. For its rows, pass Sql(url, query)"
+        )
     if is_permanent(error):
         return _permanent_error(
             f"cannot read {name!r}: {reason}. Correct the address, or its storage_options"
