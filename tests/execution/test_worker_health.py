@@ -117,20 +117,19 @@ def test_attempt_decides_which_guesses_count(rules, error, expected):
 
 
 @pytest.mark.parametrize(
-    ("error", "with_retry_left", "after_last_try"),
+    ("error", "expected"),
     [
-        (sqlite3.OperationalError(TERMINATED), True, True),
-        (sqlite3.OperationalError(AMBIGUOUS), True, True),
-        (RuntimeError(CLOSED), False, True),
-        (RuntimeError(AMBIGUOUS), False, True),
-        (sqlite3.OperationalError("database is locked"), False, False),
-        (RuntimeError("try again"), False, False),
+        (sqlite3.OperationalError(CLOSED), True),
+        (sqlite3.OperationalError(AMBIGUOUS), True),
+        (sqlite3.OperationalError(TERMINATED), False),
+        (RuntimeError(CLOSED), False),
+        (ConnectionResetError(104, "Connection reset by peer"), False),
+        (sqlite3.OperationalError("database is locked"), False),
+        (RuntimeError("try again"), False),
     ],
 )
-def test_retry_needs_new_worker_after_lost_connection(error, with_retry_left, after_last_try):
-    needs_new_worker = begin_attempt(skips=False).needs_new_worker
-    assert needs_new_worker(error, has_retry_left=True) is with_retry_left
-    assert needs_new_worker(error, has_retry_left=False) is after_last_try
+def test_retry_needs_new_worker_if_driver_finds_connection_unusable(error, expected):
+    assert begin_attempt(skips=False).needs_new_worker(error) is expected
 
 
 def test_wrapped_declaration_counts_until_it_is_accepted():
@@ -146,4 +145,4 @@ def test_wrapped_declaration_counts_until_it_is_accepted():
 @pytest.mark.parametrize("health", [WorkerHealth(), begin_attempt(WorkerChoice.FINAL)], ids="ab")
 def test_process_that_is_not_replaced_hands_nothing_over(health):
     assert not health.is_declared(WorkerBrokenError())
-    assert not health.needs_new_worker(RuntimeError(CLOSED), has_retry_left=False)
+    assert not health.needs_new_worker(sqlite3.OperationalError(CLOSED))

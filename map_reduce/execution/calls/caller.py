@@ -222,7 +222,8 @@ class CallRunner:
         # The number of the call that is a second try after a killed child, or 0.
         second_try = 0
         # A moved record has used its other calls on the previous node.
-        for number in itertools.count(calls_max if call.is_moved else call.calls_made + 1):
+        first = calls_max if call.is_moved else call.calls_made + 1
+        for number in itertools.count(first):
             await self._await_rate_limit(call, number - 1)
             is_ending = self._is_ending or self._tracker.is_stopped
             hands_over = can_hold and HEALTH.is_retired
@@ -258,7 +259,8 @@ class CallRunner:
             if is_throttled(call.error):
                 self._refused += 1
                 self._refused_retries += number > 1
-            if (wait_s := self._plan_next_call(call, can_hand_over=can_hold)) is None:
+            wait_s = self._plan_next_call(call, can_hand_over=can_hold, is_first=number == first)
+            if wait_s is None:
                 break
             call.first_error = call.first_error or format_error(call.error)
             if not self._failures.first_retried:
@@ -301,10 +303,15 @@ class CallRunner:
         finally:
             self._backing_off -= 1
 
-    def _plan_next_call(self, call: RecordCall, *, can_hand_over: bool) -> float | None:
+    def _plan_next_call(
+        self, call: RecordCall, *, can_hand_over: bool, is_first: bool
+    ) -> float | None:
         """Return the delay before a failed record's next call, or None if it gets no further call.
 
         If that call needs a new process, retire this one.
+
+        Args:
+            is_first: whether the failed call was the record's first one in this worker.
         """
         error = call.error
         assert error is not None
@@ -318,12 +325,13 @@ class CallRunner:
             call.has_declared = True
             HEALTH.retire()
             return wait_s or 0.0
-        if not can_hand_over:
+        # The first retry stays here, because the function can have repaired its ``per_worker``
+        # values, for example by switching to a replica. A new worker would discard the repair.
+        if is_first or not can_hand_over:
             return wait_s
-        has_retry_left = wait_s is not None
-        if not (has_retry_left or self._is_owed_new_worker(call)):
+        if wait_s is None and not self._is_owed_new_worker(call):
             return None
-        if not HEALTH.needs_new_worker(error, has_retry_left=has_retry_left):
+        if not HEALTH.needs_new_worker(error):
             return wait_s
         HEALTH.retire()
         return wait_s or 0.0
@@ -334,10 +342,13 @@ class CallRunner:
         Without ``retry``, the record would have had a call in a new worker.
         """
         retry = self._managed.retry
-        if self._skips or retry is None or call.is_moved or call.is_handed_over:
+        if self._skips or retry is None or call.is_handed_over:
+            return False
+        # An additional call could exceed ``calls_max``, whose error would hide the function's.
+        if self._allowance[0].total is not None:
             return False
         assert call.error is not None
-        return 1 < retry.attempts == call.calls_made and is_final(call.error)
+        return retry.attempts == call.calls_made and is_final(call.error)
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

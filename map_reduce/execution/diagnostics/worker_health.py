@@ -15,8 +15,8 @@ inconclusive failure repeats a call, which can be paid. The loss of a connection
 enough: the function might reconnect, or open a connection for each call.
 
 A record is *handed over* if its next call must run in a new process: either its function has
-*declared* the worker broken by raising ``WorkerBrokenError``, or it has a retry left after an error
-that can have broken the worker. Neither needs an attempt that skips bad records.
+*declared* the worker broken by raising ``WorkerBrokenError``, or a retry has found its connection
+or device still unusable. Neither needs an attempt that skips bad records.
 """
 
 from __future__ import annotations
@@ -233,16 +233,12 @@ class WorkerHealth:
         """Record that a record is handed over to a new worker."""
         self._advance(_Event.HANDOVER)
 
-    def needs_new_worker(self, error: BaseException, *, has_retry_left: bool) -> bool:
-        """Return whether a failed call should be repeated in a new worker.
-
-        Weak evidence counts only once the retries are used up. Until then, the function can repair
-        its ``per_worker`` values, which a new worker would discard.
-        """
+    def needs_new_worker(self, error: BaseException) -> bool:
+        """Return whether a retry's error shows that the function has not repaired this worker."""
         if not self._is_replaceable or is_in_script():
             return False
         symptom, is_weak = diagnose(error)
-        return symptom is not Symptom.NONE and not (is_weak and has_retry_left)
+        return symptom not in (Symptom.NONE, Symptom.JUST_LOST) and not is_weak
 
 
 HEALTH = WorkerHealth()

@@ -300,10 +300,11 @@ def test_retry_after_lost_connection_runs_in_new_worker(
 ):
     log = tmp_path / "log"
     query = make_query(log, lambda number, calls: (number, calls) == (37, 1))
-    results = run(server, query, OPTIONS[options], retry=RETRY, concurrency=concurrency)
+    retry = Retry(attempts=3, backoff_s=0.001)
+    results = run(server, query, OPTIONS[options], retry=retry, concurrency=concurrency)
     assert results == [*NUMBERS]
-    assert count_calls(log)[37] == 2
-    assert max(count_calls(log).values()) == 2
+    assert count_calls(log)[37] in ((2, 3) if concurrency else (3,))
+    assert max(count_calls(log).values()) == 3
 
 
 @pytest.mark.parametrize("options", ["plain", "skipping"])
@@ -319,19 +320,54 @@ def test_new_workers_add_no_calls_to_those_of_retry(server, run, options, tmp_pa
     with expected:
         run(server, query, OPTIONS[options], retry=Retry(attempts=3, backoff_s=0.001))
     processes = [pid for number, pid in read_calls(log) if number == 37]
-    assert len(processes) == len(set(processes)) == 3
+    assert [*Counter(processes).values()] == [2, 1]
 
 
+@pytest.mark.parametrize("limits", [{}, {"default": None}], ids=["plain", "default"])
+@pytest.mark.parametrize("kind", [RuntimeError, sqlite3.OperationalError])
 @pytest.mark.parametrize("run", [run_loop, run_step])
-def test_retry_keeps_per_worker_value_that_function_has_repaired(server, run):
+def test_retry_keeps_per_worker_value_that_function_has_repaired(
+    server, run, kind, limits, tmp_path
+):
+    log = tmp_path / "log"
+
     def call(number):
+        log_call(log, number)
         client = device()
         if not client:
             client["host"] = "replica"
-            raise RuntimeError("the connection is closed")
+            raise kind("the connection is closed")
         return number
 
-    assert run(server, call, retry=RETRY) == [*NUMBERS]
+    assert run(server, call, retry=RETRY, **limits) == [*NUMBERS]
+    processes = {pid for _, pid in read_calls(log)}
+    assert len(read_calls(log)) == len(NUMBERS) + len(processes)
+
+
+@pytest.mark.parametrize(
+    ("error", "limits"),
+    [
+        (ConnectionResetError(104, "Connection reset by peer"), {}),
+        (RuntimeError("the connection is closed"), {}),
+        (sqlite3.ProgrammingError("terminating connection"), {}),
+        (sqlite3.ProgrammingError("the connection is closed"), {"calls_max": len(NUMBERS) + 1}),
+    ],
+    ids=["socket", "text", "new connection", "calls_max"],
+)
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_record_that_stops_run_gets_only_calls_of_retry(server, run, error, limits, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        device()
+        log_call(log, number)
+        if number == NUMBERS[-1]:
+            raise error
+        return number
+
+    with pytest.raises(type(error)):
+        run(server, call, retry=RETRY, **limits)
+    assert count_calls(log)[NUMBERS[-1]] == RETRY.attempts
 
 
 @pytest.mark.parametrize("run", [run_loop, run_step])
@@ -342,7 +378,7 @@ def test_record_whose_retries_would_stop_run_gets_one_call_in_new_worker(server,
         log_call(log, number)
         if device() or (number == 37 and count_calls(log)[37] == 1):
             device()["is_lost"] = True
-            raise RuntimeError("the connection is closed")
+            raise sqlite3.ProgrammingError("the connection is closed")
         return number
 
     assert run(server, call, retry=RETRY) == [*NUMBERS]
