@@ -101,12 +101,13 @@ class Dispatcher(CallRunner):
         self._search = search
         self._culprits = culprits
         self._unread = rules.records
-        self._is_admitting = True
+        # The last record whose error is expected to end the attempt.
+        self._fatal_number = -math.inf
 
-    def end(self) -> None:
-        """Stop starting new calls, and make :meth:`run` return."""
-        self._is_admitting = False
-        super().end()
+    @property
+    def _is_admitting(self) -> bool:
+        # The map loop can skip even such a record, as after SystemExit, and then needs the next.
+        return not self._is_ending and self._buffer.needed > self._fatal_number
 
     def _count_admissible(self) -> int:
         return max(0, self._unread) if self._is_admitting and not self._buffer.is_closed else 0
@@ -262,7 +263,7 @@ class Dispatcher(CallRunner):
         for row in rows:
             self._journal.add(row)
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
-            self._is_admitting = False
+            self._fatal_number = max(self._fatal_number, call.number)
         if not isinstance(call.error, CallsMovedError | CallsHandedOverError):
             self._unfinished.discard(call)
             self._count_outcome(call)

@@ -22,6 +22,7 @@ class ReorderBuffer:
         ahead_from: the first record whose call can run before the map loop needs its outcome.
         is_draining: whether calls can no longer run ahead, because the attempt is releasing
             records.
+        needed: the last record that the map loop has requested.
         is_awaited: whether the map loop is waiting for an outcome.
         on_capacity: called when a record becomes admissible and is needed immediately. In other
             cases, the event loop notices free capacity in its next iteration.
@@ -30,13 +31,12 @@ class ReorderBuffer:
     def __init__(self, ahead_from: float) -> None:
         self.ahead_from = ahead_from
         self.is_draining = False
+        self.needed = -1
         self.is_awaited = False
         self.on_capacity: Callable[[], object] = lambda: None
         self._changed = signals.Condition()
         self._calls: dict[int, RecordCall] = {}
         self._size_bytes = 0
-        # The last record that the map loop has requested.
-        self._needed = -1
         self._error: BaseException | None = None
         self._work: list[Callable[[], None]] = []
 
@@ -47,14 +47,14 @@ class ReorderBuffer:
 
     def has_capacity_for(self, number: int) -> bool:
         """Return whether the calls for record ``number`` can start."""
-        return number <= self._needed or (self._needed >= self.ahead_from and not self.is_closed)
+        return number <= self.needed or (self.needed >= self.ahead_from and not self.is_closed)
 
     def put(self, call: RecordCall) -> None:
         with self._changed:
             call.item = None
             self._calls[call.number] = call
             self._size_bytes += call.size_bytes
-            if call.number <= self._needed + 1:
+            if call.number <= self.needed + 1:
                 self._changed.notify()
 
     def hand_over(self, work: Callable[[], None]) -> None:
@@ -91,9 +91,9 @@ class ReorderBuffer:
     def take(self, number: int) -> RecordCall:
         """Wait for a record's outcome and remove it. Raises the error passed to :meth:`fail`."""
         with self._changed:
-            is_held_back = self.is_closed or self._needed < self.ahead_from
-            begins_ahead = self._needed < self.ahead_from <= number
-            self._needed = number
+            is_held_back = self.is_closed or self.needed < self.ahead_from
+            begins_ahead = self.needed < self.ahead_from <= number
+            self.needed = number
             if begins_ahead or (is_held_back and number not in self._calls):
                 self.on_capacity()
             while number not in self._calls:

@@ -165,3 +165,17 @@ def test_system_exit_in_asyncio_task_is_reported_as_map_error(read):
 
     with pytest.raises(MapError, match="SystemExit: 3"):
         read([1]).map(delegate).start().result(60)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limits", [{"retry": 2}, {"concurrency": 4}], ids=str)
+def test_step_continues_after_skipping_record_that_exits(server, limits):
+    def check(number):
+        if number % 40 == 17:
+            raise SystemExit(3)
+        return number
+
+    numbers = server.read(range(400), options=Options(on_bad_record="skip:10"))
+    with warns_of_skipped("10 bad records"):
+        results = numbers.map(check, **limits).collect()
+    assert results == [number for number in range(400) if number % 40 != 17]
