@@ -28,8 +28,9 @@ from map_reduce.util.redaction import redact_store_error, redact_url
 from map_reduce.util.retry_after import read_retry_after_s
 
 _PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project", "host", "port"))
-_DATABASE_URL = re.compile(r"(sqlite|postgres(ql)?|mysql|mariadb)(\+\w+)?://")
 """Storage options that are not secret, and can appear in messages."""
+
+_DATABASE_URL = re.compile(r"(sqlite|postgres(ql)?|mysql|mariadb)(\+\w+)?://")
 
 
 _REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
