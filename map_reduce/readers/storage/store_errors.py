@@ -32,7 +32,6 @@ _PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project"
 
 _DATABASE_URL = re.compile(r"(sqlite|postgres(ql)?|mysql|mariadb)(\+\w+)?://")
 
-
 _REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
 
 
