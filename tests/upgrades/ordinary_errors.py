@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import urllib.error
 import urllib.request
 import warnings
 from collections import Counter
@@ -99,7 +100,12 @@ def _get_with_http_client(url: str) -> None:
 
 
 def _get_with_urllib(url: str) -> None:
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=TIMEOUT_S)
+    try:
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=TIMEOUT_S)
+    except urllib.error.HTTPError as error:
+        # The error holds the response's socket, which would stay open until garbage collection.
+        error.close()
+        raise
 
 
 def _get_with_urllib3(url: str) -> None:
