@@ -369,11 +369,11 @@ class FolderStore:
         self._check_private()
         for key in stored_keys(self._keys):
             for name, disk_bytes in key.files.items():
-                with (
-                    suppress_missing(),
-                    open(os.path.join(key.path, name), "rb", opener=DELETABLE) as file,
-                ):
-                    yield key, name, JobUsage(read_label(file), 1, disk_bytes, key.used_at_s)
+                with suppress_missing():
+                    # Close the entry first, because Windows keeps a deleted file while it is open.
+                    with open(os.path.join(key.path, name), "rb", opener=DELETABLE) as file:
+                        label = read_label(file)
+                    yield key, name, JobUsage(label, 1, disk_bytes, key.used_at_s)
 
     @contextmanager
     def _wrap_os_errors(self, verb: str) -> Iterator[None]:

@@ -23,7 +23,7 @@ def test_only_long_line_is_traced_while_it_is_read(tmp_path, monkeypatch, length
     path.write_text("short\n" * 1000 + "x" * length + "\nlast\n")
     with ServerInterface("inline", quiet=True) as server:
         assert max(server.read(str(path)).map(len).collect()) == length
-    assert set(traced) == ({f"line 1001 of {path}"} if length > 2000 else set())
+    assert set(traced) == ({f"line 1001 of {path.as_posix()}"} if length > 2000 else set())
 
 
 def test_line_that_is_being_read_is_named_but_not_skipped():
