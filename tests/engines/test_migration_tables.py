@@ -25,12 +25,15 @@ ROWS = [
     for line in PAGE.splitlines()
     if line.startswith("|") and not line.endswith(("| map-reduce |", "| --- |"))
 ]
+DATABASE_ROWS = [row for row in ROWS if "sqlite:" in row[2]]
 TABLES = {name: f"examples/sample_{name}.csv" for name in ("orders", "customers")}
 
 
 def list_cases(column):
     return [
-        pytest.param(row[column], row[2], id=row[column]) for row in ROWS if row[column] != "none"
+        pytest.param(row[column], row[2], id=row[column])
+        for row in ROWS
+        if row[column] != "none" and row not in DATABASE_ROWS
     ]
 
 
@@ -61,6 +64,7 @@ def dask_names(our_names):
         yield {
             "db": dask.bag,
             "dd": dask.dataframe,
+            "url": "sqlite:///out/shop.db",
             "lines": lines,
             "words": words,
             "pairs": words.map(lambda word: (word.lower(), 1)),
@@ -83,7 +87,10 @@ def spark_names(our_names):
         pairs = words.map(lambda word: (word.lower(), 1))
         reader = spark.read.options(header=True, inferSchema=True)
         yield {
+            "spark": spark,
             "sc": spark.sparkContext,
+            # Derby is the only database whose JDBC driver comes with Spark.
+            "url": "jdbc:derby:memory:shop;create=true",
             "F": functions,
             "lines": lines,
             "words": words,
@@ -171,6 +178,23 @@ def assert_same_result(their_code, their_names, our_code, our_names):
     assert summarize(evaluate(our_code, our_names), our_code, our_names["words"]) == expected
 
 
+def load_twice_and_read(column, names):
+    """Run the cells that load a database table and read it, and return the sorted rows."""
+    load, read = (row[column] for row in DATABASE_ROWS)
+    shutil.rmtree("out", ignore_errors=True)
+    Path("out").mkdir()
+    # The second load must replace the rows of the first.
+    eval(load, {**names})
+    eval(load, {**names})
+    return sorted(plain(eval(read, {**names})), key=repr)
+
+
+def assert_same_table(column, their_names, our_names):
+    expected = load_twice_and_read(column, their_names)
+    assert len(expected) == our_names["orders"].count()
+    assert load_twice_and_read(2, our_names) == expected
+
+
 @pytest.mark.parametrize(("their_code", "our_code"), list_cases(0))
 def test_row_gives_same_result_as_dask(their_code, our_code, dask_names, our_names):
     assert_same_result(their_code, dask_names, our_code, our_names)
@@ -179,3 +203,11 @@ def test_row_gives_same_result_as_dask(their_code, our_code, dask_names, our_nam
 @pytest.mark.parametrize(("their_code", "our_code"), list_cases(1))
 def test_row_gives_same_result_as_spark(their_code, our_code, spark_names, our_names):
     assert_same_result(their_code, spark_names, our_code, our_names)
+
+
+def test_database_rows_give_same_table_as_dask(dask_names, our_names):
+    assert_same_table(0, dask_names, our_names)
+
+
+def test_database_rows_give_same_table_as_spark(spark_names, our_names):
+    assert_same_table(1, spark_names, our_names)
