@@ -6,11 +6,12 @@ python examples/load_database.py
 """
 
 import tempfile
+from typing import Any
 
 from map_reduce import Csv, ServerInterface, Sql, reducers
 
 
-def add_tax(order):
+def add_tax(order: dict[str, Any]) -> dict[str, Any]:
     return {**order, "gross": round(order["amount"] * 1.22, 2)}
 
 
