@@ -94,6 +94,25 @@ def test_drivers_broken_pipe_needs_no_per_worker_value():
     assert diagnose(error.__cause__) == Diagnosis(Symptom.NONE)
 
 
+@pytest.mark.usefixtures("holds_values")
+@pytest.mark.parametrize(
+    ("error", "can_precede", "was_unusable"),
+    [
+        (DatabaseError(CLOSED), True, True),
+        (chain(DatabaseError("network error"), BrokenPipeError()), True, True),
+        (DatabaseError("server closed the connection unexpectedly"), True, False),
+        (DatabaseError("division by zero"), True, False),
+        (ConnectionResetError(104, "Connection reset by peer"), True, False),
+        (BrokenPipeError(), True, False),
+        (RuntimeError(CLOSED), True, False),
+        (ServiceError("try again"), False, False),
+    ],
+)
+def test_only_error_of_dead_connection_shows_that_it_was_unusable(error, can_precede, was_unusable):
+    assert symptoms.can_precede_symptom(error) is can_precede
+    assert symptoms.was_already_unusable(error) is was_unusable
+
+
 def test_driver_is_strong_evidence_even_if_hidden():
     error = chain(ServiceError(CLOSED), sqlite3.ProgrammingError(CLOSED), attribute="__context__")
     error.__suppress_context__ = True

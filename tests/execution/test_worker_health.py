@@ -128,7 +128,7 @@ def test_attempt_decides_which_guesses_count(rules, error, expected):
         (RuntimeError("try again"), False),
     ],
 )
-def test_retry_needs_new_worker_if_driver_finds_connection_unusable(error, expected):
+def test_last_retry_needs_new_worker_if_driver_finds_connection_unusable(error, expected):
     assert begin_attempt(skips=False).needs_new_worker(error) is expected
 
 

@@ -31,6 +31,8 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wid
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.diagnostics.error_text import format_error
+from map_reduce.execution.diagnostics.state_hash import hash_state
+from map_reduce.execution.diagnostics.symptoms import can_precede_symptom, was_already_unusable
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError
 from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
@@ -325,16 +327,26 @@ class CallRunner:
             call.has_declared = True
             HEALTH.retire()
             return wait_s or 0.0
-        # The first retry stays here, because the function can have repaired its ``per_worker``
-        # values, for example by switching to a replica. A new worker would discard the repair.
-        if is_first or not can_hand_over:
+        if not (can_hand_over and HEALTH.can_hand_over):
             return wait_s
-        if wait_s is None and not self._is_owed_new_worker(call):
+        if wait_s is not None:
+            if self._is_stuck(call, error):
+                HEALTH.retire()
+            return wait_s
+        if is_first or not (self._is_owed_new_worker(call) and HEALTH.needs_new_worker(error)):
             return None
-        if not HEALTH.needs_new_worker(error):
-            return wait_s
         HEALTH.retire()
-        return wait_s or 0.0
+        return 0.0
+
+    def _is_stuck(self, call: RecordCall, error: BaseException) -> bool:
+        """Record the function's state, and return whether a retry in this worker is futile.
+
+        A function that changes its state might be repairing it, for example by switching to a
+        replica. A new worker would discard the repair.
+        """
+        previous = call.state_hash
+        call.state_hash = hash_state(self._managed.function) if can_precede_symptom(error) else None
+        return previous is not None and previous == call.state_hash and was_already_unusable(error)
 
     def _is_owed_new_worker(self, call: RecordCall) -> bool:
         """Return whether a record's retries have all failed in one worker, and would stop the run.

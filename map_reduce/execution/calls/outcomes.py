@@ -58,6 +58,7 @@ class RecordCall:
         is_handed_over: whether any of them were made in a replaced worker.
         has_declared: whether one of these calls has raised ``WorkerBrokenError``.
         first_error: the error of the first call in this worker, if it was retried.
+        state_hash: the function's state after the latest failed call, if it is known.
     """
 
     number: int
@@ -81,6 +82,7 @@ class RecordCall:
     is_handed_over: bool = False
     has_declared: bool = False
     first_error: str = ""
+    state_hash: int | None = None
 
     def resume(self, handover: Handover | None) -> None:
         """Continue from the calls that the record has had in an earlier worker, if any."""

@@ -128,6 +128,20 @@ def diagnose(error: BaseException | None) -> Diagnosis:
     return Diagnosis(Symptom.NONE)
 
 
+def can_precede_symptom(error: BaseException) -> bool:
+    """Return whether an error can have left a connection or GPU unusable, even without evidence."""
+    related = _iter_related_errors(error)
+    return any(_is_from_driver(link) or _match(link) is not Symptom.NONE for link in related)
+
+
+def was_already_unusable(error: BaseException) -> bool:
+    """Return whether there is strong evidence that a call used a dead connection or GPU."""
+    symptom, is_weak = diagnose(error)
+    if symptom is Symptom.AMBIGUOUS and not is_weak:
+        return any(isinstance(link, BrokenPipeError) for link in exception_chain(error))
+    return symptom in (Symptom.UNUSABLE, Symptom.GPU) and not is_weak
+
+
 def _iter_related_errors(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an error's whole chain, including the errors that ``raise … from None`` hides."""
     for _ in range(CHAIN_LENGTH_MAX):

@@ -16,7 +16,7 @@ enough: the function might reconnect, or open a connection for each call.
 
 A record is *handed over* if its next call must run in a new process: either its function has
 *declared* the worker broken by raising ``WorkerBrokenError``, or a retry has found its connection
-or device still unusable. Neither needs an attempt that skips bad records.
+or device still unusable, and has not repaired it. Neither needs an attempt that skips bad records.
 """
 
 from __future__ import annotations
@@ -148,6 +148,10 @@ class WorkerHealth:
         return self._state not in (WorkerState.HEALTHY, WorkerState.TAINTED)
 
     @property
+    def can_hand_over(self) -> bool:
+        return self._is_replaceable and not is_in_script()
+
+    @property
     def is_retired(self) -> bool:
         return self._state is WorkerState.RETIRED
 
@@ -212,7 +216,7 @@ class WorkerHealth:
 
     def is_declared(self, error: BaseException | None) -> bool:
         """Return whether an error declares this worker broken, and is not its record's outcome."""
-        if not self._is_replaceable or is_in_script():
+        if not self.can_hand_over:
             return False
         declaration = find_declaration(error)
         return declaration is not None and not declaration._is_final
@@ -234,8 +238,8 @@ class WorkerHealth:
         self._advance(_Event.HANDOVER)
 
     def needs_new_worker(self, error: BaseException) -> bool:
-        """Return whether a retry's error shows that the function has not repaired this worker."""
-        if not self._is_replaceable or is_in_script():
+        """Return whether the error of a record's last retry can be due to this worker."""
+        if not self.can_hand_over:
             return False
         symptom, is_weak = diagnose(error)
         return symptom not in (Symptom.NONE, Symptom.JUST_LOST) and not is_weak

@@ -344,6 +344,45 @@ def test_retry_keeps_per_worker_value_that_function_has_repaired(
     assert len(read_calls(log)) == len(NUMBERS) + len(processes)
 
 
+@pytest.mark.parametrize("limits", [{}, {"default": None}], ids=["plain", "default"])
+@pytest.mark.parametrize("holder", ["per_worker", "closure"])
+@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_retry_keeps_worker_while_function_switches_replicas(
+    server, run, replicas, holder, limits, tmp_path
+):
+    log = tmp_path / "log"
+    captured = {}
+
+    def call(number):
+        log_call(log, number)
+        client = device() if holder == "per_worker" else captured
+        if client.setdefault("replica", 1) < replicas:
+            client["replica"] += 1
+            raise sqlite3.OperationalError("the connection is closed")
+        return number
+
+    retry = Retry(attempts=replicas, backoff_s=0.001)
+    assert run(server, call, retry=retry, **limits) == [*NUMBERS]
+    first = [pid for number, pid in read_calls(log) if number == 0]
+    assert [*Counter(first).values()] == [replicas]
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_retry_keeps_replica_whose_new_connections_are_dropped(server, run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        client = device()
+        if not client or (number == 0 and count_calls(log)[0] == 2):
+            client["host"] = "replica"
+            raise sqlite3.OperationalError("server closed the connection unexpectedly")
+        return number
+
+    assert run(server, call, retry=Retry(attempts=3, backoff_s=0.001), default=None) == [*NUMBERS]
+
+
 @pytest.mark.parametrize(
     ("error", "limits"),
     [
