@@ -96,21 +96,47 @@ def test_drivers_broken_pipe_needs_no_per_worker_value():
 
 @pytest.mark.usefixtures("holds_values")
 @pytest.mark.parametrize(
-    ("error", "can_precede", "was_unusable"),
+    ("error", "expected"),
     [
-        (DatabaseError(CLOSED), True, True),
-        (chain(DatabaseError("network error"), BrokenPipeError()), True, True),
-        (DatabaseError("server closed the connection unexpectedly"), True, False),
-        (DatabaseError("division by zero"), True, False),
-        (ConnectionResetError(104, "Connection reset by peer"), True, False),
-        (BrokenPipeError(), True, False),
-        (RuntimeError(CLOSED), True, False),
-        (ServiceError("try again"), False, False),
+        (DatabaseError(CLOSED), True),
+        (chain(DatabaseError("network error"), BrokenPipeError()), True),
+        (DatabaseError("server closed the connection unexpectedly"), False),
+        (DatabaseError("division by zero"), False),
+        (BrokenPipeError(), False),
+        (RuntimeError(CLOSED), False),
     ],
 )
-def test_only_error_of_dead_connection_shows_that_it_was_unusable(error, can_precede, was_unusable):
-    assert symptoms.can_precede_symptom(error) is can_precede
-    assert symptoms.was_already_unusable(error) is was_unusable
+def test_only_drivers_error_of_dead_connection_shows_that_it_was_unusable(error, expected):
+    assert symptoms.was_already_unusable(error) is expected
+
+
+def test_only_drivers_rejection_is_data_error():
+    assert symptoms.is_data_error(chain(ServiceError(), sqlite3.IntegrityError()))
+    assert not symptoms.is_data_error(sqlite3.OperationalError("deadlock detected"))
+    assert not symptoms.is_data_error(ValueError())
+
+
+def make_value(module, name="Connection", **attributes):
+    return type(name, (), {"__module__": module, **attributes})()
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ([make_value("sqlite3")], True),
+        ([make_value("sqlite3.extensions", "connection")], True),
+        ([make_value("asyncpg.connection")], True),
+        ([], False),
+        ([make_value("sqlite3"), {}], False),
+        ([{"connection": make_value("sqlite3")}], False),
+        ([make_value("failover")], False),
+        ([make_value("sqlalchemy.orm", "Session")], False),
+        ([make_value("sqlite3", ping=len)], False),
+    ],
+)
+def test_only_single_connection_of_driver_cannot_be_repaired(values, expected, monkeypatch):
+    monkeypatch.setattr(PROCESS, "list_values", lambda: values)
+    assert symptoms.holds_only_connection() is expected
 
 
 def test_driver_is_strong_evidence_even_if_hidden():

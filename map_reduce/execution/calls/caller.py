@@ -31,8 +31,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wid
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.diagnostics.error_text import format_error
-from map_reduce.execution.diagnostics.state_hash import hash_state
-from map_reduce.execution.diagnostics.symptoms import can_precede_symptom, was_already_unusable
+from map_reduce.execution.diagnostics.symptoms import is_data_error
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError
 from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
@@ -220,6 +219,9 @@ class CallRunner:
         calls_max = 1 if managed.retry is None else managed.retry.attempts
         if can_hold and await self._held.hold_before_first_call(call):
             return True
+        # A failed set-up must stop the run instead of making it skip every further record.
+        if self._skips and not call.calls_made:
+            HEALTH.retries_set_up = False
         children = self._tracker.killed_children
         # The number of the call that is a second try after a killed child, or 0.
         second_try = 0
@@ -261,7 +263,7 @@ class CallRunner:
             if is_throttled(call.error):
                 self._refused += 1
                 self._refused_retries += number > 1
-            wait_s = self._plan_next_call(call, can_hand_over=can_hold, is_first=number == first)
+            wait_s = self._plan_next_call(call, can_hand_over=can_hold)
             if wait_s is None:
                 break
             call.first_error = call.first_error or format_error(call.error)
@@ -305,15 +307,10 @@ class CallRunner:
         finally:
             self._backing_off -= 1
 
-    def _plan_next_call(
-        self, call: RecordCall, *, can_hand_over: bool, is_first: bool
-    ) -> float | None:
+    def _plan_next_call(self, call: RecordCall, *, can_hand_over: bool) -> float | None:
         """Return the delay before a failed record's next call, or None if it gets no further call.
 
         If that call needs a new process, retire this one.
-
-        Args:
-            is_first: whether the failed call was the record's first one in this worker.
         """
         error = call.error
         assert error is not None
@@ -327,40 +324,29 @@ class CallRunner:
             call.has_declared = True
             HEALTH.retire()
             return wait_s or 0.0
-        if not (can_hand_over and HEALTH.can_hand_over):
-            return wait_s
-        if wait_s is not None:
-            if self._is_stuck(call, error):
-                HEALTH.retire()
-            return wait_s
-        if is_first or not (self._is_owed_new_worker(call) and HEALTH.needs_new_worker(error)):
-            return None
-        HEALTH.retire()
-        return 0.0
+        # The first retry stays here, because the function can have rolled back or reconnected.
+        if call.calls_made == 1:
+            call.suspects_worker = can_hand_over and not is_data_error(error)
+        elif call.suspects_worker and self._needs_new_worker(call, has_try=wait_s is not None):
+            HEALTH.retire()
+            return wait_s or 0.0
+        return wait_s
 
-    def _is_stuck(self, call: RecordCall, error: BaseException) -> bool:
-        """Record the function's state, and return whether a retry in this worker is futile.
-
-        A function that changes its state might be repairing it, for example by switching to a
-        replica. A new worker would discard the repair.
-        """
-        previous = call.state_hash
-        call.state_hash = hash_state(self._managed.function) if can_precede_symptom(error) else None
-        return previous is not None and previous == call.state_hash and was_already_unusable(error)
-
-    def _is_owed_new_worker(self, call: RecordCall) -> bool:
-        """Return whether a record's retries have all failed in one worker, and would stop the run.
-
-        Without ``retry``, the record would have had a call in a new worker.
-        """
+    def _needs_new_worker(self, call: RecordCall, *, has_try: bool) -> bool:
+        """Return whether a record whose retry has failed gets its next call in a new worker."""
+        error = call.error
         retry = self._managed.retry
-        if self._skips or retry is None or call.is_handed_over:
+        assert error is not None
+        if has_try:
+            return HEALTH.is_stuck(error, is_alone=len(self._admitted) == 1)
+        # The additional call is only for a run that would stop. Without ``retry``, such a run would
+        # have repeated its task in a new worker.
+        if self._skips or retry is None or retry.attempts != call.calls_made:
             return False
-        # An additional call could exceed ``calls_max``, whose error would hide the function's.
+        # It could exceed ``calls_max``, whose error would hide the function's.
         if self._allowance[0].total is not None:
             return False
-        assert call.error is not None
-        return retry.attempts == call.calls_made and is_final(call.error)
+        return is_final(error) and HEALTH.needs_new_worker(error)
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Iterator
 from enum import Enum, auto
+from itertools import accumulate
 from traceback import walk_tb
 from typing import NamedTuple
 
@@ -86,6 +87,9 @@ _DRIVER_ERRORS = {
 Many programs have their own ``InternalError``, and a driver's is also a ``DatabaseError``.
 """
 
+_OTHER_DRIVERS = ("asyncpg", "sqlalchemy")
+"""Packages with connections that do not follow the DB-API."""
+
 _DATA_ERRORS = {"AssertionError", "DataError", "IntegrityError", "LookupError", "ValueError"}
 """Base classes of errors that often quote the record, which can contain any text."""
 
@@ -128,18 +132,32 @@ def diagnose(error: BaseException | None) -> Diagnosis:
     return Diagnosis(Symptom.NONE)
 
 
-def can_precede_symptom(error: BaseException) -> bool:
-    """Return whether an error can have left a connection or GPU unusable, even without evidence."""
-    related = _iter_related_errors(error)
-    return any(_is_from_driver(link) or _match(link) is not Symptom.NONE for link in related)
+def is_data_error(error: BaseException) -> bool:
+    """Return whether an error's chain shows that a database has rejected the record."""
+    links = exception_chain(error)
+    return any(_is_from_driver(link) and _has_base(link, _DATA_ERRORS) for link in links)
+
+
+def holds_only_connection() -> bool:
+    """Return whether the only ``per_worker`` value is a connection that cannot be reopened."""
+    kinds = [*map(type, PROCESS.list_values())]
+    if len(kinds) != 1:
+        return False
+    [kind] = kinds
+    parts = str(getattr(kind, "__module__", "")).split(".")
+    packages = accumulate(parts, "{}.{}".format)
+    if parts[0] not in _OTHER_DRIVERS and not any(map(_is_db_api_module, packages)):
+        return False
+    # MySQL's drivers reconnect in ``ping``, even to another host.
+    return kind.__name__.lower().endswith("connection") and not hasattr(kind, "ping")
 
 
 def was_already_unusable(error: BaseException) -> bool:
-    """Return whether there is strong evidence that a call used a dead connection or GPU."""
+    """Return whether there is strong evidence that a call has used a dead connection."""
     symptom, is_weak = diagnose(error)
     if symptom is Symptom.AMBIGUOUS and not is_weak:
         return any(isinstance(link, BrokenPipeError) for link in exception_chain(error))
-    return symptom in (Symptom.UNUSABLE, Symptom.GPU) and not is_weak
+    return symptom is Symptom.UNUSABLE and not is_weak
 
 
 def _iter_related_errors(error: BaseException | None) -> Iterator[BaseException]:
@@ -184,8 +202,11 @@ def _has_base(error: BaseException, names: set[str]) -> bool:
 
 
 def _is_from_driver(error: BaseException) -> bool:
-    module = sys.modules.get(str(type(error).__module__))
-    return _has_base(error, _DRIVER_ERRORS) or "apilevel" in getattr(module, "__dict__", ())
+    return _has_base(error, _DRIVER_ERRORS) or _is_db_api_module(str(type(error).__module__))
+
+
+def _is_db_api_module(name: str) -> bool:
+    return "apilevel" in getattr(sys.modules.get(name), "__dict__", ())
 
 
 def _is_remote(error: BaseException) -> bool:

@@ -16,7 +16,7 @@ enough: the function might reconnect, or open a connection for each call.
 
 A record is *handed over* if its next call must run in a new process: either its function has
 *declared* the worker broken by raising ``WorkerBrokenError``, or a retry has found its connection
-or device still unusable, and has not repaired it. Neither needs an attempt that skips bad records.
+or device still unusable. Neither needs an attempt that skips bad records.
 """
 
 from __future__ import annotations
@@ -25,7 +25,14 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
-from map_reduce.execution.diagnostics.symptoms import Diagnosis, Symptom, diagnose, find_declaration
+from map_reduce.execution.diagnostics.symptoms import (
+    Diagnosis,
+    Symptom,
+    diagnose,
+    find_declaration,
+    holds_only_connection,
+    was_already_unusable,
+)
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
 from map_reduce.util.job_local import is_in_script
@@ -68,6 +75,14 @@ class _Blame(Enum):
 
     WORKER_IF_CHEAP = auto()
     """Against the worker only if that neither restarts the task nor interrupts other calls."""
+
+    def is_on_worker(self, *, is_alone: bool, can_move: bool) -> bool:
+        return {
+            _Blame.RECORD: False,
+            _Blame.RECORD_IF_ALONE: not is_alone,
+            _Blame.WORKER_IF_CHEAP: is_alone and can_move,
+            _Blame.WORKER: True,
+        }[self]
 
 
 _HEALTHY, _TAINTED, _SUSPECT, _BROKEN, _RETIRED = WorkerState
@@ -148,15 +163,18 @@ class WorkerHealth:
         return self._state not in (WorkerState.HEALTHY, WorkerState.TAINTED)
 
     @property
-    def can_hand_over(self) -> bool:
-        return self._is_replaceable and not is_in_script()
-
-    @property
     def is_retired(self) -> bool:
         return self._state is WorkerState.RETIRED
 
+    @property
+    def _can_hand_over(self) -> bool:
+        return self._is_replaceable and not is_in_script()
+
+    def _find_transition(self, event: Symptom | _Event) -> tuple[WorkerState, _Blame]:
+        return _TRANSITIONS[self._state].get(event, (self._state, _Blame.RECORD))
+
     def _advance(self, event: Symptom | _Event) -> _Blame:
-        self._state, blame = _TRANSITIONS[self._state].get(event, (self._state, _Blame.RECORD))
+        self._state, blame = self._find_transition(event)
         return blame
 
     def record_failure(
@@ -170,13 +188,7 @@ class WorkerHealth:
         """
         blame = self._advance(self._diagnose(error).symptom)
         self.failures += 1
-        is_inconclusive = {
-            _Blame.RECORD: False,
-            _Blame.RECORD_IF_ALONE: not is_alone,
-            _Blame.WORKER_IF_CHEAP: is_alone and can_move,
-            _Blame.WORKER: True,
-        }[blame]
-        if is_inconclusive:
+        if blame.is_on_worker(is_alone=is_alone, can_move=can_move):
             self._inconclusive.append(error)
 
     def _diagnose(self, error: BaseException | None) -> Diagnosis:
@@ -216,7 +228,7 @@ class WorkerHealth:
 
     def is_declared(self, error: BaseException | None) -> bool:
         """Return whether an error declares this worker broken, and is not its record's outcome."""
-        if not self.can_hand_over:
+        if not self._can_hand_over:
             return False
         declaration = find_declaration(error)
         return declaration is not None and not declaration._is_final
@@ -237,9 +249,22 @@ class WorkerHealth:
         """Record that a record is handed over to a new worker."""
         self._advance(_Event.HANDOVER)
 
+    def is_stuck(self, error: BaseException, *, is_alone: bool) -> bool:
+        """Return whether a retry has failed on a connection that the function cannot replace.
+
+        A function with any other state might be repairing it, for example by switching between
+        replicas. A new worker would discard the repair.
+        """
+        if not self._can_hand_over or not holds_only_connection():
+            return False
+        _, blame = self._find_transition(self._diagnose(error).symptom)
+        # After an inconclusive failure, the record gets all of its tries again anyway.
+        is_inconclusive = blame.is_on_worker(is_alone=is_alone, can_move=True)
+        return not is_inconclusive and was_already_unusable(error)
+
     def needs_new_worker(self, error: BaseException) -> bool:
         """Return whether the error of a record's last retry can be due to this worker."""
-        if not self.can_hand_over:
+        if not self._can_hand_over:
             return False
         symptom, is_weak = diagnose(error)
         return symptom not in (Symptom.NONE, Symptom.JUST_LOST) and not is_weak

@@ -1,5 +1,6 @@
 """Faults of a real PostgreSQL, with real drivers. Run by scripts/suites/postgres."""
 
+import importlib
 import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,7 @@ from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
-from postgres_clients import DRIVERS, connect, get_module_connection
+from postgres_clients import DRIVERS, connect, get_module_connection, wrap_db_api
 from postgres_server import PostgresServer, needs_postgres, postgres  # noqa: F401  # a fixture
 from waiting import eventually
 
@@ -257,48 +258,56 @@ def check_retry(server, database, query, fault, run):
     assert Counter(read_numbers(database.folder / "successes")) == Counter(NUMBERS)
 
 
-@for_sample(
-    15,
-    driver=DRIVERS,
-    holder=HOLDERS,
-    name=SERIAL + CONCURRENT,
-    on_bad_record=("fail", "skip"),
-    place=PLACES,
-)
-def test_retry_loses_no_row_of_terminated_backend(
-    servers, database, driver, holder, name, on_bad_record, place
-):
-    run = partial(RUNS[name], options=Options(on_bad_record=on_bad_record), retry=RETRY)
+@for_sample(15, driver=DRIVERS, holder=HOLDERS, name=("loop", "step", *CONCURRENT), place=PLACES)
+def test_retry_survives_terminated_backend(servers, database, driver, holder, name, place):
+    run = partial(RUNS[name], retry=RETRY)
     check_retry(servers[place], database, database.make_query(driver, holder), "termination", run)
 
 
+PATIENT_RETRY = Retry(attempts=100, backoff_s=0.01, backoff_s_max=0.5)
+
+
 @for_sample(
-    10,
-    driver=DRIVERS,
-    holder=HOLDERS,
-    name=SERIAL + CONCURRENT,
+    12,
+    driver=("psycopg2", "psycopg", "pg8000.dbapi"),
+    name=SERIAL,
     on_bad_record=("fail", "skip"),
-    place=PLACES,
+    fault=("termination", "outage"),
 )
-def test_retry_loses_no_row_while_server_restarts(
-    servers, database, driver, holder, name, on_bad_record, place
+def test_retry_loses_no_row_if_connection_is_only_value(
+    servers, database, driver, name, on_bad_record, fault
 ):
-    options = Options(on_bad_record=on_bad_record)
+    url = database.server.url
+    settings = database.server.settings
+
+    @per_worker
+    def connection():
+        module = importlib.import_module(driver)
+        return module.connect(url) if driver == "psycopg" else module.connect(**settings)
+
+    def query(statement):
+        return wrap_db_api(connection())(statement)
+
     # A set-up is retried only after a connection was lost, so no other worker may be starting.
-    if holder == "per_worker":
-        options = Options(on_bad_record=on_bad_record, workers_per_node=1)
-        place = "embedded"
-    retry = Retry(attempts=100, backoff_s=0.01, backoff_s_max=0.5)
-    run = partial(RUNS[name], options=options, retry=retry)
-    check_retry(servers[place], database, database.make_query(driver, holder), "outage", run)
+    options = Options(on_bad_record=on_bad_record, workers_per_node=1)
+    run = partial(RUNS[name], options=options, retry=PATIENT_RETRY if fault == "outage" else RETRY)
+    check_retry(servers["embedded"], database, query, fault, run)
 
 
-@pytest.mark.parametrize("on_bad_record", ["fail", "skip"])
-def test_retry_replaces_module_level_connection_of_pg8000(servers, database, on_bad_record):
-    run = partial(run_step, options=Options(on_bad_record=on_bad_record), retry=RETRY)
-    check_retry(
-        servers["embedded"], database, database.make_query("pg8000", "module"), "termination", run
-    )
+@for_sample(
+    6, driver=DRIVERS, name=SERIAL + CONCURRENT, on_bad_record=("fail", "skip"), place=PLACES
+)
+def test_function_that_reconnects_loses_no_row_while_server_restarts(
+    servers, database, driver, name, on_bad_record, place
+):
+    run = partial(RUNS[name], options=Options(on_bad_record=on_bad_record), retry=PATIENT_RETRY)
+    query = database.make_query(driver, "reconnecting")
+    check_retry(servers[place], database, query, "outage", run)
+
+
+def test_retry_replaces_module_level_connection_of_pg8000(servers, database):
+    query = database.make_query("pg8000", "module")
+    check_retry(servers["embedded"], database, query, "termination", partial(run_step, retry=RETRY))
 
 
 def count_lost_rows(server, database, query, fault, run):

@@ -11,7 +11,7 @@ import pytest
 from waiting import eventually, take_time
 
 from map_reduce import Options, Pool, Retry, ServerInterface, counter, per_worker
-from map_reduce.errors import MapError, WorkerBrokenError
+from map_reduce.errors import FunctionError, MapError, WorkerBrokenError
 
 pytestmark = [
     pytest.mark.long,
@@ -277,13 +277,16 @@ def test_calls_in_flight_finish_before_their_worker_is_replaced(run, tmp_path):
 
 @per_worker
 def database():
-    return sqlite3.connect(":memory:", check_same_thread=False), threading.Lock()
+    return sqlite3.connect(":memory:", check_same_thread=False)
+
+
+DATABASE_LOCK = threading.Lock()
 
 
 def make_query(log, closes_at):
     def query(number):
-        connection, lock = database()
-        with lock:
+        connection = database()
+        with DATABASE_LOCK:
             log_call(log, number)
             if closes_at(number, count_calls(log)[number]):
                 connection.close()
@@ -303,8 +306,9 @@ def test_retry_after_lost_connection_runs_in_new_worker(
     retry = Retry(attempts=3, backoff_s=0.001)
     results = run(server, query, OPTIONS[options], retry=retry, concurrency=concurrency)
     assert results == [*NUMBERS]
-    assert count_calls(log)[37] in ((2, 3) if concurrency else (3,))
-    assert max(count_calls(log).values()) == 3
+    # An inconclusive failure repeats all tries, of which the first one succeeds.
+    calls_max = 4 if concurrency and OPTIONS[options] else 3
+    assert 1 < count_calls(log)[37] <= max(count_calls(log).values()) <= calls_max
 
 
 @pytest.mark.parametrize("options", ["plain", "skipping"])
@@ -366,6 +370,43 @@ def test_retry_keeps_worker_while_function_switches_replicas(
     assert run(server, call, retry=retry, **limits) == [*NUMBERS]
     first = [pid for number, pid in read_calls(log) if number == 0]
     assert [*Counter(first).values()] == [replicas]
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_skipped_record_keeps_worker_that_its_last_try_has_repaired(run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        client = device()
+        client["errors"] = client.get("errors", 0) + 1
+        if client["errors"] <= 3:
+            raise sqlite3.ProgrammingError("the connection is closed")
+        return number
+
+    retry = Retry(attempts=3, backoff_s=0.001)
+    server = ServerInterface("embedded", slots=1, quiet=True)
+    with server, pytest.warns(UserWarning, match="closed"):
+        assert run(server, call, retry=retry, default=None)[:2] == [None, 1]
+    calls = read_calls(log)[:4]
+    assert calls == [(number, calls[0][1]) for number in (0, 0, 0, 1)]
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_row_that_aborts_transaction_gets_only_calls_of_retry(server, run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        database()
+        log_call(log, number)
+        if number == 37 and count_calls(log)[37] == 1:
+            raise sqlite3.IntegrityError("duplicate key")
+        if number == 37:
+            raise sqlite3.InternalError("current transaction is aborted")
+
+    with pytest.raises(sqlite3.InternalError):
+        run(server, call, retry=Retry(attempts=3, backoff_s=0.001))
+    assert [*Counter(pid for number, pid in read_calls(log) if number == 37).values()] == [3]
 
 
 @pytest.mark.parametrize("run", [run_loop, run_step])
@@ -461,6 +502,27 @@ def test_retry_covers_set_up_while_database_restarts(run, tmp_path):
 
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         assert run(server, query, retry=Retry(attempts=8, backoff_s=0.001)) == [*NUMBERS]
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_set_up_that_keeps_failing_stops_run_instead_of_causing_defaults(run, tmp_path):
+    down = tmp_path / "down"
+
+    @per_worker
+    def connection():
+        if down.exists():
+            raise sqlite3.OperationalError("the database system is shut down")
+        return sqlite3.connect(":memory:")
+
+    def query(number):
+        if number == 37:
+            connection().close()
+            down.touch()
+        return connection().execute("select ?", (number,)).fetchone()[0]
+
+    server = ServerInterface("embedded", slots=1, quiet=True)
+    with server, pytest.raises(FunctionError, match="shut down"):
+        run(server, query, retry=Retry(attempts=3, backoff_s=0.001), default=None)
 
 
 @pytest.mark.slow
