@@ -75,8 +75,6 @@ class ProcessState:
         """Descriptions of the worker's file limits, by the ``errno`` that each limit causes."""
         self.holds_values = False
         """Whether a ``per_worker`` function has been called in this process."""
-        self.list_values: Callable[[], list[object]] = list
-        """Callback that returns the current ``per_worker`` values."""
         self.defers_imports = False
         """Whether an initializer can run before the script's imports (``script_imports.py``)."""
         self.warning_filters: tuple[tuple[Any, ...], ...] = ()

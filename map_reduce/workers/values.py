@@ -103,7 +103,6 @@ class _Value:
         The block must call :meth:`keep`. Its errors are stored, and raised later by :meth:`result`.
         """
         PROCESS.holds_values = True
-        PROCESS.list_values = _list_values
         PROCESS.notify_node(SetUpStarted(self.number, self.name, self.maker.timeout_s))
         timer = threading.Timer(self.maker.timeout_s, self._report_timeout, (get_stack,))
         timer.daemon = True
@@ -201,12 +200,6 @@ def get(maker: PerWorkerFunction) -> Any:
 def clean_up() -> None:
     """Run the code after the ``yield`` of each ``per_worker`` generator, newest value first."""
     _stores.get().clean_up()
-
-
-def _list_values() -> list[object]:
-    # Copy the values first, because other threads can add to them.
-    values = [*_stores.get().values.values()]
-    return [value.future.result() for value in values if value.future.done()]
 
 
 def _is_async(function: Callable[[], Any]) -> bool:

@@ -94,49 +94,25 @@ def test_drivers_broken_pipe_needs_no_per_worker_value():
     assert diagnose(error.__cause__) == Diagnosis(Symptom.NONE)
 
 
-@pytest.mark.usefixtures("holds_values")
+def make_driver_error(**attributes):
+    return type("ProgrammingError", (Exception,), attributes)()
+
+
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (DatabaseError(CLOSED), True),
-        (chain(DatabaseError("network error"), BrokenPipeError()), True),
-        (DatabaseError("server closed the connection unexpectedly"), False),
-        (DatabaseError("division by zero"), False),
-        (BrokenPipeError(), False),
-        (RuntimeError(CLOSED), False),
+        (chain(ServiceError(), sqlite3.IntegrityError()), True),
+        (DatabaseError({"C": "23502"}), True),
+        (make_driver_error(pgcode="42P01"), True),
+        (make_driver_error(sqlstate="22012"), True),
+        (make_driver_error(sqlstate="40P01", pgcode=None), False),
+        (DatabaseError({"C": "57P01"}), False),
+        (sqlite3.ProgrammingError(CLOSED), False),
+        (ValueError(), False),
     ],
 )
-def test_only_drivers_error_of_dead_connection_shows_that_it_was_unusable(error, expected):
-    assert symptoms.was_already_unusable(error) is expected
-
-
-def test_only_drivers_rejection_is_data_error():
-    assert symptoms.is_data_error(chain(ServiceError(), sqlite3.IntegrityError()))
-    assert not symptoms.is_data_error(sqlite3.OperationalError("deadlock detected"))
-    assert not symptoms.is_data_error(ValueError())
-
-
-def make_value(module, name="Connection", **attributes):
-    return type(name, (), {"__module__": module, **attributes})()
-
-
-@pytest.mark.parametrize(
-    ("values", "expected"),
-    [
-        ([make_value("sqlite3")], True),
-        ([make_value("sqlite3.extensions", "connection")], True),
-        ([make_value("asyncpg.connection")], True),
-        ([], False),
-        ([make_value("sqlite3"), {}], False),
-        ([{"connection": make_value("sqlite3")}], False),
-        ([make_value("failover")], False),
-        ([make_value("sqlalchemy.orm", "Session")], False),
-        ([make_value("sqlite3", ping=len)], False),
-    ],
-)
-def test_only_single_connection_of_driver_cannot_be_repaired(values, expected, monkeypatch):
-    monkeypatch.setattr(PROCESS, "list_values", lambda: values)
-    assert symptoms.holds_only_connection() is expected
+def test_only_drivers_error_about_statement_is_rejection(error, expected):
+    assert symptoms.is_rejected_statement(error) is expected
 
 
 def test_driver_is_strong_evidence_even_if_hidden():

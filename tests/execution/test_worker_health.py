@@ -1,7 +1,6 @@
 """Which failures are inconclusive in a worker, and which calls need a new one."""
 
 import sqlite3
-from contextlib import closing
 
 import pytest
 
@@ -131,20 +130,6 @@ def test_attempt_decides_which_guesses_count(rules, error, expected):
 )
 def test_last_retry_needs_new_worker_if_driver_finds_connection_unusable(error, expected):
     assert begin_attempt(skips=False).needs_new_worker(error) is expected
-
-
-@pytest.mark.parametrize(
-    ("skips", "is_alone", "expected"),
-    [(False, False, True), (True, True, True), (True, False, False)],
-)
-def test_record_is_not_stuck_if_its_failure_will_be_inconclusive(
-    skips, is_alone, expected, monkeypatch
-):
-    with closing(sqlite3.connect(":memory:")) as connection:
-        monkeypatch.setattr(PROCESS, "list_values", lambda: [connection])
-        health = begin_attempt(skips=skips)
-        assert health.is_stuck(sqlite3.OperationalError(CLOSED), is_alone=is_alone) is expected
-        assert not health.is_stuck(sqlite3.OperationalError(AMBIGUOUS), is_alone=is_alone)
 
 
 def test_wrapped_declaration_counts_until_it_is_accepted():

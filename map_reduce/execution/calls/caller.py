@@ -31,7 +31,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wid
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.diagnostics.error_text import format_error
-from map_reduce.execution.diagnostics.symptoms import is_data_error
+from map_reduce.execution.diagnostics.symptoms import is_rejected_statement
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError
 from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
@@ -219,9 +219,6 @@ class CallRunner:
         calls_max = 1 if managed.retry is None else managed.retry.attempts
         if can_hold and await self._held.hold_before_first_call(call):
             return True
-        # A failed set-up must stop the run instead of making it skip every further record.
-        if self._skips and not call.calls_made:
-            HEALTH.retries_set_up = False
         children = self._tracker.killed_children
         # The number of the call that is a second try after a killed child, or 0.
         second_try = 0
@@ -324,29 +321,35 @@ class CallRunner:
             call.has_declared = True
             HEALTH.retire()
             return wait_s or 0.0
-        # The first retry stays here, because the function can have rolled back or reconnected.
-        if call.calls_made == 1:
-            call.suspects_worker = can_hand_over and not is_data_error(error)
-        elif call.suspects_worker and self._needs_new_worker(call, has_try=wait_s is not None):
+        # All tries stay here, because the function can be repairing its state, for example by
+        # switching between replicas. A new worker would discard the repair.
+        if wait_s is not None:
+            call.is_rejected |= is_rejected_statement(error)
+            return wait_s
+        if can_hand_over and self._is_owed_new_worker(call) and HEALTH.needs_new_worker(error):
             HEALTH.retire()
-            return wait_s or 0.0
-        return wait_s
+            return 0.0
+        if call.is_handed_over and not self._skips and self._has_exceeded_tries(call):
+            HEALTH.last_chance_error = error
+        return None
 
-    def _needs_new_worker(self, call: RecordCall, *, has_try: bool) -> bool:
-        """Return whether a record whose retry has failed gets its next call in a new worker."""
-        error = call.error
+    def _has_exceeded_tries(self, call: RecordCall) -> bool:
         retry = self._managed.retry
-        assert error is not None
-        if has_try:
-            return HEALTH.is_stuck(error, is_alone=len(self._admitted) == 1)
-        # The additional call is only for a run that would stop. Without ``retry``, such a run would
-        # have repeated its task in a new worker.
-        if self._skips or retry is None or retry.attempts != call.calls_made:
+        return retry is not None and call.calls_made > retry.attempts
+
+    def _is_owed_new_worker(self, call: RecordCall) -> bool:
+        """Return whether a record's retries have all failed in one worker, and would stop the run.
+
+        Without ``retry``, the record would have had a call in a new worker.
+        """
+        retry = self._managed.retry
+        if self._skips or retry is None or call.is_handed_over or call.is_moved or call.is_rejected:
             return False
-        # It could exceed ``calls_max``, whose error would hide the function's.
+        # An additional call could exceed ``calls_max``, whose error would hide the function's.
         if self._allowance[0].total is not None:
             return False
-        return is_final(error) and HEALTH.needs_new_worker(error)
+        assert call.error is not None
+        return 1 < retry.attempts == call.calls_made and is_final(call.error)
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

@@ -55,10 +55,10 @@ class RecordCall:
         length: the number of items, if the record is a batch.
         is_moved: whether the record comes from a node on which its calls could not connect.
         calls_made: the number of its calls so far, including those in replaced workers.
+        is_handed_over: whether any of them were made in a replaced worker.
         has_declared: whether one of these calls has raised ``WorkerBrokenError``.
         first_error: the error of the first call in this worker, if it was retried.
-        suspects_worker: whether its very first call ran here, and can have failed because of this
-            worker.
+        is_rejected: whether a database has rejected a statement in one of its retried calls.
     """
 
     number: int
@@ -79,14 +79,16 @@ class RecordCall:
     length: int = 1
     is_moved: bool = False
     calls_made: int = 0
+    is_handed_over: bool = False
     has_declared: bool = False
     first_error: str = ""
-    suspects_worker: bool = False
+    is_rejected: bool = False
 
     def resume(self, handover: Handover | None) -> None:
         """Continue from the calls that the record has had in an earlier worker, if any."""
         if handover is not None:
             self.calls_made = handover.calls
+            self.is_handed_over = handover.calls > 0
             self.has_declared = handover.is_declared
 
     def describe_first_error(self) -> str:
@@ -226,5 +228,7 @@ def is_final(error: BaseException) -> bool:
     """
     if is_job_wide_error(error):
         return False
-    # A record that declares its worker broken has already had a call in another process.
-    return classify(error) is not Fault.RESOURCE or find_declaration(error) is not None
+    # In both cases, the record has already had a call in another process.
+    if error is HEALTH.last_chance_error or find_declaration(error) is not None:
+        return True
+    return classify(error) is not Fault.RESOURCE

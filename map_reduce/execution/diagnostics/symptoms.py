@@ -13,7 +13,6 @@ import re
 import sys
 from collections.abc import Iterator
 from enum import Enum, auto
-from itertools import accumulate
 from traceback import walk_tb
 from typing import NamedTuple
 
@@ -87,13 +86,13 @@ _DRIVER_ERRORS = {
 Many programs have their own ``InternalError``, and a driver's is also a ``DatabaseError``.
 """
 
-_OTHER_DRIVERS = ("asyncpg", "sqlalchemy")
-"""Packages with connections that do not follow the DB-API."""
-
 _DATA_ERRORS = {"AssertionError", "DataError", "IntegrityError", "LookupError", "ValueError"}
 """Base classes of errors that often quote the record, which can contain any text."""
 
 _DATA_SQLSTATES = ("22", "23")
+
+_REJECTION_SQLSTATES = (*_DATA_SQLSTATES, "42")
+"""Invalid data, a violated constraint, and a syntax error or a missing table."""
 
 _GPU_LIBRARIES = (
     *("torch", "tensorflow", "jax", "paddle", "mxnet", "onnxruntime", "tensorrt", "ctranslate2"),
@@ -132,32 +131,19 @@ def diagnose(error: BaseException | None) -> Diagnosis:
     return Diagnosis(Symptom.NONE)
 
 
-def is_data_error(error: BaseException) -> bool:
-    """Return whether an error's chain shows that a database has rejected the record."""
-    links = exception_chain(error)
-    return any(_is_from_driver(link) and _has_base(link, _DATA_ERRORS) for link in links)
+def is_rejected_statement(error: BaseException) -> bool:
+    """Return whether a database has rejected a statement or its data, as it would in any worker."""
+    return any(
+        _has_base(link, _DATA_ERRORS) or _read_sqlstate(link).startswith(_REJECTION_SQLSTATES)
+        for link in filter(_is_from_driver, exception_chain(error))
+    )
 
 
-def holds_only_connection() -> bool:
-    """Return whether the only ``per_worker`` value is a connection that cannot be reopened."""
-    kinds = [*map(type, PROCESS.list_values())]
-    if len(kinds) != 1:
-        return False
-    [kind] = kinds
-    parts = str(getattr(kind, "__module__", "")).split(".")
-    packages = accumulate(parts, "{}.{}".format)
-    if parts[0] not in _OTHER_DRIVERS and not any(map(_is_db_api_module, packages)):
-        return False
-    # MySQL's drivers reconnect in ``ping``, even to another host.
-    return kind.__name__.lower().endswith("connection") and not hasattr(kind, "ping")
-
-
-def was_already_unusable(error: BaseException) -> bool:
-    """Return whether there is strong evidence that a call has used a dead connection."""
-    symptom, is_weak = diagnose(error)
-    if symptom is Symptom.AMBIGUOUS and not is_weak:
-        return any(isinstance(link, BrokenPipeError) for link in exception_chain(error))
-    return symptom is Symptom.UNUSABLE and not is_weak
+def _read_sqlstate(error: BaseException) -> str:
+    # The attribute is psycopg's and asyncpg's, then psycopg2's. pg8000 passes a dict.
+    codes = [getattr(error, name, None) for name in ("sqlstate", "pgcode")]
+    codes += (argument.get("C") for argument in error.args if type(argument) is dict)
+    return next((code for code in codes if type(code) is str), "")
 
 
 def _iter_related_errors(error: BaseException | None) -> Iterator[BaseException]:
@@ -202,11 +188,8 @@ def _has_base(error: BaseException, names: set[str]) -> bool:
 
 
 def _is_from_driver(error: BaseException) -> bool:
-    return _has_base(error, _DRIVER_ERRORS) or _is_db_api_module(str(type(error).__module__))
-
-
-def _is_db_api_module(name: str) -> bool:
-    return "apilevel" in getattr(sys.modules.get(name), "__dict__", ())
+    module = sys.modules.get(str(type(error).__module__))
+    return _has_base(error, _DRIVER_ERRORS) or "apilevel" in getattr(module, "__dict__", ())
 
 
 def _is_remote(error: BaseException) -> bool:

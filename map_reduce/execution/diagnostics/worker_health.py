@@ -15,8 +15,8 @@ inconclusive failure repeats a call, which can be paid. The loss of a connection
 enough: the function might reconnect, or open a connection for each call.
 
 A record is *handed over* if its next call must run in a new process: either its function has
-*declared* the worker broken by raising ``WorkerBrokenError``, or a retry has found its connection
-or device still unusable. Neither needs an attempt that skips bad records.
+*declared* the worker broken by raising ``WorkerBrokenError``, or its last retry has found its
+connection or device still unusable, and the run would otherwise stop.
 """
 
 from __future__ import annotations
@@ -25,14 +25,7 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
-from map_reduce.execution.diagnostics.symptoms import (
-    Diagnosis,
-    Symptom,
-    diagnose,
-    find_declaration,
-    holds_only_connection,
-    was_already_unusable,
-)
+from map_reduce.execution.diagnostics.symptoms import Diagnosis, Symptom, diagnose, find_declaration
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
 from map_reduce.util.job_local import is_in_script
@@ -75,14 +68,6 @@ class _Blame(Enum):
 
     WORKER_IF_CHEAP = auto()
     """Against the worker only if that neither restarts the task nor interrupts other calls."""
-
-    def is_on_worker(self, *, is_alone: bool, can_move: bool) -> bool:
-        return {
-            _Blame.RECORD: False,
-            _Blame.RECORD_IF_ALONE: not is_alone,
-            _Blame.WORKER_IF_CHEAP: is_alone and can_move,
-            _Blame.WORKER: True,
-        }[self]
 
 
 _HEALTHY, _TAINTED, _SUSPECT, _BROKEN, _RETIRED = WorkerState
@@ -136,6 +121,7 @@ class WorkerHealth:
         outgoing: the handover of a record that declares this worker broken, without its number.
         retries_set_up: as in ``CallWork``.
         failures: the number of recorded failures.
+        last_chance_error: the error of a record's additional call, which no further call follows.
     """
 
     def __init__(self) -> None:
@@ -144,6 +130,7 @@ class WorkerHealth:
         self.outgoing = Handover(-1, is_declared=True)
         self.retries_set_up = False
         self.failures = 0
+        self.last_chance_error: BaseException | None = None
         self._state = WorkerState.HEALTHY
         self._is_replaceable = False
         self._has_call_budget = False
@@ -156,7 +143,8 @@ class WorkerHealth:
         self._has_call_budget = calls is not None and calls.limits.calls_max is not None
         self.is_tracked = self._is_replaceable and order.skipping is not None
         self.handover = order.handover
-        self.retries_set_up = calls is not None and calls.retries_set_up
+        # With skipping, a failed set-up would otherwise cost every further record.
+        self.retries_set_up = calls is not None and calls.retries_set_up and not self.is_tracked
 
     @property
     def needs_replacement(self) -> bool:
@@ -166,15 +154,8 @@ class WorkerHealth:
     def is_retired(self) -> bool:
         return self._state is WorkerState.RETIRED
 
-    @property
-    def _can_hand_over(self) -> bool:
-        return self._is_replaceable and not is_in_script()
-
-    def _find_transition(self, event: Symptom | _Event) -> tuple[WorkerState, _Blame]:
-        return _TRANSITIONS[self._state].get(event, (self._state, _Blame.RECORD))
-
     def _advance(self, event: Symptom | _Event) -> _Blame:
-        self._state, blame = self._find_transition(event)
+        self._state, blame = _TRANSITIONS[self._state].get(event, (self._state, _Blame.RECORD))
         return blame
 
     def record_failure(
@@ -188,7 +169,13 @@ class WorkerHealth:
         """
         blame = self._advance(self._diagnose(error).symptom)
         self.failures += 1
-        if blame.is_on_worker(is_alone=is_alone, can_move=can_move):
+        is_inconclusive = {
+            _Blame.RECORD: False,
+            _Blame.RECORD_IF_ALONE: not is_alone,
+            _Blame.WORKER_IF_CHEAP: is_alone and can_move,
+            _Blame.WORKER: True,
+        }[blame]
+        if is_inconclusive:
             self._inconclusive.append(error)
 
     def _diagnose(self, error: BaseException | None) -> Diagnosis:
@@ -228,7 +215,7 @@ class WorkerHealth:
 
     def is_declared(self, error: BaseException | None) -> bool:
         """Return whether an error declares this worker broken, and is not its record's outcome."""
-        if not self._can_hand_over:
+        if not self._is_replaceable or is_in_script():
             return False
         declaration = find_declaration(error)
         return declaration is not None and not declaration._is_final
@@ -249,22 +236,9 @@ class WorkerHealth:
         """Record that a record is handed over to a new worker."""
         self._advance(_Event.HANDOVER)
 
-    def is_stuck(self, error: BaseException, *, is_alone: bool) -> bool:
-        """Return whether a retry has failed on a connection that the function cannot replace.
-
-        A function with any other state might be repairing it, for example by switching between
-        replicas. A new worker would discard the repair.
-        """
-        if not self._can_hand_over or not holds_only_connection():
-            return False
-        _, blame = self._find_transition(self._diagnose(error).symptom)
-        # After an inconclusive failure, the record gets all of its tries again anyway.
-        is_inconclusive = blame.is_on_worker(is_alone=is_alone, can_move=True)
-        return not is_inconclusive and was_already_unusable(error)
-
     def needs_new_worker(self, error: BaseException) -> bool:
         """Return whether the error of a record's last retry can be due to this worker."""
-        if not self._can_hand_over:
+        if not self._is_replaceable or is_in_script():
             return False
         symptom, is_weak = diagnose(error)
         return symptom not in (Symptom.NONE, Symptom.JUST_LOST) and not is_weak

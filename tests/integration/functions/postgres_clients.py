@@ -12,7 +12,7 @@ Query = Callable[[str], Any]
 """Runs a statement, and returns its first value. It neither commits nor rolls back."""
 
 
-def wrap_db_api(connection: Any) -> Query:
+def _wrap_db_api(connection: Any) -> Query:
     def query(statement: str) -> Any:
         cursor = connection.cursor()
         cursor.execute(statement)
@@ -24,19 +24,19 @@ def wrap_db_api(connection: Any) -> Query:
 def _connect_psycopg2(url: str, _: dict[str, Any]) -> Query:
     import psycopg2
 
-    return wrap_db_api(psycopg2.connect(url))
+    return _wrap_db_api(psycopg2.connect(url))
 
 
 def _connect_psycopg(url: str, _: dict[str, Any]) -> Query:
     import psycopg
 
-    return wrap_db_api(psycopg.connect(url))
+    return _wrap_db_api(psycopg.connect(url))
 
 
 def _connect_pg8000(_: str, settings: dict[str, Any]) -> Query:
     import pg8000.dbapi
 
-    return wrap_db_api(pg8000.dbapi.connect(**settings))
+    return _wrap_db_api(pg8000.dbapi.connect(**settings))
 
 
 def _connect_asyncpg(_: str, settings: dict[str, Any]) -> Query:

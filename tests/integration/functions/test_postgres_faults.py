@@ -1,6 +1,5 @@
 """Faults of a real PostgreSQL, with real drivers. Run by scripts/suites/postgres."""
 
-import importlib
 import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +10,7 @@ from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
-from postgres_clients import DRIVERS, connect, get_module_connection, wrap_db_api
+from postgres_clients import DRIVERS, connect, get_module_connection
 from postgres_server import PostgresServer, needs_postgres, postgres  # noqa: F401  # a fixture
 from waiting import eventually
 
@@ -264,34 +263,25 @@ def test_retry_survives_terminated_backend(servers, database, driver, holder, na
     check_retry(servers[place], database, database.make_query(driver, holder), "termination", run)
 
 
-PATIENT_RETRY = Retry(attempts=100, backoff_s=0.01, backoff_s_max=0.5)
+@for_sample(5, driver=DRIVERS, holder=KEPT, name=("loop", "step"))
+def test_retry_survives_restart(servers, database, driver, holder, name):
+    run = partial(RUNS[name], options=Options(workers_per_node=1), retry=RETRY)
+    check_retry(servers["embedded"], database, database.make_query(driver, holder), "restart", run)
 
 
-@for_sample(
-    12,
-    driver=("psycopg2", "psycopg", "pg8000.dbapi"),
-    name=SERIAL,
-    on_bad_record=("fail", "skip"),
-    fault=("termination", "outage"),
-)
-def test_retry_loses_no_row_if_connection_is_only_value(
-    servers, database, driver, name, on_bad_record, fault
-):
-    url = database.server.url
-    settings = database.server.settings
+@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("statement", ["select 1 / 0", "select * from missing"])
+def test_rejected_statement_gets_only_calls_of_retry(servers, database, driver, statement):
+    query = database.make_query(driver, "per_worker")
+    log = database.folder / "calls"
 
-    @per_worker
-    def connection():
-        module = importlib.import_module(driver)
-        return module.connect(url) if driver == "psycopg" else module.connect(**settings)
+    def call(number):
+        append(log, number)
+        return query(statement)
 
-    def query(statement):
-        return wrap_db_api(connection())(statement)
-
-    # A set-up is retried only after a connection was lost, so no other worker may be starting.
-    options = Options(on_bad_record=on_bad_record, workers_per_node=1)
-    run = partial(RUNS[name], options=options, retry=PATIENT_RETRY if fault == "outage" else RETRY)
-    check_retry(servers["embedded"], database, query, fault, run)
+    with pytest.raises(Exception, match=r"abort|division by zero|does not exist"):
+        list(servers["embedded"].map(call, [0], retry=RETRY))
+    assert read_numbers(log) == [0] * RETRY.attempts
 
 
 @for_sample(
@@ -300,7 +290,8 @@ def test_retry_loses_no_row_if_connection_is_only_value(
 def test_function_that_reconnects_loses_no_row_while_server_restarts(
     servers, database, driver, name, on_bad_record, place
 ):
-    run = partial(RUNS[name], options=Options(on_bad_record=on_bad_record), retry=PATIENT_RETRY)
+    retry = Retry(attempts=100, backoff_s=0.01, backoff_s_max=0.5)
+    run = partial(RUNS[name], options=Options(on_bad_record=on_bad_record), retry=retry)
     query = database.make_query(driver, "reconnecting")
     check_retry(servers[place], database, query, "outage", run)
 

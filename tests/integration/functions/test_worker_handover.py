@@ -11,7 +11,7 @@ import pytest
 from waiting import eventually, take_time
 
 from map_reduce import Options, Pool, Retry, ServerInterface, counter, per_worker
-from map_reduce.errors import FunctionError, MapError, WorkerBrokenError
+from map_reduce.errors import MapError, WorkerBrokenError
 
 pytestmark = [
     pytest.mark.long,
@@ -295,25 +295,19 @@ def make_query(log, closes_at):
     return query
 
 
-@pytest.mark.parametrize("options", ["plain", "skipping"])
 @pytest.mark.parametrize("concurrency", [None, 8])
 @pytest.mark.parametrize("run", [run_loop, run_step])
-def test_retry_after_lost_connection_runs_in_new_worker(
-    server, run, concurrency, options, tmp_path
-):
+def test_run_with_retry_survives_lost_connection(server, run, concurrency, tmp_path):
     log = tmp_path / "log"
     query = make_query(log, lambda number, calls: (number, calls) == (37, 1))
     retry = Retry(attempts=3, backoff_s=0.001)
-    results = run(server, query, OPTIONS[options], retry=retry, concurrency=concurrency)
-    assert results == [*NUMBERS]
-    # An inconclusive failure repeats all tries, of which the first one succeeds.
-    calls_max = 4 if concurrency and OPTIONS[options] else 3
-    assert 1 < count_calls(log)[37] <= max(count_calls(log).values()) <= calls_max
+    assert run(server, query, retry=retry, concurrency=concurrency) == [*NUMBERS]
+    assert max(count_calls(log).values()) == 4
 
 
-@pytest.mark.parametrize("options", ["plain", "skipping"])
+@pytest.mark.parametrize(("options", "calls"), [("plain", [3, 1]), ("skipping", [3])])
 @pytest.mark.parametrize("run", [run_loop, run_step])
-def test_new_workers_add_no_calls_to_those_of_retry(server, run, options, tmp_path):
+def test_only_run_that_would_stop_makes_additional_call(server, run, options, calls, tmp_path):
     log = tmp_path / "log"
     query = make_query(log, lambda number, _: number == 37)
     expected = (
@@ -324,7 +318,20 @@ def test_new_workers_add_no_calls_to_those_of_retry(server, run, options, tmp_pa
     with expected:
         run(server, query, OPTIONS[options], retry=Retry(attempts=3, backoff_s=0.001))
     processes = [pid for number, pid in read_calls(log) if number == 37]
-    assert [*Counter(processes).values()] == [2, 1]
+    assert [*Counter(processes).values()] == calls
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_declared_lost_connection_costs_no_record(server, run, tmp_path):
+    query = make_query(tmp_path / "log", lambda number, calls: (number, calls) == (37, 1))
+
+    def query_or_declare(number):
+        try:
+            return query(number)
+        except sqlite3.ProgrammingError as error:
+            raise WorkerBrokenError("the connection is lost") from error
+
+    assert run(server, query_or_declare, retry=RETRY, default=None) == [*NUMBERS]
 
 
 @pytest.mark.parametrize("limits", [{}, {"default": None}], ids=["plain", "default"])
@@ -484,45 +491,25 @@ def test_records_that_back_off_during_handover_keep_their_call_counts(server, ru
 
 
 @pytest.mark.parametrize("run", [run_loop, run_step])
-def test_retry_covers_set_up_while_database_restarts(run, tmp_path):
+def test_additional_call_is_last_one_if_database_stays_down(run, tmp_path):
     log = tmp_path / "log"
 
     @per_worker
     def connection():
-        log_call(log, -1)
-        if count_calls(log)[-1] in (2, 3, 4, 5):
-            raise sqlite3.OperationalError("the database system is starting up")
-        return sqlite3.connect(":memory:")
-
-    def query(number):
-        connection()
-        if number == 37 and count_calls(log)[-1] == 1:
-            connection().close()
-        return connection().execute("select ?", (number,)).fetchone()[0]
-
-    with ServerInterface("embedded", slots=1, quiet=True) as server:
-        assert run(server, query, retry=Retry(attempts=8, backoff_s=0.001)) == [*NUMBERS]
-
-
-@pytest.mark.parametrize("run", [run_loop, run_step])
-def test_set_up_that_keeps_failing_stops_run_instead_of_causing_defaults(run, tmp_path):
-    down = tmp_path / "down"
-
-    @per_worker
-    def connection():
-        if down.exists():
+        if count_calls(log)[37]:
             raise sqlite3.OperationalError("the database system is shut down")
         return sqlite3.connect(":memory:")
 
     def query(number):
+        log_call(log, number)
         if number == 37:
             connection().close()
-            down.touch()
         return connection().execute("select ?", (number,)).fetchone()[0]
 
     server = ServerInterface("embedded", slots=1, quiet=True)
-    with server, pytest.raises(FunctionError, match="shut down"):
-        run(server, query, retry=Retry(attempts=3, backoff_s=0.001), default=None)
+    with server, pytest.raises(sqlite3.OperationalError, match="shut down"):
+        run(server, query, retry=Retry(attempts=3, backoff_s=0.001))
+    assert count_calls(log)[37] == 4
 
 
 @pytest.mark.slow
