@@ -329,13 +329,15 @@ class CallRunner:
         if can_hand_over and self._is_owed_new_worker(call) and HEALTH.needs_new_worker(error):
             HEALTH.retire()
             return 0.0
-        if call.is_handed_over and not self._skips and self._has_exceeded_tries(call):
+        if self._has_had_additional_call(call) and not call.is_repeat:
             HEALTH.last_chance_error = error
         return None
 
-    def _has_exceeded_tries(self, call: RecordCall) -> bool:
+    def _has_had_additional_call(self, call: RecordCall) -> bool:
         retry = self._managed.retry
-        return retry is not None and call.calls_made > retry.attempts
+        if self._skips or retry is None:
+            return False
+        return call.is_handed_over and call.calls_made > retry.attempts
 
     def _is_owed_new_worker(self, call: RecordCall) -> bool:
         """Return whether a record's retries have all failed in one worker, and would stop the run.
@@ -348,8 +350,11 @@ class CallRunner:
         # An additional call could exceed ``calls_max``, whose error would hide the function's.
         if self._allowance[0].total is not None:
             return False
+        if not 1 < retry.attempts == call.calls_made:
+            return False
         assert call.error is not None
-        return 1 < retry.attempts == call.calls_made and is_final(call.error)
+        # An error that is not final gets a second attempt, for which a stream keeps its worker.
+        return is_final(call.error) or (call.is_repeat and not is_job_wide_error(call.error))
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

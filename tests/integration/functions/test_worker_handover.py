@@ -305,6 +305,23 @@ def test_run_with_retry_survives_lost_connection(server, run, concurrency, tmp_p
     assert max(count_calls(log).values()) == 4
 
 
+@pytest.mark.parametrize("concurrency", [None, 8])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_run_with_retry_survives_lost_connection_whose_error_is_not_final(
+    server, run, concurrency, tmp_path
+):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        if device() or (number == 37 and count_calls(log)[37] == 1):
+            device()["is_lost"] = True
+            raise sqlite3.OperationalError("the connection is closed")
+        return number
+
+    assert run(server, call, retry=RETRY, concurrency=concurrency) == [*NUMBERS]
+
+
 @pytest.mark.parametrize(("options", "calls"), [("plain", [3, 1]), ("skipping", [3])])
 @pytest.mark.parametrize("run", [run_loop, run_step])
 def test_only_run_that_would_stop_makes_additional_call(server, run, options, calls, tmp_path):
