@@ -199,6 +199,7 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         handovers: the records that have had calls in a worker that was then replaced.
         retries_set_up: whether a failed ``per_worker`` set-up only fails the current call. This
             holds once a retry has replaced a worker, whose database may still be restarting.
+        has_failed: whether an earlier attempt at the task has failed.
     """
 
     limits: CallLimits
@@ -211,6 +212,7 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     moved: tuple[int, ...] = ()
     handovers: tuple[Handover, ...] = ()
     retries_set_up: bool = False
+    has_failed: bool = False
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -329,7 +329,7 @@ class CallRunner:
         if can_hand_over and self._is_owed_new_worker(call) and HEALTH.needs_new_worker(error):
             HEALTH.retire()
             return 0.0
-        if self._has_had_additional_call(call) and not call.is_repeat:
+        if self._has_had_additional_call(call) and not call.follows_failure:
             HEALTH.last_chance_error = error
         return None
 
@@ -353,8 +353,8 @@ class CallRunner:
         if not 1 < retry.attempts == call.calls_made:
             return False
         assert call.error is not None
-        # An error that is not final gets a second attempt, for which a stream keeps its worker.
-        return is_final(call.error) or (call.is_repeat and not is_job_wide_error(call.error))
+        # After an error that is not final, the run stops only if the task's next attempt fails too.
+        return is_final(call.error) or (call.follows_failure and not is_job_wide_error(call.error))
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

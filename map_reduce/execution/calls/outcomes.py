@@ -54,7 +54,7 @@ class RecordCall:
         set_seeds: seeds the generators for the call. It is set only if calls do not overlap.
         length: the number of items, if the record is a batch.
         is_moved: whether the record comes from a node on which its calls could not connect.
-        is_repeat: whether a call stream has received the item again after a failure.
+        follows_failure: whether an earlier attempt at the record's task has failed.
         calls_made: the number of its calls so far, including those in replaced workers.
         is_handed_over: whether any of them were made in a replaced worker.
         has_declared: whether one of these calls has raised ``WorkerBrokenError``.
@@ -79,7 +79,7 @@ class RecordCall:
     set_seeds: Callable[[], None] | None = None
     length: int = 1
     is_moved: bool = False
-    is_repeat: bool = False
+    follows_failure: bool = False
     calls_made: int = 0
     is_handed_over: bool = False
     has_declared: bool = False

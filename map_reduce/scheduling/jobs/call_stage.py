@@ -183,6 +183,7 @@ class CallStage:
             moved=tuple(task.moved),
             handovers=task.list_handovers(),
             retries_set_up=retries_set_up,
+            has_failed=bool(task.endings),
         )
         if (
             self._ledger.stage.has_partial_outputs

@@ -322,6 +322,19 @@ def test_run_with_retry_survives_lost_connection_whose_error_is_not_final(
     assert run(server, call, retry=RETRY, concurrency=concurrency) == [*NUMBERS]
 
 
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_repeated_task_that_finds_connection_lost_too_gets_additional_call(server, run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        if number == 37 and count_calls(log)[37] <= 2 * RETRY.attempts:
+            raise sqlite3.OperationalError("the connection is closed")
+        return number
+
+    assert run(server, call, retry=RETRY) == [*NUMBERS]
+
+
 @pytest.mark.parametrize(("options", "calls"), [("plain", [3, 1]), ("skipping", [3])])
 @pytest.mark.parametrize("run", [run_loop, run_step])
 def test_only_run_that_would_stop_makes_additional_call(server, run, options, calls, tmp_path):
