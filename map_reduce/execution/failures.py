@@ -97,10 +97,17 @@ class CallsMovedError(FunctionError):
 
 
 class CallsHandedOverError(FunctionError):
-    """Ends the calls of a record whose next call needs a new worker."""
+    """Ends the calls of a record whose next call needs a new worker.
 
-    def __init__(self) -> None:
+    Args:
+        postponed: the error that stops the run, unless the new worker succeeds.
+        first_error: as in :class:`UserCodeFailure`, for that error.
+    """
+
+    def __init__(self, postponed: BaseException | None = None, first_error: str = "") -> None:
         super().__init__("the calls continue in a new worker")
+        self.postponed = postponed
+        self.first_error = first_error
 
 
 class UserCodeFailure(Exception):
@@ -229,10 +236,7 @@ class UserCodeFailure(Exception):
         if HEALTH.is_inconclusive(self.original):
             return self._describe_broken_worker(attempt, node)
         if isinstance(self.original, CallsHandedOverError):
-            failure = replace(self.failure(attempt, node), exception=b"")
-            return Failed(
-                failure, retry=True, cause=Cause.HANDOVER, handovers=tuple(self.handovers)
-            )
+            return self._describe_handover(self.original, attempt, node)
         suspect = None
         fault = self.fault
         if self.location is not None:
@@ -251,6 +255,20 @@ class UserCodeFailure(Exception):
             fault is not Fault.RECORD or not self.is_deterministic_failure
         )
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
+
+    def _describe_handover(
+        self, error: CallsHandedOverError, attempt: AttemptId, node: str
+    ) -> Failed:
+        """Return the outcome of a handover. It has an exception only if a failure is postponed."""
+        if error.postponed is None:
+            failure = replace(self.failure(attempt, node), exception=b"")
+        else:
+            stop = UserCodeFailure(
+                self.kind, self.where, "", error.postponed, location=self.location
+            )
+            stop.first_error = error.first_error
+            failure = stop.failure(attempt, node)
+        return Failed(failure, retry=True, cause=Cause.HANDOVER, handovers=tuple(self.handovers))
 
     def _describe_declaration(self, failure: Failure, suspect: Suspect | None) -> Failed:
         """Return the outcome for a ``WorkerBrokenError``, which hands the record over."""

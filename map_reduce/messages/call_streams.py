@@ -25,6 +25,7 @@ class CallStreamItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
             call.
         is_moved: whether the item comes from a node on which its calls could not connect.
         handover: set if the item has had calls in a worker that was then replaced.
+        causes: the error classes of the earlier attempts.
     """
 
     split: InlineItems | BlockItems
@@ -33,6 +34,7 @@ class CallStreamItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     recovered: bytes = b""
     is_moved: bool = False
     handover: Handover | None = None
+    causes: tuple[str, ...] = ()
 
 
 class FeedCallStream(msgspec.Struct, frozen=True, tag="FeedLane", array_like=True):

@@ -197,9 +197,7 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         can_move: whether another node could take the records whose calls cannot connect.
         moved: the numbers of the records that have already moved for that reason.
         handovers: the records that have had calls in a worker that was then replaced.
-        retries_set_up: whether a failed ``per_worker`` set-up only fails the current call. This
-            holds once a retry has replaced a worker, whose database may still be restarting.
-        has_failed: whether an earlier attempt at the task has failed.
+        causes: the number and error class of each record that has failed an earlier attempt.
     """
 
     limits: CallLimits
@@ -211,8 +209,7 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     can_move: bool = False
     moved: tuple[int, ...] = ()
     handovers: tuple[Handover, ...] = ()
-    retries_set_up: bool = False
-    has_failed: bool = False
+    causes: tuple[tuple[int, str], ...] = ()
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -87,9 +87,6 @@ class _Value:
         """Wait for the set-up and return its value, or _NONE if the set-up was interrupted."""
         result = self.future.result()
         if self.failure is not None:
-            # The call fails with the set-up's error, and its retry repeats the set-up.
-            if HEALTH.retries_set_up and isinstance(self._cause, Exception):
-                raise self._cause
             PROCESS.notify_node(self.failure)
             if is_in_script():
                 raise SetUpAborted(self.failure.text) from self._cause
@@ -122,7 +119,7 @@ class _Value:
             timer.cancel()
             _active_set_ups.reset(token)
             if not self.future.done():
-                if self.failure is None or HEALTH.retries_set_up or not PROCESS.is_worker:
+                if self.failure is None or not PROCESS.is_worker:
                     self.forget()
                 PROCESS.notify_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
                 self.future.set_result(_NONE)

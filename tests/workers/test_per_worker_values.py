@@ -153,14 +153,8 @@ def test_async_value_is_shared_within_loop_and_closed_with_it():
     assert events == ["open", "close"] * 2
 
 
-def test_declared_error_allows_another_node_and_retry_repeats_set_up(sent, timers, monkeypatch):
+def test_declared_error_allows_another_node(sent, timers, monkeypatch):
     monkeypatch.setattr(values.HEALTH, "is_declared", lambda error: True)
     with pytest.raises(FunctionError):
         per_worker(lambda: 1 / 0)()
     assert sent[-1].is_local
-    monkeypatch.setattr(values.HEALTH, "retries_set_up", True)
-    divisors = [1, 0]
-    flaky = per_worker(lambda: 1 / divisors.pop())
-    with pytest.raises(ZeroDivisionError):
-        flaky()
-    assert flaky() == 1

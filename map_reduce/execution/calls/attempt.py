@@ -325,7 +325,7 @@ class AttemptCalls:
         kind = BatchCall if self._managed.per_item else RecordCall
         call = kind(number, origin, self._managed.pick(without_place(record)))
         call.is_moved = number in self._calls.moved
-        call.follows_failure = self._calls.has_failed
+        call.earlier_causes = tuple(name for at, name in self._calls.causes if at == number)
         call.resume(self._handovers.get(number))
         if self._calls.limits.has_batches:
             call.length = len(call.item)

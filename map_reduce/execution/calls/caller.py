@@ -30,6 +30,7 @@ from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
+from map_reduce.execution.diagnostics.error_causes import Fault, classify
 from map_reduce.execution.diagnostics.error_text import format_error
 from map_reduce.execution.diagnostics.symptoms import is_rejected_statement
 from map_reduce.execution.diagnostics.worker_health import HEALTH
@@ -97,6 +98,7 @@ class CallRunner:
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._is_ending = False
+        self._postponed: tuple[BaseException | None, str] = None, ""
 
     def status(self) -> CallStatus:
         # Read the quota first, so that the counts below are not older than the quota.
@@ -233,7 +235,7 @@ class CallRunner:
             if is_ending:
                 return False
             if hands_over:
-                call.conclude(None, CallsHandedOverError())
+                call.conclude(None, CallsHandedOverError(*self._postponed))
                 break
             call.calls_made = number
             call.counters = {}
@@ -327,17 +329,10 @@ class CallRunner:
             call.is_rejected |= is_rejected_statement(error)
             return wait_s
         if can_hand_over and self._is_owed_new_worker(call) and HEALTH.needs_new_worker(error):
+            self._postponed = error, call.describe_first_error()
             HEALTH.retire()
             return 0.0
-        if self._has_had_additional_call(call) and not call.follows_failure:
-            HEALTH.last_chance_error = error
         return None
-
-    def _has_had_additional_call(self, call: RecordCall) -> bool:
-        retry = self._managed.retry
-        if self._skips or retry is None:
-            return False
-        return call.is_handed_over and call.calls_made > retry.attempts
 
     def _is_owed_new_worker(self, call: RecordCall) -> bool:
         """Return whether a record's retries have all failed in one worker, and would stop the run.
@@ -353,8 +348,11 @@ class CallRunner:
         if not 1 < retry.attempts == call.calls_made:
             return False
         assert call.error is not None
-        # After an error that is not final, the run stops only if the task's next attempt fails too.
-        return is_final(call.error) or (call.follows_failure and not is_job_wide_error(call.error))
+        if is_final(call.error):
+            return True
+        # Any other error stops the run only when the record fails with it for the second time.
+        is_repeated = type(call.error).__qualname__ in call.earlier_causes
+        return is_repeated and classify(call.error) is Fault.RESOURCE
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

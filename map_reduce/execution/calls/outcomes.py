@@ -54,12 +54,12 @@ class RecordCall:
         set_seeds: seeds the generators for the call. It is set only if calls do not overlap.
         length: the number of items, if the record is a batch.
         is_moved: whether the record comes from a node on which its calls could not connect.
-        follows_failure: whether an earlier attempt at the record's task has failed.
         calls_made: the number of its calls so far, including those in replaced workers.
         is_handed_over: whether any of them were made in a replaced worker.
         has_declared: whether one of these calls has raised ``WorkerBrokenError``.
         first_error: the error of the first call in this worker, if it was retried.
         is_rejected: whether a database has rejected a statement in one of its retried calls.
+        earlier_causes: the classes of the errors with which it has failed earlier attempts.
     """
 
     number: int
@@ -79,12 +79,12 @@ class RecordCall:
     set_seeds: Callable[[], None] | None = None
     length: int = 1
     is_moved: bool = False
-    follows_failure: bool = False
     calls_made: int = 0
     is_handed_over: bool = False
     has_declared: bool = False
     first_error: str = ""
     is_rejected: bool = False
+    earlier_causes: tuple[str, ...] = ()
 
     def resume(self, handover: Handover | None) -> None:
         """Continue from the calls that the record has had in an earlier worker, if any."""
@@ -230,7 +230,5 @@ def is_final(error: BaseException) -> bool:
     """
     if is_job_wide_error(error):
         return False
-    # In both cases, the record has already had a call in another process.
-    if error is HEALTH.last_chance_error or find_declaration(error) is not None:
-        return True
-    return classify(error) is not Fault.RESOURCE
+    # A record that declares its worker broken has already had a call in another process.
+    return classify(error) is not Fault.RESOURCE or find_declaration(error) is not None

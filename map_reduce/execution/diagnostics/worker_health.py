@@ -119,18 +119,14 @@ class WorkerHealth:
         is_tracked: whether the attempt skips bad records, in a process that can be replaced.
         handover: as in ``StartAttempt``.
         outgoing: the handover of a record that declares this worker broken, without its number.
-        retries_set_up: as in ``CallWork``.
         failures: the number of recorded failures.
-        last_chance_error: the error of a record's additional call, which no further call follows.
     """
 
     def __init__(self) -> None:
         self.is_tracked = False
         self.handover: Handover | None = None
         self.outgoing = Handover(-1, is_declared=True)
-        self.retries_set_up = False
         self.failures = 0
-        self.last_chance_error: BaseException | None = None
         self._state = WorkerState.HEALTHY
         self._is_replaceable = False
         self._has_call_budget = False
@@ -143,8 +139,6 @@ class WorkerHealth:
         self._has_call_budget = calls is not None and calls.limits.calls_max is not None
         self.is_tracked = self._is_replaceable and order.skipping is not None
         self.handover = order.handover
-        # With skipping, a failed set-up would otherwise cost every further record.
-        self.retries_set_up = calls is not None and calls.retries_set_up and not self.is_tracked
 
     @property
     def needs_replacement(self) -> bool:

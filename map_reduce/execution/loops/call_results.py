@@ -76,13 +76,13 @@ class ResponseBuilder:
     def conclude(self, fed: ReceivedItem, call: RecordCall) -> ItemOutcome:
         """Return an item's result, its failure, or a report that it was skipped. Raises OSError."""
         if call.error is not None:
-            failure = self._create_cursor(fed).step_failure(
+            cursor = self._create_cursor(fed)
+            failure = cursor.step_failure(
                 StepFailure(self._loop.label, fed.read().values[0], call.error)
             )
             failure.is_final = is_final(call.error)
             failure.first_error = call.describe_first_error()
-            # The scheduler has a task for each item, in which it is the first record.
-            failure.handovers = [Handover(0, call.calls_made, call.has_declared)]
+            failure.handovers = [Handover(cursor.position, call.calls_made, call.has_declared)]
             if failure.is_final and isinstance(call.error, CallTimeoutError):
                 failure.kind = TaskTimeoutError
             return self._fail(fed, failure)

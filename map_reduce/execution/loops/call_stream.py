@@ -172,7 +172,7 @@ def _read_feed(
             yield fed, error
             continue
         call.is_moved = item.is_moved
-        call.follows_failure = item.failures > 0
+        call.earlier_causes = item.causes
         call.resume(item.handover)
         if loop.seeder is not None and concurrency <= 1:
             call.set_seeds = partial(

@@ -160,13 +160,10 @@ class CallStage:
         openings: int,
         now_s: float,
         verdict: HoldVerdict | None,
-        *,
-        retries_set_up: bool = False,
     ) -> Work:
         """Register a new attempt, and return its work with a call quota added.
 
         ``openings`` is the number of attempts that are starting now and share the free quota.
-        ``retries_set_up`` is as in ``CallWork``.
         """
         assert isinstance(work, MapWork)
         total = None if self.budget is None else self.budget.start_attempt(id_, openings)
@@ -182,8 +179,7 @@ class CallStage:
             can_move=self._can_move,
             moved=tuple(task.moved),
             handovers=task.list_handovers(),
-            retries_set_up=retries_set_up,
-            has_failed=bool(task.endings),
+            causes=task.list_causes(),
         )
         if (
             self._ledger.stage.has_partial_outputs

@@ -84,6 +84,12 @@ def explain_first_failure(first: Failed, last: Failed, verdict: Failure) -> Fail
     return replace(verdict, message=f"{verdict.message}\n{note}")
 
 
+def explain_postponed_failure(postponed: Failure, last: Failed) -> Failure:
+    """Return the failure that a call in a new worker was meant to avert, with that call's error."""
+    note = f"A call in a new worker then failed with {_summarize(last)}"
+    return replace(postponed, message=f"{postponed.message}\n{note}")
+
+
 def _is_same_error(first: Failed, last: Failed) -> bool:
     # Only a traced attempt knows the record at which it has crashed or timed out.
     if first.suspect is None or last.suspect is None:

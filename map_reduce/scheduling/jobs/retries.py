@@ -38,7 +38,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from map_reduce.errors import TaskTimeoutError
+from map_reduce.errors import FunctionError, TaskTimeoutError
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, Tally, TaskRules
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import (
@@ -54,6 +54,7 @@ from map_reduce.scheduling.jobs.job_failures import (
     append_unfit_nodes,
     declared_twice,
     explain_first_failure,
+    explain_postponed_failure,
     make_skip_limit_failure,
     repeated,
     retries_exhausted,
@@ -101,18 +102,16 @@ class RetryPolicy:
 
     Args:
         attempts_max: maximum number of failed attempts per task, not counting lost attempts.
-
-    Attributes:
-        retries_set_up: as in ``CallWork``.
     """
 
     def __init__(
         self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: EligibleNodes
     ) -> None:
         self.connectivity = Connectivity(nodes.list_eligible_nodes, self._warn)
-        self.retries_set_up = False
         self._nodes = nodes
         self._rules = rules
+        # The failure that would have stopped the run, had its record not been handed over.
+        self._postponed: Failure | None = None
         self._attempts_max = attempts_max
         self._ledger = ledger
         self._first_retried = ""
@@ -135,6 +134,8 @@ class RetryPolicy:
         if failed.cause in _WORKER_CAUSES and failed.retry:
             task.replaced_workers += 1
             return self._judge_broken_worker(attempt, failed)
+        if self._postponed is not None and _has_new_worker_failed(task, failed):
+            return explain_postponed_failure(self._postponed, failed)
         # The next attempt starts all of its records afresh.
         task.handovers = ()
         first = task.first_failed or failed
@@ -188,7 +189,8 @@ class RetryPolicy:
         if failed.cause is Cause.DECLARED_BROKEN and failed.handovers[0] in task.handovers:
             return self._judge_second_declaration(task, failed)
         task.hand_over(*failed.handovers)
-        self.retries_set_up |= any(one.calls and not one.is_declared for one in failed.handovers)
+        if failed.cause is Cause.HANDOVER and failed.failure.exception:
+            self._postponed = failed.failure
         return None
 
     def _judge_culprit(self, attempt: Attempt, failed: Failed) -> Failure | None:
@@ -368,6 +370,13 @@ def is_repeated_failure(task: Task, failed: Failed) -> bool:
         return False
     before = [ending.suspect for ending in task.endings if _is_same_record(suspect, ending.suspect)]
     return any(other is not None and other.cause == suspect.cause for other in before)
+
+
+def _has_new_worker_failed(task: Task, failed: Failed) -> bool:
+    """Return whether a failure is that of a set-up, or of a record that was handed over."""
+    if failed.suspect is None:
+        return failed.failure.kind == FunctionError.__name__
+    return any(one.number == failed.suspect.position for one in task.handovers)
 
 
 def _is_same_record(suspect: Suspect, other: Suspect | None) -> bool:

@@ -697,10 +697,7 @@ class JobScheduler:
         work = self.ledger.work(task, self.divider.patience_s(task))
         if self.calls is not None:
             verdict = self.connectivity.make_verdict(node, task)
-            retries_set_up = self.retry_policy.retries_set_up
-            work = self.calls.start_attempt(
-                id_, task, work, openings, self._now_s, verdict, retries_set_up=retries_set_up
-            )
+            work = self.calls.start_attempt(id_, task, work, openings, self._now_s, verdict)
         is_slow = self.calls is not None or self.divider.sizer.has_slow_records
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)

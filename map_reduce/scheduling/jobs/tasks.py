@@ -237,6 +237,11 @@ class Task(msgspec.Struct, eq=False):
         """Return the handovers of the records that the task still covers."""
         return self.handovers
 
+    def list_causes(self) -> tuple[tuple[int, str], ...]:
+        """Return the position and the error class of each record that has failed an attempt."""
+        suspects = (ending.suspect for ending in self.endings)
+        return tuple((one.position, one.cause) for one in suspects if one is not None)
+
     def hand_over(self, *handovers: Handover) -> None:
         """Add handovers, which replace any earlier ones of the same records."""
         by_number = {handover.number: handover for handover in (*self.handovers, *handovers)}

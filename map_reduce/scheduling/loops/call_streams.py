@@ -365,6 +365,7 @@ class CallStreamScheduler(LoopScheduler):
                 recovered,
                 is_moved=bool(task.moved),
                 handover=next(iter(task.handovers), None),
+                causes=tuple(cause for _, cause in task.list_causes()),
             )
             feeds.setdefault(lane, []).append(item)
         for lane, items in feeds.items():
@@ -488,7 +489,6 @@ class CallStreamScheduler(LoopScheduler):
                     allowance,
                     label=self._settings.label,
                     can_move=can_move,
-                    retries_set_up=self._retries.retries_set_up,
                 ),
                 self._has_cached_results,
             )

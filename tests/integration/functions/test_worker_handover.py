@@ -410,26 +410,6 @@ def test_retry_keeps_worker_while_function_switches_replicas(
 
 
 @pytest.mark.parametrize("run", [run_loop, run_step])
-def test_skipped_record_keeps_worker_that_its_last_try_has_repaired(run, tmp_path):
-    log = tmp_path / "log"
-
-    def call(number):
-        log_call(log, number)
-        client = device()
-        client["errors"] = client.get("errors", 0) + 1
-        if client["errors"] <= 3:
-            raise sqlite3.ProgrammingError("the connection is closed")
-        return number
-
-    retry = Retry(attempts=3, backoff_s=0.001)
-    server = ServerInterface("embedded", slots=1, quiet=True)
-    with server, pytest.warns(UserWarning, match="closed"):
-        assert run(server, call, retry=retry, default=None)[:2] == [None, 1]
-    calls = read_calls(log)[:4]
-    assert calls == [(number, calls[0][1]) for number in (0, 0, 0, 1)]
-
-
-@pytest.mark.parametrize("run", [run_loop, run_step])
 def test_row_that_aborts_transaction_gets_only_calls_of_retry(server, run, tmp_path):
     log = tmp_path / "log"
 
@@ -537,9 +517,44 @@ def test_additional_call_is_last_one_if_database_stays_down(run, tmp_path):
         return connection().execute("select ?", (number,)).fetchone()[0]
 
     server = ServerInterface("embedded", slots=1, quiet=True)
-    with server, pytest.raises(sqlite3.OperationalError, match="shut down"):
+    with server, pytest.raises(sqlite3.ProgrammingError, match="shut down") as raised:
         run(server, query, retry=Retry(attempts=3, backoff_s=0.001))
-    assert count_calls(log)[37] == 4
+    assert "item 37" in str(raised.value)
+    assert "in query" in str(raised.value)
+    # Another record can be the first to find that the set-up fails.
+    assert count_calls(log)[37] in (3, 4)
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_record_that_fails_in_new_worker_too_raises_earlier_error(server, run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        if number == 37 and count_calls(log)[37] <= RETRY.attempts:
+            raise sqlite3.ProgrammingError("the connection is closed")
+        if number == 37:
+            raise sqlite3.OperationalError("the server refuses connections")
+
+    with pytest.raises(sqlite3.ProgrammingError, match="refuses"):
+        run(server, call, retry=RETRY)
+    assert count_calls(log)[37] == RETRY.attempts + 1
+
+
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_record_with_two_different_errors_keeps_tries_of_third_attempt(server, run, tmp_path):
+    log = tmp_path / "log"
+
+    def call(number):
+        log_call(log, number)
+        calls = count_calls(log)[37] if number == 37 else 0
+        if calls in (1, 2):
+            raise FileNotFoundError(2, "No such file or directory")
+        if calls in (3, 4, 5):
+            raise sqlite3.OperationalError("the connection is closed")
+        return number
+
+    assert run(server, call, retry=RETRY) == [*NUMBERS]
 
 
 @pytest.mark.slow

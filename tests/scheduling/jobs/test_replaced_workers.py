@@ -114,13 +114,34 @@ def test_batch_that_declares_two_workers_broken_is_searched():
     assert (run.task.broken_workers, run.skipped) == (1, [])
 
 
-@pytest.mark.parametrize(("is_declared", "expected"), [(False, True), (True, False)])
-def test_only_handed_over_retry_lets_set_ups_fail(is_declared, expected):
+def fail_at(position):
+    suspect = Suspect("map", position, BadRecord("", "", "OSError: refused"), "OSError")
+    return Failed(Failure("MapError", "OSError: refused", b"new"), False, suspect=suspect)
+
+
+@pytest.mark.parametrize(
+    ("exception", "later", "expected"),
+    [
+        (b"lost", fail_at(3), b"lost"),
+        (
+            b"lost",
+            Failed(Failure("FunctionError", "OSError: refused"), True, is_local=True),
+            b"lost",
+        ),
+        (b"lost", fail_at(4), b"new"),
+        (b"", fail_at(3), b"new"),
+    ],
+    ids=["same record", "set-up", "other record", "nothing postponed"],
+)
+def test_postponed_failure_stops_run_if_new_worker_fails_too(exception, later, expected):
     run = Run()
-    handovers = (Handover(3, 1, is_declared),)
-    run.fail(Failed(Failure("", ""), True, cause=Cause.HANDOVER, handovers=handovers))
+    handovers = (Handover(3, 2),)
+    lost = Failure("MapError", "the connection is closed", exception)
+    assert run.fail(Failed(lost, True, cause=Cause.HANDOVER, handovers=handovers)) is None
     assert run.task.list_handovers() == handovers
-    assert run.policy.retries_set_up is expected
+    failure = run.fail(later)
+    assert failure.exception == expected
+    assert "refused" in failure.message
 
 
 def test_inherited_bad_records_count_once_against_limit():
