@@ -20,8 +20,9 @@ The task is either retried, possibly skipping an input record, or it fails::
     worker killed or crashed                              retried, up to attempts_max
     an earlier error has broken the worker                retried record by record; no failure
                                                           is counted, and the culprit is skipped
-    WorkerBrokenError, or a retry after a lost connection the record is handed over to a new
-                                                          worker (``broken_workers.py``)
+    WorkerBrokenError, or a lost connection at the last   the record is handed over to a new
+    retry of a run that would stop                        worker (``worker_health.py``)
+    that connection's record or a set-up fails there too  fails, with the earlier error
     WorkerBrokenError at the same record again            fails, or the record is skipped
     timeout                                               retried once
 
