@@ -191,3 +191,23 @@ def test_only_aggregates_by_column_name_use_columnar_path():
     assert find("k", "v", "w") == AggregateFields(("k",), True, ("v", "w"))
     assert find((), "v") == AggregateFields((), False, ("v",))
     assert find("k", len) is find("k", None) is find(0, "v") is find(()) is None
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("kind", [int, float])
+def test_sum_and_mean_of_one_column_survive_a_mix_of_scanned_and_parsed_rows(
+    requires_c_extension, tmp_path, kind, order
+):
+    values = [kind(number % 7) for number in range(2000)]
+    # The scanner leaves a row with a multi-line cell to Python, after it has flushed its groups.
+    notes = ['"two\nlines"' if number % 100 == 99 else "none" for number in range(len(values))]
+    lines = (f"a,{note},{value}\n" for note, value in zip(notes, values, strict=True))
+    (tmp_path / "csv").write_text("".join(lines))
+    rules = CellRules((ColumnType("v", kind.__name__),), is_settled=True)
+    split = split_of(tmp_path / "csv", Rows("csv", ",", ("k", "note", "v"), cells=rules))
+    figures = [("v", reducers.sum), ("v", reducers.mean)][::order]
+    first, second = [sum(values), sum(values) / len(values)][::order]
+    mapped = []
+    results, _, _ = run("k", figures, split, mapped)
+    assert results == [repr(("a", {"rows": 2000, "f0": first, "f1": second}))]
+    assert 0 < len(mapped) < len(values)
