@@ -30,6 +30,7 @@ from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsMovedError
+from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.calls import INITIAL_ERRORS_MAX, RESERVED_PROBES, Allowance, HoldVerdict
 from map_reduce.messages.tally import BadRecord, Failures, Skipping, Suspect
@@ -262,7 +263,8 @@ def test_failed_batch_is_not_searched(service, reason):
 def test_probing_is_throttled_until_a_batch_succeeds(service):
     probes = []
     for _ in range(10):
-        subsets = service.search.iter_subset_calls(make_batch_call("abcdefgh"))
+        batch = make_batch_call("abcdefgh")
+        subsets = service.search.iter_subset_calls(batch, ItemSnapshot(batch.item))
         probes.append(len([probe.conclude(None, ValueError()) for probe in subsets]))
     assert probes == [4, 4, 1, 0, 1, 0, 0, 0, 1, 0]
     service.run([make_batch_call("ab")], script=[0.2])

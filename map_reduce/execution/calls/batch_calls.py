@@ -46,6 +46,11 @@ class BatchCall(RecordCall):
         call.restrict_to(parts)
         return call
 
+    def replace_items(self, items: list[Any]) -> None:
+        """Use these objects for the missing items in the calls that :meth:`select` returns."""
+        for part, item in zip(self.missing, items, strict=True):
+            part.item = item
+
     def keep_good_parts(self) -> None:
         """Keep the successful results of a failed batch and clear its error, if there are any."""
         if not all(type(part.result) is FailedItem for part in self.parts):

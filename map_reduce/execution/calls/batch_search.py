@@ -3,6 +3,8 @@
 An error does not always reveal whether an item or the service caused it. So the search starts with
 *probes*, which are calls for single items. Only after a probe has succeeded are the other items
 bisected, until each bad item is isolated.
+
+A failed call can have changed its items, so the later calls get copies of the originals.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wid
 from map_reduce.execution.diagnostics.error_text import exception_chain
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.messages.tally import Skipping
 
 BATCH_PROBES_MAX = 4
@@ -55,11 +58,14 @@ class BadItemSearch:
             isinstance(one, ConnectionError | TimeoutError) for one in exception_chain(error)
         )
 
-    def iter_subset_calls(self, batch: BatchCall) -> Iterator[BatchCall]:
-        """Yield calls for subsets of a failed batch. Complete each call before taking the next."""
+    def iter_subset_calls(self, batch: BatchCall, originals: ItemSnapshot) -> Iterator[BatchCall]:
+        """Yield calls for subsets of a failed batch. Complete each call before taking the next.
+
+        Args:
+            originals: the batch's missing items before its first call. There must be several.
+        """
         rest = batch.missing.copy()
-        if len(rest) == 1:
-            return
+        batch.replace_items(originals.restore())
         # Forgive a quarter of a failed probe per batch, so that probing never stops completely.
         self.failed_probes -= 0.25
         for part in rest[:: math.ceil(len(rest) / BATCH_PROBES_MAX)]:
@@ -70,17 +76,20 @@ class BadItemSearch:
             yield probe
             if probe.error is None:
                 self.failed_probes = 0
-                yield from self._bisect_batch(batch, rest)
+                yield from self._bisect_batch(batch, rest, originals)
                 return
             self.failed_probes += 1
 
-    def _bisect_batch(self, batch: BatchCall, parts: list[RecordCall]) -> Iterator[BatchCall]:
+    def _bisect_batch(
+        self, batch: BatchCall, parts: list[RecordCall], originals: ItemSnapshot
+    ) -> Iterator[BatchCall]:
         middle = len(parts) // 2
         for half in filter(None, (parts[:middle], parts[middle:])):
             call = batch.select(half)
             yield call
             if len(half) > 1 and self.can_blame_item(call.raised):
-                yield from self._bisect_batch(batch, half)
+                batch.replace_items(originals.restore())
+                yield from self._bisect_batch(batch, half, originals)
 
 
 class CulpritSearch:

@@ -32,6 +32,7 @@ from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.diagnostics.symptoms import find_declaration
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError
+from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.tally import Failures, Handover
@@ -213,6 +214,7 @@ class Dispatcher(CallRunner):
         if can_search and self._culprits.batches_left:
             subsets = self._culprits.iter_single_calls(call)
             return await self._call_subsets(call, subsets, lambda _: False)
+        originals = ItemSnapshot(call.item) if can_search and len(call.missing) > 1 else None
         if not await super()._complete(call):
             return False
         if call.error is None:
@@ -223,8 +225,8 @@ class Dispatcher(CallRunner):
                 HEALTH.mark_inconclusive(call.error)
             return True
         elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
-            if can_search:
-                subsets = self._search.iter_subset_calls(call)
+            if originals is not None:
+                subsets = self._search.iter_subset_calls(call, originals)
                 # Do not retry a bad item, because the whole batch has already been retried.
                 if not await self._call_subsets(call, subsets, self._search.can_blame_item):
                     return False

@@ -19,6 +19,7 @@ from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.places import digest_string, seed_path_of_key
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder, SuspendedCall
+from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.util.harmless import is_flat
 
@@ -162,13 +163,14 @@ class _FromFailedBatch(NamedTuple):
 
 
 def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> list[Placed]:
+    snapshot = ItemSnapshot(batch.item)
     try:
         with counting() as counts:
             results = _list_batch_results(function, seeder, batch)
     except MemoryError:
         raise
     except Exception:  # noqa: BLE001  The bad item raises the error again when it is retried.
-        numbered = enumerate(batch.item)
+        numbered = enumerate(snapshot.restore())
         return [
             Placed(_child_seed_path(batch.place, at), _FromFailedBatch(item))
             for at, item in numbered

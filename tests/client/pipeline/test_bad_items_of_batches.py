@@ -1,6 +1,7 @@
 """With ``per_item``, only a batch's bad items are skipped, and an outage adds few calls."""
 
 import json
+import threading
 
 import pytest
 
@@ -110,3 +111,53 @@ def test_failed_batch_is_not_split_if_skipping_is_disabled(embed, sent):
     with pytest.raises(MapError):
         embed([1], "fail").collect()
     assert {*map(len, sent())} == {16}
+
+
+def to_cents(orders):
+    for order in orders:
+        order["price"] *= 100
+        if order["id"] in (0, 5, 6):
+            raise ValueError("refused")
+    return orders
+
+
+@pytest.mark.parametrize(
+    ("seed", "arguments"),
+    [
+        (None, {"per_item": True}),
+        pytest.param(1, {}, marks=pytest.mark.long),
+        pytest.param(1, {"per_item": True}, marks=pytest.mark.long),
+        pytest.param(None, {"dedupe": True}, marks=pytest.mark.long),
+        pytest.param(None, {"per_item": True, "concurrency": 4}, marks=pytest.mark.long),
+    ],
+)
+def test_changes_of_failed_call_do_not_reach_the_results(read, seed, arguments):
+    orders = [{"id": number, "price": 1} for number in range(24)]
+    options = Options(on_bad_record="skip", seed=seed)
+    step = read(orders, options=options).map_batches(to_cents, 4 if seed else 16, **arguments)
+    assert step.collect() == [{"id": n, "price": 100} for n in range(24) if n not in (0, 5, 6)]
+
+
+@pytest.mark.long
+def test_changes_of_failed_call_do_not_reach_a_new_column(read):
+    rows = [{"order": {"id": number, "price": 1}} for number in range(1, 9)]
+    table = read(rows, options=Options(on_bad_record="skip"))
+    converted = table.with_column("cents", to_cents, "order", batch_size=8).collect()
+    assert [row["cents"]["price"] for row in converted] == [100] * 6
+
+
+class Scan:
+    """An item that can be pickled until it has been unpickled."""
+
+    def __init__(self, number):
+        self.number = number
+
+    def __setstate__(self, state):
+        vars(self).update(state, lock=threading.Lock())
+
+
+@pytest.mark.long
+def test_batch_is_searched_even_if_its_items_cannot_be_pickled_again(read):
+    scans = read([1, 0, 2], options=Options(on_bad_record="skip")).map(Scan)
+    step = scans.map_batches(lambda batch: [2 // scan.number for scan in batch], per_item=True)
+    assert step.collect() == [2, 1]

@@ -1,0 +1,37 @@
+"""Keeps a copy of a batch, so that the search for a bad item does not see a failed call's changes.
+
+This is for batches that were loaded from an earlier stage. A copy of such items is as good as
+another read of them (``skipping/rereading.py``), which could cost far more than the batch.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from map_reduce.execution.shuffle.serialization import dump_lists, load_lists
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values
+
+
+class ItemSnapshot:
+    """The state of some items before they are passed to a function that can change them."""
+
+    def __init__(self, items: list[Any]) -> None:
+        self._items = [*items]
+        self._data = _pickle_items(items) if has_mutable_values(items) else None
+
+    def restore(self) -> list[Any]:
+        """Return the items as they were. Each call makes new copies of mutable items."""
+        if self._data is None:
+            return [*self._items]
+        [items] = load_lists(self._data, "the items of a batch")
+        return [*items]
+
+
+def _pickle_items(items: list[Any]) -> bytes | None:
+    """Return the pickle of the items, or None if they cannot be pickled a second time."""
+    try:
+        return dump_lists(items)
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  a user's __setstate__ can have opened a resource
+        return None
