@@ -22,8 +22,11 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, STREAMING
 from map_reduce.client.pipeline.runner import release_in_background
 from map_reduce.client.pipeline.sources import ITEM_BYTES
+from map_reduce.execution.pipeline.plan import CallItems
+from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
 from map_reduce.util.schema import UNKNOWN, Schema
+from map_reduce.util.user_warnings import warn
 
 
 class StepItems:
@@ -105,7 +108,9 @@ class PersistedJob:
 
 
 def substitute_upstream_results(
-    ordered: list[steps.Step], get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None]
+    ordered: list[steps.Step],
+    get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None],
+    options: Options,
 ) -> steps.Step:
     """Run the upstream jobs of a pipeline, and replace their steps with the resulting items.
 
@@ -117,7 +122,7 @@ def substitute_upstream_results(
             remains part of the job, which is how ``explain`` shows it.
     """
     last = ordered[-1]
-    consumers = Counter(earlier for step in ordered for earlier in step.inputs)
+    consumers = _count_consumers(ordered)
     needed = {last}
     found = {}
     for step in reversed(ordered):
@@ -127,6 +132,8 @@ def substitute_upstream_results(
             found[step] = StepItems(step, items)
         else:
             needed.update(step.inputs)
+    remaining = [step for step in ordered if step in needed and step not in found]
+    replacing = _find_limits_that_replace_jobs(remaining, options)
     new: dict[steps.Step, steps.Step] = {}
     replaced = 0
     for step in ordered:
@@ -137,9 +144,44 @@ def substitute_upstream_results(
             replaced += not (isinstance(step, steps.ReadStep) or step.is_part)
         elif isinstance(step, steps.PersistStep):
             new[step] = steps.RebalanceStep(step.name, step.place, (new[step.inputs[0]],))
+        elif step in replacing:
+            new[step] = replace(step, inputs=(new[step.inputs[0]],), replaces_job=True)
         else:
             new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
     return new[last]
+
+
+def _find_limits_that_replace_jobs(ordered: list[steps.Step], options: Options) -> set[steps.Step]:
+    """Return the limits among a job's steps that would be separate jobs without other branches.
+
+    The result omits limits before cached calls whose keys contain their seed paths, because other
+    seed paths would repeat the calls that earlier releases have cached.
+    """
+    limits: set[steps.Step] = {
+        step
+        for step in ordered
+        if isinstance(step, steps.LimitStep)
+        and needs_upstream_job(step, _count_consumers(steps.topological_order(step)))
+    }
+    if options.seed is None or not options.cache:
+        return limits
+    kept = limits & steps.find_upstream(ordered, _is_call_without_version)
+    for limit in kept & steps.find_upstream(ordered, steps.is_sample):
+        warn(
+            f"a sample after {limit.name} at {limit.place} chooses other items than in a run "
+            "without the pipeline's other branch, so that its cached calls stay valid. To get the "
+            "same items in each run, add persist() after the limit"
+        )
+    return limits - kept
+
+
+def _is_call_without_version(step: steps.Step) -> bool:
+    operation = step.item_operation
+    return isinstance(operation, CallItems) and operation.policy.version is None
+
+
+def _count_consumers(ordered: list[steps.Step]) -> Counter[steps.Step]:
+    return Counter(earlier for step in ordered for earlier in step.inputs)
 
 
 def needs_upstream_job(step: steps.Step, consumers: Counter[steps.Step]) -> bool:

@@ -13,7 +13,7 @@ import pytest
 from map_reduce import Options, PipelineHandle
 from map_reduce.client.pipeline import upstream_runs
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import ConfigError
+from map_reduce.errors import ConfigError, MapReduceWarning
 from map_reduce.job import TTL_S_MAX
 from map_reduce.testing import ChaosCluster
 
@@ -77,6 +77,50 @@ def test_seed_makes_limit_after_count_by_deterministic(read):
 
 
 @pytest.mark.long
+def draw(item):
+    return item, random.random()
+
+
+def is_lucky(item):
+    return random.random() < 0.8
+
+
+AFTER_LIMIT = {
+    "sample": (None, lambda items: items.sample(0.8, seed=1)),
+    "concat": (None, lambda items: items.concat(items).sample(0.5, seed=1)),
+    "nested": (None, lambda items: items.sample(0.9, seed=1).limit(20).sample(0.5, seed=1)),
+    "sample with the option": (1, lambda items: items.sample(0.8)),
+    "same name as an earlier step": (1, lambda items: items.filter(is_lucky).map(draw)),
+}
+
+
+@pytest.mark.parametrize(
+    "name", ["sample", *(pytest.param(name, marks=pytest.mark.long) for name in [*AFTER_LIMIT][1:])]
+)
+def test_other_branch_does_not_change_random_choices_after_limit(read, name):
+    seed, choose = AFTER_LIMIT[name]
+    numbers = read(range(60), options=Options(seed=seed))
+    first = numbers.filter(is_lucky if seed else bool)
+    clean = first.concat(read(range(60, 99))).sample(0.9, seed=1)
+    chosen = choose(clean.limit(50))
+    expected = choose(read(clean.take(50), options=Options(seed=seed))).collect()
+    assert chosen.collect() == expected
+    assert clean.filter(lambda _: False).concat(chosen).collect() == expected
+
+
+@pytest.mark.long
+def test_cached_calls_after_shared_limit_keep_seed_paths_of_their_records(read, calls):
+    numbers = read(range(40), options=Options(seed=1, cache=True)).filter(lambda n: n % 2)
+    called = numbers.limit(10).map(calls.wrap("call", draw), retry=1)
+    with pytest.warns(MapReduceWarning, match=r"add persist\(\) after the limit"):
+        called.sample(1, seed=1).concat(numbers).collect()
+    # A limit that is too large for a separate job has always kept the seed paths.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(upstream_runs, "BEST_ITEMS_MAX", 0)
+        called.collect()
+    assert calls.count("call") == 10
+
+
 def test_step_numbers_in_errors_include_persist_and_limit(read):
     with pytest.raises(ValueError, match=r"step 5, map\(int\) at test_limit_and_persist"):
         read(["a"]).map(str).persist().map(str).limit(1).map(int).collect()

@@ -65,7 +65,7 @@ def compile_plan(
     pass           depends on             effect, and its reason
     =============  =====================  =========================================================
     frames         nothing
-    upstream_runs  nothing
+    upstream_runs  seed and cache         Cached calls after a limit keep their seed paths.
     pruning        on_bad_record, stable  Stored rows keep all columns: a bad record is shown in
                                           full, and a later step may be edited to use more columns.
     seed_paths     seed, or a sample      Items get seed paths, which seed their random numbers.
@@ -103,7 +103,7 @@ def compile_plan(
     if has_limit_or_persist(ordered):
         from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results
 
-        last = substitute_upstream_results(ordered, get_items)
+        last = substitute_upstream_results(ordered, get_items, options)
     if runs:
         warn_of_changed_variables(last)
     # make(reason) returns the stable plan, and make("") returns the tuned plan.
@@ -268,7 +268,7 @@ def has_limit_or_persist(ordered: list[steps.Step]) -> bool:
 
 def _with_seed_paths(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:
     """Add seed paths if needed, so that random choices are the same on any cluster."""
-    has_sample = any(isinstance(step, steps.SampleStep) for step in steps.topological_order(last))
+    has_sample = any(map(steps.is_sample, steps.topological_order(last)))
     if options.seed is None and not has_sample:
         return last
     from map_reduce.client.pipeline.planning import seed_paths

@@ -241,6 +241,8 @@ class _Planner(StageBuilder):
             case steps.LimitStep():
                 # No task knows how many items the others have, so each stores up to the limit.
                 flow = self.finish_stage(flow, step, plan.StoreItems(limit=step.count))
+                if step.replaces_job:
+                    flow = flow._replace(samples=0)
                 return self.add(flow, step, plan.KeepFirst(step.count))
             case steps.GroupStep():
                 flow = self.add(flow, step, plan.KeyItems(step.key, "group"))

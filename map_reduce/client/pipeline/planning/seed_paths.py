@@ -10,6 +10,8 @@ step                                    the seed path of each output item
 ``map``, ``filter``, ``sample``,        the input item's path
 ``sort``, ``distinct``, ``rebalance``,
 ``limit``
+``persist``, and a ``limit`` that can   the position, as in a list
+run as a separate job
 ``flat_map``                            the input item's path, plus the index in the results
 ``concat``                              unchanged, but marked if it is from the second input
 ``group_by``, ``count_by``,             the key's path
@@ -148,7 +150,7 @@ class _Rewriter:
             return False
         if isinstance(step, steps.ReduceStep) and step in self._order_independent_steps:
             return False
-        if isinstance(step, steps.GroupStep | steps.ReduceStep):
+        if isinstance(step, steps.GroupStep | steps.ReduceStep) or _replaces_job(step):
             return self._seed is not None
         if isinstance(step, steps.DistinctStep | steps.LimitStep) or _batch_size(step):
             return self._seed is not None or step in self._sampled_steps
@@ -179,7 +181,7 @@ class _Rewriter:
         return self._needs_input_order(step) and not is_plain
 
     def _needs_seed_paths(self, step: Step) -> bool:
-        if _batch_size(step):
+        if _batch_size(step) or _replaces_job(step):
             return False
         if isinstance(step, steps.SampleStep) or (
             _calls_function_per_item(step) and self._is_seeded(step)
@@ -196,10 +198,11 @@ class _Rewriter:
 
     @cached_property
     def _sampled_steps(self) -> set[Step]:
-        """The ``sample`` steps and all steps upstream of them."""
+        """The ``sample`` steps, and the steps upstream of them that belong to the same job."""
         found: set[Step] = {step for step in self._steps if isinstance(step, steps.SampleStep)}
         for step in reversed(self._steps):
-            found.update(step.inputs if step in found else ())
+            if step in found and not _replaces_job(step):
+                found.update(step.inputs)
         return found
 
     def finish(self) -> Step:
@@ -233,6 +236,9 @@ class _Rewriter:
         is_ordered = not _has_nondeterministic_order(step) and all(
             items.is_ordered for items in inputs
         )
+        if _replaces_job(step):
+            concats = 0
+            is_ordered = True
         is_placed = bool(placed)
         seeder = self._make_seeder(step)
         new = replace(step, inputs=tuple(items.step for items in inputs))
@@ -251,7 +257,7 @@ class _Rewriter:
         if isinstance(step, _SEED_PATH_FROM_KEY):
             is_placed = step in self._with_seed_paths
             new = _map(new, placed_items.place_by_key) if is_placed else new
-        elif _batch_size(step) and step in self._with_seed_paths:
+        elif (_batch_size(step) or _replaces_job(step)) and step in self._with_seed_paths:
             new = _apply(new, plan.PlaceByPosition())
             is_placed = True
         return _Items(new, is_placed, is_ordered, concats)
@@ -359,26 +365,35 @@ def create_first_seeder(seed: int, name: str) -> Seeder:
 
 
 def _name_steps(ordered: list[Step]) -> dict[Step, str]:
-    """Give each step a unique name for seeding.
+    """Give each step a name for seeding.
 
     As far as possible, the name depends only on the preceding steps, so that a step draws the same
-    numbers for every action.
+    numbers for every action. Steps with the same lineage are numbered, so that their numbers
+    differ. The steps before and after a limit that replaces a job are named as in two jobs.
     """
     lineages: dict[Step, str] = {}
+    earlier_jobs: dict[Step, int] = {}
     names = {}
-    uses = Counter[str]()
+    uses = Counter[tuple[str, int]]()
     for step in ordered:
+        earlier_jobs[step] = max(map(earlier_jobs.__getitem__, step.inputs), default=0)
+        earlier_jobs[step] += _replaces_job(step)
         if step.name == steps.HELPER:
             # This helper only drops unused columns, which must not change any random numbers.
             lineages[step], names[step] = lineages[step.inputs[0]], ""
             continue
+        parts = step.name, *map(lineages.__getitem__, step.inputs)
         # Ignore the name of a read step, because it contains file paths.
-        own = "" if isinstance(step, steps.ReadStep) else step.name
-        lineage = digest_string(" ".join((own, *map(lineages.__getitem__, step.inputs)))).hex()
+        is_read = isinstance(step, steps.ReadStep) or _replaces_job(step)
+        lineage = digest_string("" if is_read else " ".join(parts)).hex()
         lineages[step] = lineage
-        uses[lineage] += 1
-        names[step] = f"{lineage}-{uses[lineage]}"
+        uses[lineage, earlier_jobs[step]] += 1
+        names[step] = f"{lineage}-{uses[lineage, earlier_jobs[step]]}"
     return names
+
+
+def _replaces_job(step: Step) -> bool:
+    return isinstance(step, steps.LimitStep) and step.replaces_job
 
 
 def _calls_function_per_item(step: Step) -> bool:
