@@ -71,14 +71,7 @@ OTHER_VARIABLES = [
 ]
 """Environment variables that are not settings of nodes."""
 
-NEW_NAMES = {
-    "map_reduce.Pipeline.to_sql",
-    "map_reduce.Pipeline.write",
-    "map_reduce.Source",
-    "map_reduce.Sql",
-    "map_reduce.errors.WorkerBrokenError",
-    "map_reduce.errors.WorkerBrokenError.original",
-}
+NEW_NAMES: set[str] = set()
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """

@@ -26,6 +26,7 @@ COMMITS = {
     "0.7.0": "efea5b5c",
     "0.8.0": "98134951",
     "0.9.0": "c667cf35",
+    "0.10.0": "e717ea23",
 }
 """The commit of each release, from the oldest to the newest."""
 
