@@ -94,7 +94,7 @@ def restore_offsets(batch: Any) -> Any:
     """Return a saved record batch with its original UTC offsets."""
     schema = restore_schema_offsets(batch.schema)
     columns = [*map(change_zones, batch.columns, schema.types)]
-    return pa.RecordBatch.from_arrays(columns, schema=schema)
+    return _replace_columns(batch, columns, schema)
 
 
 def _restore_field_offsets(field: Any) -> Any:
@@ -113,7 +113,13 @@ def restore_batch(batch: Any) -> Any:
     for field, column in zip(batch.schema, batch.columns, strict=True):
         columns.append(_cast_if_exact(column, restored_type(field)))
         fields.append(without_original_type(field).with_type(columns[-1].type))
-    return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields, batch.schema.metadata))
+    return _replace_columns(batch, columns, pa.schema(fields, batch.schema.metadata))
+
+
+def _replace_columns(batch: Any, columns: list[Any], schema: Any) -> Any:
+    # A batch has rows but no columns if only partition columns are read. Rebuilding it from an
+    # empty list of arrays would lose its row count.
+    return pa.RecordBatch.from_arrays(columns, schema=schema) if columns else batch
 
 
 def are_schemas_equivalent(schema: Any, other: Any) -> bool:

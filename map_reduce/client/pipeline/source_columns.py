@@ -208,7 +208,11 @@ def _read_csv(files: FileInput, names: tuple[str, ...]) -> Schema:
 
 def _read_table(file: Any, whole: Any) -> Schema:
     from map_reduce.readers.tables.files import open_table
-    from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
+    from map_reduce.readers.tables.partition_columns import (
+        parse_partition_columns,
+        restore_types,
+        to_column_value,
+    )
 
     table = open_table(file, whole, ())
     stored = {field.name: _from_file(field) for field in table.schema}
@@ -216,7 +220,8 @@ def _read_table(file: Any, whole: Any) -> Schema:
     columns = [stored.get(name) or Column(name, "int") for name in table.names]
     values = parse_partition_columns(whole.path, None, table.names, whole.format.rows.texts)
     for name, value in restore_types(values, whole.path, table.metadata).items():
-        columns.append(Column(name, "" if value is None else type(value).__name__))
+        cell = to_column_value(name, value, whole.path)
+        columns.append(Column(name, "" if cell is None else type(cell).__name__))
     return Schema(tuple(columns))
 
 

@@ -7,10 +7,12 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date
+from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote
 
+from map_reduce.errors import InputUnreadableError
 from map_reduce.system.paths import is_reserved_name
 
 _PARTITION_FOLDER = re.compile(r"([^/=]+)=([^/]*)/")
@@ -21,6 +23,11 @@ _INTEGER = re.compile(r"0|-?[1-9]\d{0,17}")
 
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 
+
+_INT64 = range(-(1 << 63), 1 << 63)
+
+DECIMAL_DIGITS_MAX = 76
+"""Maximum precision of Arrow's decimal types."""
 
 NAME_BYTES_MAX = 255
 
@@ -67,6 +74,24 @@ def restore_types(
             with contextlib.suppress(ValueError):
                 restored[name] = PARTITION_TYPES[kind](texts[name])
     return restored
+
+
+def to_column_value(name: str, value: Any, path: str) -> Any:
+    """Return a partition value in a type that an Arrow column can hold.
+
+    An int beyond the range of ``int64`` becomes a Decimal, as it does in a saved column.
+
+    Raises:
+        InputUnreadableError: the int has too many digits for a decimal column.
+    """
+    if type(value) is not int or value in _INT64:
+        return value
+    if abs(value) >= 10**DECIMAL_DIGITS_MAX:
+        raise InputUnreadableError(
+            f"the folder of {path!r} has a number with more than {DECIMAL_DIGITS_MAX} digits for "
+            f"{name!r}. To read it as text, pass partitions={{{name!r}: str}}"
+        )
+    return Decimal(value)
 
 
 def find_raw_partition_values(path: str) -> dict[str, str | None]:

@@ -20,7 +20,11 @@ from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.tables.chunk_reader import RUN_BYTES_MAX, RangeSource
 from map_reduce.readers.tables.files import batch_bytes, open_table, translating_arrow_errors
-from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
+from map_reduce.readers.tables.partition_columns import (
+    parse_partition_columns,
+    restore_types,
+    to_column_value,
+)
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines, Undecodable
 from map_reduce.util.column_names import find_name
@@ -125,6 +129,8 @@ class TableRows(RecordKind):
 
             named = read_partition_scalars(split.path, self.rows)
             partition_values |= {name: named[name] for name in named.keys() & partition_values}
+        for name, value in partition_values.items():
+            partition_values[name] = to_column_value(name, value, split.path)
         if self.batches or is_narrow or (is_scanned and not needed):
             chunk_bytes = BATCH_FACTOR * chunk_bytes
             rows_max = BATCH_ROWS_MAX
