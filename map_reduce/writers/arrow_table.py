@@ -152,26 +152,26 @@ def cells_to_array(cells: Sequence[Any]) -> Any:
     except CONVERSION_ERRORS:
         if (array := convert_nested_arrays(cells)) is not None:
             return array
-        for simplifies_times, tuples_as_structs in product((False, True), repeat=2):
+        # Widening comes last, so that a tuple such as (Decimal("1.5"), 100) becomes a struct.
+        for widens, simplifies_times, tuples_as_structs in product((False, True), repeat=3):
             # If the fallbacks fail too, re-raise the first error, which is the most informative.
             with suppress(RecursionError, *CONVERSION_ERRORS):
                 converted = [to_arrow_cell(cell, tuples_as_structs) for cell in cells]
                 if simplifies_times:
                     converted = [*map(simplify_numpy_times, converted)]
-                return _array_of_valid_text(converted)
+                return _array_of_valid_text(converted, widens_decimals=widens)
         raise
 
 
-def _array_of_valid_text(cells: Sequence[Any]) -> Any:
+def _array_of_valid_text(cells: Sequence[Any], *, widens_decimals: bool = False) -> Any:
     from map_reduce.writers.arrow_arrays import exact_array
 
     try:
-        return exact_array(cells)
+        return exact_array(cells, widens_decimals=widens_decimals)
     except UnicodeEncodeError:
         # A string contains a lone surrogate, possibly from an undecodable byte.
-        return exact_array(
-            [replace_invalid_unicode(cell) if isinstance(cell, str) else cell for cell in cells]
-        )
+        valid = [replace_invalid_unicode(cell) if isinstance(cell, str) else cell for cell in cells]
+        return exact_array(valid, widens_decimals=widens_decimals)
 
 
 def _find_incompatible_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:

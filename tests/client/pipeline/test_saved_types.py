@@ -20,8 +20,9 @@ from map_reduce.client.pipeline.saving import save_items
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.errors import MapReduceWarning, OutputError
+from map_reduce.errors import InputUnreadableError, MapReduceWarning, OutputError
 from map_reduce.util.schema import Column, Schema
+from map_reduce.writers.arrow_table import cells_to_array
 from map_reduce.writers.items import items_to_table
 
 MONEY = pa.decimal128(38, 9)
@@ -269,3 +270,50 @@ def test_equal_decimals_with_different_scales_share_cached_result(server, tmp_pa
         return [*server.map(lambda row: str(row["price"]), rows, options=options, **limits)]
 
     assert [*map(ask, (*texts, "12.91"))] == [[texts[0]], [texts[0]], ["12.91"]]
+
+
+NOON_IN_INDIA = datetime.fromisoformat("2026-01-02T12:00+05:30")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("columns", [None, ["year"]])
+@pytest.mark.parametrize("value", [Decimal("1.25"), NOON_IN_INDIA, 1 << 70, {}])
+def test_partition_column_alone_keeps_the_rows_of_files_with_recorded_types(
+    read, tmp_path, value, columns
+):
+    rows = [{"year": 2025 + number % 2, "value": value} for number in range(5)]
+    read(rows).save(tmp_path / "table", "parquet", partition_by="year")
+    saved = read(Parquet(tmp_path / "table", columns=columns))
+    assert dict(saved.count_by("year").collect()) == {2025: 3, 2026: 2}
+    assert sorted(saved.map(lambda row: row["year"]).collect()) == [2025] * 3 + [2026] * 2
+
+
+def test_partition_value_beyond_int64_is_read_as_a_decimal(read, tmp_path):
+    cards = [-(1 << 63) - 1, 7, (1 << 63) - 1, 1 << 63, 10**75]
+    rows = [{"number": number, "card": card} for number, card in enumerate(cards)]
+    read(rows).save(tmp_path / "table", "parquet", partition_by="card")
+    saved = read(Parquet(tmp_path / "table"))
+    assert saved.sort("number").collect() == rows
+    assert saved.schema() == {"number": int, "card": Decimal}
+    assert dict(saved.count_by("card").collect()) == dict.fromkeys(cards, 1)
+
+
+def test_partition_value_with_too_many_digits_raises_with_a_working_hint(read, tmp_path):
+    (tmp_path / f"card={10**76}").mkdir()
+    parquet.write_table(pa.table({"number": [1]}), tmp_path / f"card={10**76}" / "part.parquet")
+    with pytest.raises(InputUnreadableError, match=r"pass partitions=\{'card': str\}"):
+        read(Parquet(tmp_path, partitions={"card": int})).collect()
+    as_text = read(Parquet(tmp_path, partitions={"card": str}))
+    assert as_text.collect() == [{"number": 1, "card": str(10**76)}]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("wrap", [lambda fee: fee, lambda fee: [fee], lambda fee: {"fees": [fee]}])
+def test_int_with_more_digits_than_the_decimals_of_its_column_is_saved(wrap, order):
+    cells = [wrap(fee) for fee in (Decimal("1.5"), -100, 12345)][::order]
+    assert cells_to_array(cells).to_pylist() == cells
+
+
+def test_tuple_of_a_decimal_and_a_longer_int_stays_a_struct():
+    cells = cells_to_array([(Decimal("1.5"), 100)]).to_pylist()
+    assert cells == [{"field_0": Decimal("1.5"), "field_1": 100}]
