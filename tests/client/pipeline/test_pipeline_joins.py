@@ -1,12 +1,15 @@
 """Broadcast joins and shuffle joins both match a nested-loop join."""
 
+import dataclasses
 import math
 from collections import Counter, namedtuple
+from decimal import Decimal
 
 import pytest
 
 from map_reduce import Options
 from map_reduce.errors import ConfigError, MapError
+from map_reduce.scheduling.jobs import stages
 from map_reduce.util.key_type_warnings import KEYS_MAX
 
 KINDS = ["inner", "left", "right", "outer", "semi", "anti"]
@@ -117,3 +120,31 @@ def test_invalid_join_arguments_are_rejected(read):
             rows.join(rows, **arguments)
     with pytest.raises(ConfigError, match=r"server\.read\(data\)"):
         rows.join([{"a": 1}], on="a")
+
+
+@dataclasses.dataclass(frozen=True)
+class Reading:
+    level: float
+
+
+KEYS_WITH_A_LEVEL = {
+    "tuple": lambda level: ("Rome", level),
+    "nested tuple": lambda level: (None, (level,)),
+    "decimal": lambda level: ("Rome", Decimal(level)),
+    "frozenset": lambda level: frozenset([level]),
+    "dataclass": Reading,
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("is_shuffled", [False, True])
+@pytest.mark.parametrize("how", KINDS)
+@pytest.mark.parametrize("kind", KEYS_WITH_A_LEVEL)
+def test_function_key_that_contains_nan_matches_nothing(read, monkeypatch, kind, how, is_shuffled):
+    if is_shuffled:
+        monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 0)
+    make_key = KEYS_WITH_A_LEVEL[kind]
+    lefts = [(level, f"l{n}") for n, level in enumerate([1.0, math.nan, 2.0, math.nan])]
+    rights = [(level, f"r{n}") for n, level in enumerate([math.nan, 1.0, math.nan, 3.0])]
+    joined = read(lefts).join(read(rights), on=lambda item: make_key(item[0]), how=how)
+    assert same_items(joined, nested_loops(lefts, rights, how))
