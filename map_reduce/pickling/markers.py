@@ -141,13 +141,18 @@ def load_instance(token: str, arguments: tuple[Any, ...], state: Any) -> Any:
     """Return this process's marker instance for a token, or a copy if the attributes differ."""
     token = aliases.resolve(token)
     marker = _find_or_import(token)
-    if type(marker) is arguments[1] and _is_same(_get_state(marker), _flatten(state)):
+    if type(marker) is arguments[1] and has_state(marker, state):
         return marker
     instance = objects.make_object(*arguments)
     objects.fill_object(instance, state)
     if marker is None:
         register(instance, token)
     return instance
+
+
+def has_state(marker: Any, state: SplitState) -> bool:
+    """Return whether a marker has exactly these attributes and slots."""
+    return _is_same(_get_state(marker), _flatten(state))
 
 
 def _find_or_import(token: str) -> Any:

@@ -6,7 +6,6 @@ key and its values. They are easy to confuse, so all three are checked here.
 
 from __future__ import annotations
 
-import copy
 import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -19,6 +18,7 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
 from map_reduce.execution.diagnostics.error_text import has_operand_parameter_names
 from map_reduce.execution.pipeline import folding, plan
+from map_reduce.execution.pipeline.pair_functions import copy_value
 from map_reduce.util import bytecode
 from map_reduce.util.user_warnings import warn
 
@@ -52,7 +52,7 @@ def await_fold_result(handle: PipelineHandle[tuple[str, Any]], initial: tuple[An
         raise InputError(
             "reduce got no items; pass the result for an empty input, as in reduce(f, initial=0)"
         )
-    return copy.deepcopy(initial[0])
+    return copy_value(initial[0])
 
 
 def check_fold_function(method: str, function: Any) -> None:

@@ -50,7 +50,9 @@ class FoldValues(PlanFunction, frozen=True):
     def __call__(self, key: Any, values: list[Any]) -> Any:
         if len(values) == 1:
             return values[0]
-        copier = functools.partial(compiled.copy_tree, _choose_rule, _copy) if compiled else _copy
+        copier: Callable[[Any], Any] = copy_value
+        if compiled is not None:
+            copier = functools.partial(compiled.copy_tree, _choose_rule, copy_value)
         return functools.reduce(self.function, map(copier, values))
 
 
@@ -64,13 +66,13 @@ def _choose_rule(kind: Any) -> int:
     return _RECORD if is_named_tuple or markers.is_marker_class(kind) else _OTHER
 
 
-def _copy(value: Any) -> Any:
+def copy_value(value: Any) -> Any:
     """Return a deep copy. For the usual types, this is several times faster than ``deepcopy``."""
     kind = type(value)
     if kind in _IMMUTABLE_TYPES:
         return value
     if kind is tuple:
-        return tuple(map(_copy, value))
+        return tuple(map(copy_value, value))
     if kind in (list, set, dict, Counter):
         members = value.values() if isinstance(value, dict) else value
         if _IMMUTABLE_TYPES.issuperset(map(type, members)):

@@ -1,6 +1,7 @@
 """``reduce`` folds the items in their order, and ``show`` prints the first ones."""
 
 import operator
+from collections import Counter
 from decimal import Decimal
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from map_reduce import Options, reducers
 from map_reduce.client.pipeline import show
 from map_reduce.errors import FunctionError, InputError, JobError, MapReduceWarning
+from map_reduce.execution.pipeline import folding
 
 
 @pytest.mark.long
@@ -17,6 +19,63 @@ def test_reduce_keeps_the_order_and_uses_initial_once(read, options):
     lists = read(range(2000), options=options).map(lambda n: [n])
     assert lists.reduce(operator.iadd, initial=initial) == ["first", *range(2000)]
     assert initial == ["first"]
+
+
+class Tally:
+    def __init__(self, total):
+        self.total = total
+
+    def __iadd__(self, other):
+        self.total += other.total
+        return self
+
+
+TALLIES = [Tally(1), Tally(10), Tally(100)]
+LOW, HIGH = Tally(0), Tally(0)
+NOTHING = object()
+
+
+@pytest.mark.parametrize("initial", [(), (Counter(),)])
+def test_reduce_that_adds_in_place_does_not_change_shared_items(read, initial):
+    shared = [Counter(a=1), Counter(b=1)]
+    counts = read(range(40)).map(lambda number: shared[number % 2])
+    assert counts.reduce(operator.iadd, *initial) == {"a": 20, "b": 20}
+    assert shared == [{"a": 1}, {"b": 1}]
+
+
+@pytest.mark.long
+@pytest.mark.workers
+def test_reduce_that_adds_in_place_does_not_change_global_instances(read):
+    def add(first, second):
+        first[0] += second[0]
+        return first
+
+    tallies = read(range(3000)).map(lambda number: TALLIES[number % 3])
+    assert tallies.reduce(operator.iadd).total == 111_000
+    assert tallies.map(lambda tally: [tally]).reduce(add)[0].total == 111_000
+
+
+@pytest.mark.long
+@pytest.mark.workers
+def test_reduce_keeps_the_identity_of_markers(read):
+    ranks = {LOW: 0, HIGH: 1}
+    levels = read(range(3000)).map(lambda number: HIGH if number == 0 else LOW)
+    assert levels.reduce(lambda first, second: max(first, second, key=ranks.__getitem__)) is HIGH
+
+
+def test_reduce_keeps_the_identity_of_a_sentinel_as_initial(read):
+    def first(total, number):
+        return number if total is NOTHING else total
+
+    assert read([3, 4]).reduce(first, initial=NOTHING) == 3
+    assert read([]).reduce(first, initial=NOTHING) is NOTHING
+
+
+def test_fold_passes_on_items_that_cannot_be_copied():
+    def count(total, item):
+        return 1 + (total if type(total) is int else len([*total]))
+
+    assert folding.fold(count, (), folding.KEY, [(letter for letter in "ab"), None]) == 3
 
 
 def test_reduce_folds_within_tasks_before_shuffle(read, monkeypatch):
