@@ -2,18 +2,19 @@
 
 Consecutive ids are divided evenly. All other columns are divided at their quantiles, which costs a
 sort, but copes with skew and needs no arithmetic on the values. Any ascending boundaries give the
-same rows, so a bad choice only costs time.
+same rows, so a bad choice only costs time. SQLite's columns of mixed types are the exception.
 """
 
 from __future__ import annotations
 
 from datetime import date, datetime, timezone
 from decimal import Decimal
+from itertools import pairwise
 from typing import Any
 
 import sqlalchemy as sa
 
-from map_reduce.sql.database import SQLITE
+from map_reduce.sql.database import MYSQL, SQLITE
 from map_reduce.sql.failures import ReadError
 
 RANGES_MIN = 8
@@ -21,6 +22,12 @@ RANGES_MAX = 256
 
 ROWS_PER_RANGE = 100_000
 """The preferred size of a range. Each range costs a query, which without an index is a scan."""
+
+_START = "map_reduce_start"
+_STOP = "map_reduce_stop"
+
+_UNTYPED = sa.types.NullType()
+"""Makes SQLAlchemy pass a boundary to the driver as it is, without a cast."""
 
 
 def find_boundaries(
@@ -36,7 +43,12 @@ def find_boundaries(
         return [low + (high - low + 1) * number // ranges for number in range(1, ranges)]
     if connection.dialect.name == SQLITE:
         # Dates are strings here, and a column can mix types, which only SQLite can compare.
-        return [*dict.fromkeys(_find_quantiles(connection, column, params, ranges))]
+        boundaries = [*dict.fromkeys(_find_quantiles(connection, column, params, ranges))]
+        is_mixed = isinstance(low, int | float) != isinstance(high, int | float)
+        # If a UNION mixes numbers and strings, each of its branches orders them differently.
+        if is_mixed and _count_in_ranges(connection, column, params, boundaries) != count:
+            return []
+        return boundaries
     if not any(isinstance(value, int | float | Decimal | date) for value in (low, high)):
         raise ReadError(
             f"split_by must name a column of numbers or dates, but {column.name!r} has values of "
@@ -44,6 +56,35 @@ def find_boundaries(
         )
     quantiles = _find_quantiles(connection, column, params, ranges)
     return sorted({_to_utc(value) for value in quantiles if _is_boundary(value)})
+
+
+def select_range(
+    column: sa.ColumnElement[Any], start: Any, stop: Any, backend: str
+) -> sa.ColumnElement[bool]:
+    """Return the condition for a range's rows. Without any boundary, it selects NULL."""
+    conditions: list[sa.ColumnElement[bool]] = []
+    if start is not None:
+        conditions.append(column >= sa.bindparam(_START, start, type_=_UNTYPED))
+    if stop is not None:
+        conditions.append(column < sa.bindparam(_STOP, stop, type_=_UNTYPED))
+    if conditions:
+        return sa.and_(*conditions)
+    # In MySQL, IS NULL also matches the date 0000-00-00, which belongs to the first range.
+    return column.is_not_distinct_from(None) if backend == MYSQL else column.is_(None)
+
+
+def _count_in_ranges(
+    connection: sa.Connection,
+    column: sa.ColumnElement[Any],
+    params: dict[str, Any],
+    boundaries: list[Any],
+) -> int:
+    """Return the total number of rows that SQLite finds in the ranges between the boundaries."""
+    total = 0
+    for start, stop in pairwise([None, *boundaries, None]):
+        rows = sa.select(sa.func.count()).where(select_range(column, start, stop, SQLITE))
+        total += connection.execute(rows, params).scalar_one()
+    return total
 
 
 def _find_quantiles(

@@ -17,7 +17,7 @@ from uuid import UUID
 
 import sqlalchemy as sa
 
-from map_reduce.sql.boundaries import find_boundaries
+from map_reduce.sql.boundaries import find_boundaries, select_range
 from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, Database
 from map_reduce.sql.failures import ReadError, report_as
 from map_reduce.sql.query_text import double_percent_operators, find_list_parameters
@@ -29,8 +29,6 @@ FETCHED_ROWS = 1000
 """The number of rows that a worker requests from its cursor at a time."""
 
 _SUBQUERY = "map_reduce_rows"
-_START = "map_reduce_start"
-_STOP = "map_reduce_stop"
 
 _BYTEA = 17
 _BYTEA_ARRAY = 1001
@@ -106,7 +104,7 @@ class Query:
     def _find_boundaries(self, name: str) -> list[Any]:
         try:
             with self._connect() as connection:
-                text = self._get_text(connection, self.params)
+                text = self._get_text(connection, has_bounds=False)
                 return find_boundaries(connection, _as_subquery_column(text, name), self.params)
         except ReadError as error:
             # The database reports a missing column under our own name for the subquery.
@@ -131,31 +129,25 @@ class Query:
                 _receive_bytes(connection)
             yield connection
 
-    def _get_text(self, connection: sa.Connection, params: dict[str, Any]) -> sa.TextClause:
-        """Return the query, for a statement that has the given parameters."""
+    def _get_text(self, connection: sa.Connection, *, has_bounds: bool) -> sa.TextClause:
+        """Return the query. ``has_bounds`` says whether its statement adds parameters."""
         text = self.text
         # SQLAlchemy escapes % for all other drivers. pg8000 needs that only with parameters.
-        if connection.dialect.driver == "pg8000" and params:
+        if connection.dialect.driver == "pg8000" and (self.params or has_bounds):
             text = double_percent_operators(text)
         names = find_list_parameters(text)
         return sa.text(text).bindparams(*(sa.bindparam(name, expanding=True) for name in names))
 
     def _select(self, connection: sa.Connection, part: Range) -> sa.CursorResult[Any]:
         """Start the statement that selects a range's rows."""
-        bounds = {_START: part.start, _STOP: part.stop}
-        params = self.params | {name: at for name, at in bounds.items() if at is not None}
-        text = self._get_text(connection, params)
+        has_bounds = part.start is not None or part.stop is not None
+        text = self._get_text(connection, has_bounds=has_bounds)
         if part.column is None:
-            return connection.execute(text, params)
+            return connection.execute(text, self.params)
         column = _as_subquery_column(text, part.column)
-        conditions: list[sa.ColumnElement[bool]] = []
-        if part.start is not None:
-            conditions.append(column >= sa.bindparam(_START))
-        if part.stop is not None:
-            conditions.append(column < sa.bindparam(_STOP))
+        condition = select_range(column, part.start, part.stop, self.database.backend)
         # The condition adds the subquery to the FROM clause.
-        statement = sa.select(sa.text("*")).where(*conditions or [column.is_(None)])
-        return connection.execute(statement, params)
+        return connection.execute(sa.select(sa.text("*")).where(condition), self.params)
 
 
 def _as_subquery_column(text: sa.TextClause, name: str) -> sa.ColumnElement[Any]:

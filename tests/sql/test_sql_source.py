@@ -15,6 +15,7 @@ from databases import (
     on,
     on_every_database,
     on_every_driver,
+    on_mariadb,
     on_postgres,
     on_servers,
     on_sqlite,
@@ -104,6 +105,27 @@ def test_mixed_types_of_sqlite_are_read_once(db, definition):
     values = [
         value for n in range(9) for value in (n, n + 0.5, f"{n}", f"a{n}", f"B{n}", b"%d" % n)
     ]
+    db.fill(definition, values)
+    check_split(db, values)
+
+
+@on_sqlite
+@pytest.mark.parametrize("tables", [("ints", "texts"), ("texts", "ints")], ids="-".join)
+def test_union_of_numbers_and_strings_in_sqlite_is_read_once(db, tables):
+    db.fill("int", [*range(COUNT)])
+    db.run(
+        "create table ints as select * from t",
+        f"create table texts as select id + {COUNT} as id, cast(v as text) as v from t",
+    )
+    query = " union all ".join(f"select * from {table}" for table in tables)
+    ranges = read_ranges(Sql(db.url, query, split_by="v"))
+    assert sorted(number for ids in ranges for number in ids) == [*range(2 * COUNT)]
+
+
+@on_mariadb
+@pytest.mark.parametrize("definition", ["date not null", "datetime not null"])
+def test_zero_dates_of_mysql_are_read_once(db, definition):
+    values = ["0000-00-00", *(f"2026-01-{day:02}" for day in range(1, 20))]
     db.fill(definition, values)
     check_split(db, values)
 
