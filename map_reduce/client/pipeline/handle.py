@@ -26,6 +26,7 @@ from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_forma
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.source_metadata import SourceMetadata
+    from map_reduce.client.pipeline.steps import SeedPathBasis
 
 T = TypeVar("T")
 
@@ -58,6 +59,9 @@ class PipelineHandle(JobControl, Generic[T]):
 
     _find_metadata: Callable[[], SourceMetadata | None] = staticmethod(lambda: None)
     """A function that returns the input's metadata for Parquet files. It may read file footers."""
+
+    _seed_path_basis: SeedPathBasis = "position"
+    """What identifies the items on any cluster, if this job has run for a ``persist``."""
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         from map_reduce.client.jobs import async_wait

@@ -41,6 +41,10 @@ class StepItems:
         self.stored = None if isinstance(items, list) else items
         self._items = items
 
+    @property
+    def seed_path_basis(self) -> steps.SeedPathBasis:
+        return "position" if self.stored is None else self.stored._seed_path_basis
+
     def size_bytes(self) -> float:
         if isinstance(self._items, list):
             return ITEM_BYTES * len(self._items)
@@ -133,12 +137,15 @@ def substitute_upstream_results(
         else:
             needed.update(step.inputs)
     remaining = [step for step in ordered if step in needed and step not in found]
-    replacing = _find_limits_that_replace_jobs(remaining, options)
+    pinned = _find_steps_with_pinned_seed_paths(remaining, options)
+    replacing = _find_limits_that_replace_jobs(remaining, pinned)
     new: dict[steps.Step, steps.Step] = {}
     replaced = 0
     for step in ordered:
         if step in found:
-            new[step] = steps.ReadStep(step.name, step.place, (), (found[step],), replaced + 1)
+            source = found[step]
+            basis = "position" if step in pinned else source.seed_path_basis
+            new[step] = steps.ReadStep(step.name, step.place, (), (source,), replaced + 1, basis)
             replaced = 0
         elif step not in needed:
             replaced += not (isinstance(step, steps.ReadStep) or step.is_part)
@@ -151,28 +158,35 @@ def substitute_upstream_results(
     return new[last]
 
 
-def _find_limits_that_replace_jobs(ordered: list[steps.Step], options: Options) -> set[steps.Step]:
-    """Return the limits among a job's steps that would be separate jobs without other branches.
+def _find_steps_with_pinned_seed_paths(
+    ordered: list[steps.Step], options: Options
+) -> set[steps.Step]:
+    """Return the steps before cached calls whose keys contain seed paths.
 
-    The result omits limits before cached calls whose keys contain their seed paths, because other
-    seed paths would repeat the calls that earlier releases have cached.
+    These steps keep the seed paths of earlier releases, so that no cached call is repeated.
     """
+    if options.seed is None or not options.cache:
+        return set()
+    return steps.find_upstream(ordered, _is_call_without_version)
+
+
+def _find_limits_that_replace_jobs(
+    ordered: list[steps.Step], pinned: set[steps.Step]
+) -> set[steps.Step]:
+    """Return the limits among a job's steps that would be separate jobs without other branches."""
     limits: set[steps.Step] = {
         step
         for step in ordered
         if isinstance(step, steps.LimitStep)
         and needs_upstream_job(step, _count_consumers(steps.topological_order(step)))
     }
-    if options.seed is None or not options.cache:
-        return limits
-    kept = limits & steps.find_upstream(ordered, _is_call_without_version)
-    for limit in kept & steps.find_upstream(ordered, steps.is_sample):
+    for limit in limits & pinned & steps.find_upstream(ordered, steps.is_sample):
         warn(
             f"a sample after {limit.name} at {limit.place} chooses other items than in a run "
             "without the pipeline's other branch, so that its cached calls stay valid. To get the "
             "same items in each run, add persist() after the limit"
         )
-    return limits - kept
+    return limits - pinned
 
 
 def _is_call_without_version(step: steps.Step) -> bool:

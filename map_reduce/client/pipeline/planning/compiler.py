@@ -107,7 +107,9 @@ def compile_plan(
     if runs:
         warn_of_changed_variables(last)
     # make(reason) returns the stable plan, and make("") returns the tuned plan.
-    make = partial(_run_passes, last, action, output, operations, runner, options, is_earlier_job)
+    make = partial(
+        _run_passes, last, action, output, operations, runner, options, is_earlier_job, persists
+    )
     if not options.cache:
         return make("")
     has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
@@ -156,6 +158,7 @@ def _run_passes(
     runner: PipelineRunner,
     options: Options,
     is_earlier_job: bool,
+    persists: bool,
     stable_for: str,
 ) -> PlanWithSources:
     """Run pruning and all later passes. ``stable_for`` is the reason for a stable plan, or ""."""
@@ -217,6 +220,10 @@ def _run_passes(
         from map_reduce.client.pipeline.planning import reduce_fusion
 
         stages = reduce_fusion.fuse_into_reduce_tasks(stages, only_joins=skips)
+    if persists and options.seed is None:
+        from map_reduce.client.pipeline.planning.item_order import choose_seed_path_basis
+
+        planned = planned._replace(seed_path_basis=choose_seed_path_basis(last))
     return planned._replace(
         plan=stages,
         is_copied=lambda source: shows_items and _is_copied(source, pruned),

@@ -12,6 +12,7 @@ step                                    the seed path of each output item
 ``limit``
 ``persist``, and a ``limit`` that can   the position, as in a list
 run as a separate job
+``persist`` of items in a varying order the key's path after a group, or else the item's digest
 ``flat_map``                            the input item's path, plus the index in the results
 ``concat``                              unchanged, but marked if it is from the second input
 ``group_by``, ``count_by``,             the key's path
@@ -23,6 +24,9 @@ run as a separate job
 The order after a shuffle also depends on the cluster. If a later step can observe that order, the
 items are first sorted by seed path. Items carry their seed paths only up to the last step that
 needs them, and the planner receives ordinary steps.
+
+Persisted items are stored without seed paths, because a later action can be the first to sample
+them. ``item_order.py`` decides whether their positions can serve as seed paths.
 
 A step that cannot draw random numbers needs no seed paths, and an exact sum needs no particular
 order (``seed_analysis.py``). A stable plan (``compiler.py``) provides both anyway, because seed
@@ -39,6 +43,11 @@ from msgspec.structs import asdict, replace
 
 from map_reduce.client.inputs.seeding import seed_reduce
 from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.item_order import (
+    find_inputs_to_sort,
+    find_sampled_steps,
+    find_varying_batches,
+)
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.pipeline.placed_items import PlacedKey
@@ -61,8 +70,6 @@ _SEED_PATH_OPERATIONS: dict[type, Any] = {
     plan.ApplyReadyMade: plan.ApplyToPlaced,
     plan.CallItems: plan.CallPlaced,
 }
-
-_SEED_PATH_FROM_KEY = (steps.GroupStep, steps.CountStep, steps.ReduceStep)
 
 
 class _Items(NamedTuple):
@@ -99,6 +106,10 @@ class _Rewriter:
         self._names = _name_steps(self._steps)
         self._is_cached = bool(options.cache)
         self._consumers = Counter(earlier for step in self._steps for earlier in step.inputs)
+        self._sampled_steps = find_sampled_steps(self._steps)
+        # With a seed, the input of every group is sorted anyway.
+        self._inputs_to_sort = find_inputs_to_sort(self._steps) if self._seed is None else set()
+        self._varying_batches = find_varying_batches(self._steps)
         self._items: dict[Step, _Items] = {}
         self._with_fixed_order: set[Step] = {last} if shows_order else set()
         self._with_seed_paths: set[Step] = set()
@@ -112,13 +123,26 @@ class _Rewriter:
         unordered: set[Step] = set()
         for step in self._steps:
             has_unordered_input = not unordered.isdisjoint(step.inputs)
-            if _has_nondeterministic_order(step) or (
+            if self._has_nondeterministic_order(step) or (
                 has_unordered_input and not self._sorts_inputs(step)
             ):
                 unordered.add(step)
         self._with_seed_paths = unordered & self._with_fixed_order
+        self._with_seed_paths.update(earlier for _, earlier in self._inputs_to_sort)
         for step in reversed(self._steps):
             self._with_seed_paths.update(step.inputs[: self._count_inputs_with_seed_paths(step)])
+
+    def _has_nondeterministic_order(self, step: Step) -> bool:
+        """Return whether a step's items must be sorted before a step that observes their order.
+
+        Without a seed, persisted items keep their order, so that a ``limit`` or a ``distinct``
+        keeps the same items whether or not a sample follows.
+        """
+        if not isinstance(step, steps.ReadStep):
+            return isinstance(step, (*steps.GROUPING, steps.DistinctStep, steps.JoinStep))
+        if step.seed_path_basis != "position":
+            return self._seed is not None
+        return any(source.is_unordered for source in step.sources)
 
     @cached_property
     def _seed_analysis(self) -> SeedAnalysis:
@@ -150,9 +174,9 @@ class _Rewriter:
             return False
         if isinstance(step, steps.ReduceStep) and step in self._order_independent_steps:
             return False
-        if isinstance(step, steps.GroupStep | steps.ReduceStep) or _replaces_job(step):
+        if isinstance(step, steps.GroupStep | steps.ReduceStep) or steps.replaces_job(step):
             return self._seed is not None
-        if isinstance(step, steps.DistinctStep | steps.LimitStep) or _batch_size(step):
+        if isinstance(step, steps.DistinctStep | steps.LimitStep) or steps.get_batch_size(step):
             return self._seed is not None or step in self._sampled_steps
         return step in self._with_fixed_order
 
@@ -165,7 +189,7 @@ class _Rewriter:
             step
             for step in self._steps
             if isinstance(step, steps.ReduceStep)
-            and any(map(_has_nondeterministic_order, steps.topological_order(step.inputs[0])))
+            and any(map(self._has_nondeterministic_order, steps.topological_order(step.inputs[0])))
             and self._seed_analysis.ignores_order(step)
         }
 
@@ -181,13 +205,13 @@ class _Rewriter:
         return self._needs_input_order(step) and not is_plain
 
     def _needs_seed_paths(self, step: Step) -> bool:
-        if _batch_size(step) or _replaces_job(step):
+        if steps.get_batch_size(step) or steps.replaces_job(step):
             return False
         if isinstance(step, steps.SampleStep) or (
             _calls_function_per_item(step) and self._is_seeded(step)
         ):
             return True
-        return step in self._with_seed_paths and not isinstance(step, _SEED_PATH_FROM_KEY)
+        return step in self._with_seed_paths and not isinstance(step, steps.GROUPING)
 
     def _count_inputs_with_seed_paths(self, step: Step) -> int:
         """Return how many of a step's inputs, counting from the first, need seed paths."""
@@ -196,24 +220,17 @@ class _Rewriter:
         is_seeded = self._is_cached or self._is_seeded(step)
         return 1 if _is_filtering_join(step) and not is_seeded else len(step.inputs)
 
-    @cached_property
-    def _sampled_steps(self) -> set[Step]:
-        """The ``sample`` steps, and the steps upstream of them that belong to the same job."""
-        found: set[Step] = {step for step in self._steps if isinstance(step, steps.SampleStep)}
-        for step in reversed(self._steps):
-            if step in found and not _replaces_job(step):
-                found.update(step.inputs)
-        return found
-
     def finish(self) -> Step:
         for step in self._steps:
             self._items[step] = self._rewrite(step)
         return self._input(self._last, is_placed=False, is_ordered=self._shows_order).step
 
-    def _input(self, step: Step, *, is_placed: bool, is_ordered: bool) -> _Items:
+    def _input(
+        self, step: Step, *, is_placed: bool, is_ordered: bool, consumer: Step | None = None
+    ) -> _Items:
         """Return a step's items, sorted or stripped of seed paths as their consumer requires."""
         items = self._items[step]
-        if is_ordered and not items.is_ordered:
+        if (is_ordered and not items.is_ordered) or (consumer, step) in self._inputs_to_sort:
             by_place = steps.SortStep(steps.HELPER, step.place, (items.step,), 0, reverse=False)
             items = items._replace(step=by_place, is_ordered=True)
         if items.is_placed and not is_placed:
@@ -226,23 +243,23 @@ class _Rewriter:
         placed = self._count_inputs_with_seed_paths(step)
         sorts = self._sorts_inputs(step)
         inputs = [
-            self._input(earlier, is_placed=side < placed, is_ordered=sorts)
+            self._input(earlier, is_placed=side < placed, is_ordered=sorts, consumer=step)
             for side, earlier in enumerate(step.inputs)
         ]
         if placed and self._can_precede_seed_paths(step, placer := inputs[0].step):
             earlier = replace(step, inputs=placer.inputs)
             return inputs[0]._replace(step=replace(placer, inputs=(earlier,)))
         concats = max(items.concats for items in inputs) + isinstance(step, steps.ConcatStep)
-        is_ordered = not _has_nondeterministic_order(step) and all(
+        is_ordered = not self._has_nondeterministic_order(step) and all(
             items.is_ordered for items in inputs
         )
-        if _replaces_job(step):
+        if steps.replaces_job(step):
             concats = 0
             is_ordered = True
         is_placed = bool(placed)
         seeder = self._make_seeder(step)
         new = replace(step, inputs=tuple(items.step for items in inputs))
-        if _batch_size(step) and seeder is not None:
+        if steps.get_batch_size(step) and seeder is not None:
             return _Items(
                 self._rewrite_with_fixed_batches(new, seeder),
                 is_placed=True,
@@ -254,11 +271,16 @@ class _Rewriter:
         elif isinstance(new, steps.ReduceStep) and seeder is not None:
             reduce, combine = seed_reduce(new.reduce, new.combine, seeder)
             new = replace(new, reduce=reduce, combine=combine)
-        if isinstance(step, _SEED_PATH_FROM_KEY):
+        if isinstance(step, steps.GROUPING):
             is_placed = step in self._with_seed_paths
             new = _map(new, placed_items.place_by_key) if is_placed else new
-        elif (_batch_size(step) or _replaces_job(step)) and step in self._with_seed_paths:
-            new = _apply(new, plan.PlaceByPosition())
+        elif (
+            steps.get_batch_size(step) or steps.replaces_job(step)
+        ) and step in self._with_seed_paths:
+            if step in self._varying_batches:
+                new = _place_by_content(new)
+            else:
+                new = _apply(new, plan.PlaceByPosition())
             is_placed = True
         return _Items(new, is_placed, is_ordered, concats)
 
@@ -282,9 +304,12 @@ class _Rewriter:
             return _Items(
                 step,
                 is_placed=False,
-                is_ordered=not _has_nondeterministic_order(step),
+                is_ordered=not self._has_nondeterministic_order(step),
                 concats=len(step.sources) - 1,
             )
+        if step.seed_path_basis != "position":
+            is_ordered = not self._has_nondeterministic_order(step)
+            return _Items(_place_persisted_items(step), is_placed=True, is_ordered=is_ordered)
         parts = [
             _apply(
                 replace(step, sources=(source,)),
@@ -305,14 +330,14 @@ class _Rewriter:
         return _Items(
             whole,
             is_placed=True,
-            is_ordered=needs_order or not _has_nondeterministic_order(step),
+            is_ordered=needs_order or not self._has_nondeterministic_order(step),
             concats=len(parts) - 1,
         )
 
     def _rewrite_with_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
         """Rewrite a ``map_batches`` step so that its batches are independent of task boundaries."""
         operation: Any = cast(steps.ItemStep, step).operation
-        numbered = _apply(step.inputs[0], plan.NumberBatches(_batch_size(step)))
+        numbered = _apply(step.inputs[0], plan.NumberBatches(steps.get_batch_size(step)))
         groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), 0)
         batches: Step = _map(groups, placed_items.make_batch)
         batches = steps.SortStep(steps.HELPER, step.place, (batches,), 0, reverse=False)
@@ -377,23 +402,19 @@ def _name_steps(ordered: list[Step]) -> dict[Step, str]:
     uses = Counter[tuple[str, int]]()
     for step in ordered:
         earlier_jobs[step] = max(map(earlier_jobs.__getitem__, step.inputs), default=0)
-        earlier_jobs[step] += _replaces_job(step)
+        earlier_jobs[step] += steps.replaces_job(step)
         if step.name == steps.HELPER:
             # This helper only drops unused columns, which must not change any random numbers.
             lineages[step], names[step] = lineages[step.inputs[0]], ""
             continue
         parts = step.name, *map(lineages.__getitem__, step.inputs)
         # Ignore the name of a read step, because it contains file paths.
-        is_read = isinstance(step, steps.ReadStep) or _replaces_job(step)
+        is_read = isinstance(step, steps.ReadStep) or steps.replaces_job(step)
         lineage = digest_string("" if is_read else " ".join(parts)).hex()
         lineages[step] = lineage
         uses[lineage, earlier_jobs[step]] += 1
         names[step] = f"{lineage}-{uses[lineage, earlier_jobs[step]]}"
     return names
-
-
-def _replaces_job(step: Step) -> bool:
-    return isinstance(step, steps.LimitStep) and step.replaces_job
 
 
 def _calls_function_per_item(step: Step) -> bool:
@@ -410,26 +431,22 @@ def _is_filtering_join(step: Step) -> bool:
     return step.join_kind in ("semi", "anti")
 
 
-def _has_nondeterministic_order(step: Step) -> bool:
-    """Return whether the order of a step's output depends on the cluster."""
-    if isinstance(step, steps.ReadStep):
-        return any(source.is_unordered for source in step.sources)
-    return isinstance(step, (*_SEED_PATH_FROM_KEY, steps.DistinctStep, steps.JoinStep))
+def _place_persisted_items(step: steps.ReadStep) -> Step:
+    if step.seed_path_basis == "key":
+        return _apply(step, plan.PlaceRecords(InputPlaces(by_key=True)))
+    return _place_by_content(step)
 
 
-def _batch_size(step: Step) -> int:
-    """Return the batch size of a ``map_batches`` step, or 0 for any other step.
+def _place_by_content(step: Step) -> Step:
+    """Return a step's items in the same order, with seed paths that do not depend on that order."""
+    # Imported lazily, because few pipelines need it.
+    from map_reduce.execution.pipeline import content_paths
 
-    With ``dedupe`` the result is also 0, because each item keeps its own seed path.
-    """
-    operation = step.item_operation
-    if isinstance(operation, plan.MapBatches):
-        return operation.size
-    return (
-        operation.batch_size
-        if isinstance(operation, plan.CallItems) and not operation.policy.dedupe
-        else 0
-    )
+    numbered = _apply(step, plan.NumberBatches(1))
+    groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), content_paths.digest_contents)
+    placed = _apply(groups, plan.FlatMapItems(content_paths.place_copies))
+    by_position = steps.SortStep(steps.HELPER, step.place, (placed,), 0, reverse=False)
+    return _map(by_position, plan.drop_key)
 
 
 def _apply(step: Step, operation: plan.ItemOperation) -> Step:

@@ -108,7 +108,7 @@ def find_observable_orders(ordered: list[steps.Step], shows_order: bool) -> set[
     """
     seen = {ordered[-1]} if shows_order else set()
     for step in reversed(ordered):
-        if _ignores_order(step):
+        if ignores_order(step):
             continue
         is_plain = isinstance(step, steps.JoinStep | steps.ConcatStep) or isinstance(
             step.item_operation, _ONE_BY_ONE
@@ -129,7 +129,8 @@ def find_count_only_steps(ordered: list[steps.Step], *, counts_result: bool) -> 
     return {*ordered} - inspected
 
 
-def _ignores_order(step: steps.Step) -> bool:
+def ignores_order(step: steps.Step) -> bool:
+    """Return whether a step gives equal items for any order of its input."""
     if isinstance(step, steps.SortStep):
         # A helper sort orders the items by seed path, and seed paths have no ties.
         return step.name == steps.HELPER

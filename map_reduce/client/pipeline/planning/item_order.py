@@ -1,0 +1,122 @@
+"""Finds the steps whose item order depends on the cluster, in a run without ``Options(seed=)``.
+
+Some seed paths are derived from an order: from the position of a persisted item, or from the index
+in a group's list that a ``flat_map`` expands. If that order can vary, a sample needs other seed
+paths, or a sort. Orders that cannot vary get neither, because released samples depend on them.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.side_sizes import ignores_order
+from map_reduce.client.pipeline.steps import Step
+from map_reduce.execution.pipeline import plan
+
+Variation = Literal["none", "ties", "all"]
+"""The part of an order that can vary. After a sort, only the order of ties can."""
+
+_VARIATIONS: tuple[Variation, ...] = ("none", "ties", "all")
+
+
+def choose_seed_path_basis(last: Step) -> steps.SeedPathBasis:
+    """Return what identifies the items of ``last`` on any cluster, once they are stored."""
+    if _find_variations(steps.topological_order(last))[last] != "all":
+        return "position"
+    step = last
+    while step.is_filter or isinstance(step, steps.SampleStep | steps.RebalanceStep):
+        step = step.inputs[0]
+    if isinstance(step, steps.ReadStep) and step.seed_path_basis == "key":
+        return "key"
+    return "key" if isinstance(step, steps.GROUPING) else "content"
+
+
+def find_inputs_to_sort(ordered: list[Step]) -> set[tuple[Step, Step]]:
+    """Return the inputs to sort, so that each group that is expanded and sampled has a fixed order.
+
+    Each element is a pair of a step and one of its inputs.
+    """
+    sampled = steps.find_upstream(ordered, steps.is_sample)
+    expanded = steps.find_upstream(ordered, lambda step: step in sampled and _can_expand(step))
+    variations = _find_variations(ordered)
+    found = set()
+    needs_order = {step for step in expanded if _can_keep_value_order(step)}
+    for step in reversed(ordered):
+        if step not in needs_order:
+            continue
+        for earlier in _list_ordering_inputs(step):
+            if variations[earlier] == "all":
+                found.add((step, earlier))
+            elif variations[earlier] == "ties":
+                needs_order.add(earlier)
+    return found
+
+
+def find_varying_batches(ordered: list[Step]) -> set[Step]:
+    """Return the ``map_batches`` steps whose results have varying positions."""
+    variations = _find_variations(ordered)
+    return {step for step in ordered if steps.get_batch_size(step) and variations[step] == "all"}
+
+
+def find_sampled_steps(ordered: list[Step]) -> set[Step]:
+    """Return the ``sample`` steps, and the steps upstream of them that belong to the same job."""
+    found = {*filter(steps.is_sample, ordered)}
+    for step in reversed(ordered):
+        if step in found and not steps.replaces_job(step):
+            found.update(step.inputs)
+    return found
+
+
+def _find_variations(ordered: list[Step]) -> dict[Step, Variation]:
+    sampled = find_sampled_steps(ordered)
+    variations: dict[Step, Variation] = {}
+    # The steps that depend on persisted items in a varying order. A limit does not sort those.
+    after_persist: set[Step] = set()
+    for step in ordered:
+        earlier = (variations[one] for one in _list_ordering_inputs(step))
+        inherited = max(earlier, key=_VARIATIONS.index, default="none")
+        is_shuffle = isinstance(step, (*steps.GROUPING, steps.DistinctStep, steps.JoinStep))
+        if not is_shuffle and not after_persist.isdisjoint(step.inputs):
+            after_persist.add(step)
+        takes_positions = isinstance(step, steps.LimitStep) or steps.get_batch_size(step) > 0
+        if isinstance(step, steps.ReadStep) and step.seed_path_basis != "position":
+            after_persist.add(step)
+            variations[step] = "all"
+        elif isinstance(step, steps.ReadStep):
+            is_unordered = any(source.is_unordered for source in step.sources)
+            variations[step] = "all" if is_unordered else "none"
+        elif is_shuffle and not _is_broadcast_join(step):
+            variations[step] = "all"
+        elif isinstance(step, steps.SortStep):
+            variations[step] = "none" if inherited == "none" else "ties"
+        elif steps.replaces_job(step):
+            variations[step] = "none"
+        elif takes_positions and step in sampled and step not in after_persist:
+            # The sample makes ``seed_paths.py`` sort the input of this step.
+            variations[step] = "none"
+        else:
+            variations[step] = inherited
+    return variations
+
+
+def _is_broadcast_join(step: Step) -> bool:
+    return isinstance(step, steps.JoinStep) and step.broadcasts
+
+
+def _list_ordering_inputs(step: Step) -> tuple[Step, ...]:
+    """Return the inputs whose order a step can keep. A broadcast join follows its left side."""
+    return step.inputs[:1] if _is_broadcast_join(step) else step.inputs
+
+
+def _can_keep_value_order(step: Step) -> bool:
+    """Return whether a step's items can show the order of the values of each key."""
+    return isinstance(step, steps.GroupStep | steps.ReduceStep) and not ignores_order(step)
+
+
+def _can_expand(step: Step) -> bool:
+    """Return whether a step can turn one item into several."""
+    operation = step.item_operation
+    if isinstance(operation, plan.CallItems):
+        return operation.method == "flat_map"
+    return isinstance(operation, plan.FlatMapItems | plan.ApplyReadyMade | plan.MapBatches)

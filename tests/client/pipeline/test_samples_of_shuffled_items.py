@@ -1,0 +1,116 @@
+"""A seeded sample chooses the same items, whichever order a shuffle has given them."""
+
+from dataclasses import dataclass
+
+import pytest
+
+from map_reduce import Options, reducers
+from map_reduce.scheduling.jobs import partitioning, stages
+
+NUMBERS = [*range(120), *range(40)]
+
+
+@dataclass(frozen=True)
+class Label:
+    number: int
+
+
+def list_members(group):
+    return group[1]
+
+
+def group_and_expand(items):
+    return items.group_by(lambda number: number % 3).flat_map(list_members)
+
+
+def join_labels(numbers, **arguments):
+    pairs = numbers.join(numbers.distinct(), on=lambda number: number, **arguments)
+    return pairs.map(lambda pair: pair[0])
+
+
+PIPELINES = {
+    "distinct": lambda numbers: numbers.distinct().persist(),
+    "equal items": lambda numbers: numbers.distinct().map(lambda n: Label(n % 7)).persist(),
+    "counts": lambda numbers: numbers.count_by().filter(bool).persist(),
+    "aggregate": lambda numbers: numbers.aggregate({"n": abs}, c=reducers.count).persist(),
+    "join": lambda numbers: join_labels(numbers).persist(),
+    "twice": lambda numbers: numbers.distinct().persist().sample(0.9, seed=2).persist(),
+    "batches": lambda numbers: numbers.distinct().persist().map_batches(list, 7),
+    "groups": lambda numbers: group_and_expand(numbers.distinct()),
+    "groups of a join": lambda numbers: group_and_expand(join_labels(numbers)),
+    "groups of ties": lambda numbers: group_and_expand(numbers.distinct().sort(lambda n: n % 2)),
+    "groups after persist": lambda numbers: group_and_expand(numbers.distinct().persist()),
+    "lists from a reducer": lambda numbers: (
+        numbers.distinct()
+        .map(lambda number: (number % 3, number))
+        .reduce_by_key(lambda _, values: [*values])
+        .flat_map(list_members)
+    ),
+}
+
+
+def use_other_cluster(monkeypatch):
+    """Make shuffles and joins run as on a cluster with more workers and less memory."""
+    monkeypatch.setattr(partitioning, "PARTITIONS_PER_SLOT", 3)
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 0)
+
+
+def choose(items):
+    return items.sample(0.5, seed=1).collect()
+
+
+@pytest.mark.parametrize(
+    "name", ["distinct", *(pytest.param(name, marks=pytest.mark.long) for name in [*PIPELINES][1:])]
+)
+def test_sample_does_not_depend_on_cluster_or_first_action(read, monkeypatch, name):
+    first = PIPELINES[name](read(NUMBERS))
+    expected = choose(first)
+    first_order = first.collect()
+    use_other_cluster(monkeypatch)
+    second = PIPELINES[name](read(NUMBERS))
+    assert second.collect() != first_order
+    assert sorted(choose(second), key=repr) == sorted(expected, key=repr)
+    assert 30 < len(expected) < 110
+
+
+@pytest.mark.long
+def test_sample_keeps_order_of_persisted_items_and_runs_no_step_again(read, calls):
+    kept = read(NUMBERS).distinct().map(calls.wrap("map")).persist()
+    stored = kept.collect()
+    chosen = choose(kept)
+    assert chosen == [number for number in stored if number in chosen]
+    assert {*choose(kept.limit(20))} < {*stored[:20]}
+    assert calls.count("map") == len(stored)
+
+
+@pytest.mark.long
+def test_equal_persisted_items_are_sampled_independently(read):
+    assert 30 < len(choose(read(NUMBERS).distinct().map(bool).persist())) < 90
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("seed", "prepare"),
+    [
+        (None, lambda numbers: numbers.filter(bool)),
+        (None, lambda numbers: numbers.distinct().sort()),
+        (None, lambda numbers: numbers.distinct().limit(50).sample(0.9, seed=2)),
+        (None, lambda numbers: join_labels(numbers, broadcast=True)),
+        (1, lambda numbers: numbers.distinct()),
+    ],
+)
+def test_persisted_items_in_fixed_order_are_sampled_like_a_list(read, seed, prepare):
+    kept = prepare(read(NUMBERS, options=Options(seed=seed))).persist()
+    assert choose(kept) == choose(read(kept.collect()))
+
+
+@pytest.mark.long
+def test_seed_option_fixes_order_of_items_that_were_persisted_without_it(read, monkeypatch):
+    def run():
+        kept = read(NUMBERS).distinct().persist()
+        kept.count()
+        return read(kept, options=Options(seed=1)).sample(0.5).collect()
+
+    expected = run()
+    use_other_cluster(monkeypatch)
+    assert run() == expected
