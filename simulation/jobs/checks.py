@@ -252,6 +252,7 @@ class WrittenLedger:
         self.numbers.add(batch.number)
         for label, shard in batch.shards:
             self.troubles[label] = shard.troubles
+            self._check_ranges_are_kept(self._maps_in_shard.get(label, ()), shard.maps)
             for win in self._maps_in_shard.get(label, ()):
                 del self.maps[win.task, win.first]
             self._maps_in_shard[label] = shard.maps
@@ -272,6 +273,16 @@ class WrittenLedger:
             )
             assert apart, f"the ledger has two outputs for records of split {earlier.task}"
         self.ending = batch.ending
+
+    @staticmethod
+    def _check_ranges_are_kept(before: tuple[MapWin, ...], after: tuple[MapWin, ...]) -> None:
+        """Check that a rewritten shard keeps all record ranges, except those of a lost spool."""
+        spooled = {win.task for win in before if win.spool is not None}
+        ranges = {(win.task, win.first) for win in after}
+        for win in before:
+            assert win.task in spooled or (win.task, win.first) in ranges, (
+                f"the ledger has lost the range of map task {win.task} from record {win.first}"
+            )
 
 
 class SchedulerCheck:

@@ -17,6 +17,10 @@ waiting for it, after ``GATHER_S``, or when it is large. A short job therefore w
 twice, and a long phase writes periodically. If a master dies before writing a batch, the results
 survive: the nodes that produced them report them to the next master.
 
+The entry of a lost map output stays until its task is committed again, so that every master reruns
+the task with the same records. An item's partition can depend on where its task starts, as for the
+hot keys of a join, and some reduce tasks may already have read the lost output.
+
 A batch also contains the failure histories of tasks, so that an input record that crashes its
 worker does not do so again under each new master. Nothing waits for these histories. If they are
 lost, or omitted to save space, the next master rediscovers the failures.
@@ -26,6 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from map_reduce.messages import AttemptId, Tally
 from map_reduce.scheduling.jobs.effects import Commit
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.stored_state import (
@@ -40,7 +45,7 @@ from map_reduce.scheduling.jobs.stored_state import (
     map_shard,
     maps_per_shard,
 )
-from map_reduce.scheduling.jobs.tasks import FinalTask, MapTask, Task
+from map_reduce.scheduling.jobs.tasks import FinalTask, MapTask, StoredOutput, Task
 
 GATHER_S = 0.5
 """Maximum time that an entry waits before its batch is due for writing."""
@@ -183,25 +188,33 @@ class CommitBatcher:
 
 
 def collect_map_commits(ledger: Ledger, tasks: list[MapTask]) -> list[MapWin]:
-    return [
-        MapWin(
-            task.index,
-            task.winner.number,
-            task.winner.epoch,
-            task.output.node,
-            task.output.name,
-            tuple(task.output.sizes()),
-            task.output.counts,
-            ledger.tally.whole(task.phase, task.place, task.output.tally),
-            first=task.first,
-            last=task.last,
-            kept=task.output.kept,
-            stored_sizes=task.output.stored_sizes(),
-            spool=task.output.spool,
-        )
-        for task in tasks
-        if task.winner is not None and task.output is not None
-    ]
+    """Return the entries of the tasks that have been committed, even if their outputs are lost."""
+    wins = []
+    for task in tasks:
+        if task.lost is not None:
+            wins.append(_make_map_win(task, *task.lost))
+        elif task.winner is not None and task.output is not None:
+            tally = ledger.tally.whole(task.phase, task.place, task.output.tally)
+            wins.append(_make_map_win(task, task.winner, task.output, tally))
+    return wins
+
+
+def _make_map_win(task: MapTask, winner: AttemptId, output: StoredOutput, tally: Tally) -> MapWin:
+    return MapWin(
+        task.index,
+        winner.number,
+        winner.epoch,
+        output.node,
+        output.name,
+        tuple(output.sizes()),
+        output.counts,
+        tally,
+        first=task.first,
+        last=task.last,
+        kept=output.kept,
+        stored_sizes=output.stored_sizes(),
+        spool=output.spool,
+    )
 
 
 def collect_final_commits(ledger: Ledger, tasks: list[FinalTask]) -> list[FinalWin]:

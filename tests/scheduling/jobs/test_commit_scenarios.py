@@ -1,7 +1,9 @@
 """The scheduler's ledger commits, and how a new master resumes from them."""
 
+import math
+
 import pytest
-from scheduling_fakes import FakeCluster, items, job, member, raised, scheduler_of
+from scheduling_fakes import FakeCluster, FakeNode, items, job, member, raised, scheduler_of
 
 from map_reduce.messages import AttemptEnded, AttemptId, MapWork, ReduceWork
 from map_reduce.scheduling.jobs.commits import BATCH_RESULTS_MAX, GATHER_S
@@ -244,6 +246,32 @@ def test_new_master_recomputes_output_missing_from_its_node():
     cluster.settle()
     cluster.check_result()
     assert len(starts_of(cluster, MapWork)) == maps + 1
+
+
+def test_new_master_reruns_lost_map_tasks_with_their_original_ranges():
+    cluster = of_items(2, A, slots=1)
+    cluster.take_all()
+    (first_attempt, *_) = cluster.nodes[A].running
+    cluster.feed(cluster.give_back(A, first_attempt, 4, 10))
+    cluster.settle("reduce")
+    ranges = [(task.place, task.last) for task in cluster.scheduler.ledger.map_tasks()]
+    assert len(ranges) > 2
+    cluster.crash(A)
+    cluster.join(B, slots=len(ranges))
+    cluster.take_all()
+    # This commit rewrites the shard while the other tasks have no output.
+    cluster.end_one("map", 1)
+    cluster.tick(GATHER_S)
+    cluster.crash(B, noticed=False)
+    cluster.nodes[C] = FakeNode(slots=len(ranges))
+
+    cluster.take_over()
+
+    reruns = [(start.attempt, start.work) for start in cluster.starts]
+    assert sorted(((id_.task, work.first), work.last) for id_, work in reruns) == ranges
+    assert all(work.patience_s == math.inf for _, work in reruns), "a rerun must not be divided"
+    cluster.settle()
+    cluster.check_result()
 
 
 def test_new_master_keeps_reduce_partitioning_despite_more_slots():
