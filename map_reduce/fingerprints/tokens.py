@@ -34,7 +34,7 @@ class TokenList:
     def find_name(self, value: Any) -> str | None:
         """Return the "module:name" of a marker or class in the user's modules, or None."""
         found = self._names.get(id(value)) if _can_have_name(value) else None
-        return None if found is None else found[0]
+        return None if found is None else found[0][0]
 
     def reuse_names(self, other: TokenList) -> None:
         """Reuse another list's name index, to avoid searching all modules again."""
@@ -54,6 +54,10 @@ class TokenList:
             self._registrar.register_if_marker(value)
         if (token := markers.get_token(value)) is not None:
             self._tokens[f"marker {name or place}"] = token
+            # A worker can know a marker only as a class attribute, such as a field's default.
+            for other in self._names[id(value)][0] if name else ():
+                if "." in other.partition(":")[2]:
+                    self._tokens[f"marker {other}"] = token
 
     def add_module(self, name: str, file: str) -> None:
         """Record a module's file path, by which pickles identify it and which can differ per
@@ -64,8 +68,8 @@ class TokenList:
         return tuple(sorted(self._tokens.items()))
 
     @functools.cached_property
-    def _names(self) -> dict[int, tuple[str, Any]]:
-        """Maps the ``id`` of each class and marker in the user's modules to its name and itself.
+    def _names(self) -> dict[int, tuple[list[str], Any]]:
+        """Maps the ``id`` of each class and marker in the user's modules to its names and itself.
 
         If an object has several names, the first name in the earliest imported module wins. Names
         that are added later, such as loop variables, therefore have no effect. The objects are kept
@@ -74,12 +78,13 @@ class TokenList:
         user_modules = [
             (name, module) for name, module in sys.modules.copy().items() if is_user_module(module)
         ]
-        names: dict[int, tuple[str, Any]] = {}
+        names: dict[int, tuple[list[str], Any]] = {}
         for module_name, module in sorted(user_modules, key=lambda pair: pair[0] in MAIN_NAMES):
             for name, value in markers.iter_members(module):
                 # Skip names such as _ and _7, in which notebooks store cell outputs.
                 if name.strip("_0123456789") and _can_have_name(value):
-                    names.setdefault(id(value), (f"{module_name}:{name}", value))
+                    own, _ = names.setdefault(id(value), ([], value))
+                    own.append(f"{module_name}:{name}")
         return names
 
 

@@ -18,7 +18,23 @@ from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.job_local import is_in_script
 
+
+class LoadTrace:
+    """Records what a pickle refers to while it is loaded.
+
+    Attributes:
+        tokens: the tokens in the pickle.
+        variables: the "module:name" and the value of each global that the pickled code uses.
+    """
+
+    def __init__(self) -> None:
+        self.tokens: set[str] = set()
+        self.variables: list[tuple[str, Any]] = []
+
+
 _TEMPORARY: ContextVar[Mapping[str, str] | None] = ContextVar("aliases", default=None)
+
+_TRACE: ContextVar[LoadTrace | None] = ContextVar("trace", default=None)
 
 
 def adopt_tokens(earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]) -> None:
@@ -42,6 +58,18 @@ def load_with_aliases(load: Callable[[bytes], Any], data: bytes, aliases: Mappin
         _TEMPORARY.reset(previous)
 
 
+def load_and_trace(
+    load: Callable[[bytes], Any], data: bytes, aliases: Mapping[str, str]
+) -> tuple[Any, LoadTrace]:
+    """Like :func:`load_with_aliases`, but also return what the pickle refers to."""
+    trace = LoadTrace()
+    previous = _TRACE.set(trace)
+    try:
+        return load_with_aliases(load, data, aliases), trace
+    finally:
+        _TRACE.reset(previous)
+
+
 def find_aliases(
     earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]
 ) -> dict[str, str]:
@@ -59,6 +87,8 @@ def find_aliases(
 
 def resolve(token: str) -> str:
     """Translate an earlier run's token to the current one. Other tokens are returned unchanged."""
+    if (trace := _TRACE.get()) is not None:
+        trace.tokens.add(token)
     return (_TEMPORARY.get() or PROCESS.aliases).get(token, token)
 
 
@@ -91,6 +121,9 @@ def add_globals(namespace: dict[str, Any], values: Mapping[str, Any]) -> None:
     Provisional globals, which came from an earlier run's pickle, are the exception: values from the
     current run replace them.
     """
+    if (trace := _TRACE.get()) is not None:
+        module = namespace.get("__name__")
+        trace.variables += ((f"{module}:{name}", value) for name, value in values.items())
     is_main = namespace is vars(PROCESS.main)
     for name, value in values.items():
         if name not in namespace:

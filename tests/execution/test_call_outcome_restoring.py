@@ -192,7 +192,7 @@ def test_repeated_result_id_is_reported_while_it_is_tracked(monkeypatch):
 def test_former_digests_are_tried_only_if_the_items_can_have_them(monkeypatch):
     def list_digests(has_classes=False, with_code=True, values=("a",)):
         cache = FakeCache()
-        asker = SimpleNamespace(has_generated_classes=has_classes)
+        asker = SimpleNamespace(has_generated_classes=has_classes, tokens=())
         same = SimpleNamespace(digest=lambda _: b"own")
         lookup = CallResultLookup(
             cache.find, ItemDigester(with_code=with_code), (), pickle.loads, asker, same

@@ -23,8 +23,9 @@ from map_reduce.messages.call_cache import (
     FindCallResults,
     is_script_digest,
 )
-from map_reduce.pickling.aliases import find_aliases, load_with_aliases
+from map_reduce.pickling.aliases import find_aliases, load_and_trace, load_with_aliases
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.pickling.unlisted_tokens import match_unlisted_tokens
 from map_reduce.util.secret_values import reveal
 
 log = logging.getLogger("map_reduce.execution.calls.stored_answers")
@@ -56,6 +57,7 @@ class CallResultLookup:
         tokens: the function's object tokens in this run.
         unpickle: loads a result.
         asker: the digester that computed the digests in the queries, if it is not ``digester``.
+            Its tokens are used for the objects that the other tokens do not identify.
         fallback: computes a second digest for an item that has no result under its primary digest.
     """
 
@@ -76,6 +78,7 @@ class CallResultLookup:
         self._generated = [GeneratedClassDigester(has_imported=way) for way in (False, True)]
         self._tokens = tokens
         self._unpickle = unpickle
+        self._current: list[tuple[str, str]] = []
         self._aliases: dict[ObjectTokens, dict[str, str]] = {}
 
     def look_up(self, questions: Sequence[CacheQuery]) -> list[FoundCallResult | None]:
@@ -85,6 +88,7 @@ class CallResultLookup:
         least one.
         """
         # Recompute the aliases, because new items can have introduced new tokens.
+        self._current = [*self._tokens, *self._digester.tokens, *self._asker.tokens]
         self._aliases = {}
         keys = [question.key for question in questions]
         stored = self._find(keys)
@@ -155,12 +159,8 @@ class CallResultLookup:
     def _load(self, key: CallResultKey, stored: CachedCallResult | None) -> FoundCallResult | None:
         """Unpickle a cached result, trying the next if it is invalid or has a changed secret."""
         while stored is not None and len(key.rejected) < REJECTED_MAX:
-            if (aliases := self._aliases.get(stored.tokens)) is None:
-                current = *self._tokens, *self._digester.tokens
-                aliases = self._aliases[stored.tokens] = find_aliases(stored.tokens, current)
             try:
-                result = load_with_aliases(self._unpickle, reveal(stored.pickled), aliases)
-                return FoundCallResult(result, stored, key.digest)
+                return FoundCallResult(self._load_result(stored), stored, key.digest)
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  user classes can raise anything
@@ -168,3 +168,20 @@ class CallResultLookup:
             key = replace(key, rejected=(*key.rejected, stored.id))
             [stored] = self._find([key])
         return None
+
+    def _load_result(self, stored: CachedCallResult) -> Any:
+        """Unpickle a result, so that it refers to the classes and markers of this run."""
+        if (aliases := self._aliases.get(stored.tokens)) is None:
+            aliases = self._aliases[stored.tokens] = self._find_aliases(stored.tokens)
+        data = reveal(stored.pickled)
+        result, trace = load_and_trace(self._unpickle, data, aliases)
+        if unlisted := match_unlisted_tokens(trace, aliases, self._current):
+            aliases.update(unlisted)
+            return load_with_aliases(self._unpickle, data, aliases)
+        return result
+
+    def _find_aliases(self, earlier: ObjectTokens) -> dict[str, str]:
+        # The job's tokens take precedence, because the items of a dataset can still have the
+        # classes of the run that stored it.
+        preferred = find_aliases(earlier, (*self._tokens, *self._digester.tokens))
+        return find_aliases(earlier, self._current) | preferred

@@ -36,6 +36,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
             are concealed (``util/secret_values.py``).
         answer_id: the unique id of this call result (``shared_results.py``). Earlier releases
             stored no id, so their rows are assigned one when they are read.
+        changes_item: whether the call is known to have changed its item (``item_changes.py``).
     """
 
     number: int
@@ -47,6 +48,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     counters: dict[str, int]
     printed: list[tuple[str, bytes]]
     answer_id: int = 0
+    changes_item: bool = False
 
 
 def make_result_id(unique: bytes) -> int:
@@ -86,6 +88,13 @@ class JournalWriter:
         self._open: BinaryIO | None = None
         self._rows: list[JournalRow] = []
 
+    def set_tokens(self, tokens: ObjectTokens) -> None:
+        """Set the tokens for the rows that are added from now on. Raises OSError."""
+        with self._lock:
+            if tokens != self._tokens:
+                self._flush()
+                self._tokens = tokens
+
     def add(self, row: JournalRow) -> None:
         """Add a row. Raises OSError."""
         with self._lock:
@@ -101,16 +110,19 @@ class JournalWriter:
     def flush(self) -> None:
         """Pass the rows that were added since the last flush to the node. Raises OSError."""
         with self._lock:
-            rows = self._rows
-            self._rows = []
-            self.size_bytes = 0
-            if rows:
-                self._hand_over(_write(self._path, _JournalFile(self._tokens, rows)), self._path)
-            if self._open is not None and self._open_path is not None:
-                file = self._open
-                self._open = None
-                discard_file(self._open_path)
-                file.close()
+            self._flush()
+
+    def _flush(self) -> None:
+        rows = self._rows
+        self._rows = []
+        self.size_bytes = 0
+        if rows:
+            self._hand_over(_write(self._path, _JournalFile(self._tokens, rows)), self._path)
+        if self._open is not None and self._open_path is not None:
+            file = self._open
+            self._open = None
+            discard_file(self._open_path)
+            file.close()
 
 
 def close_journal(path: Path) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -48,7 +48,7 @@ class CallOutcomeRestorer:
     Args:
         journals: the journals of earlier attempts at the same split.
         find: looks up the results of earlier runs. None if the cache contains no results.
-        tokens: the job's object tokens, which include the tokens of its items.
+        tokens: the job's object tokens. They do not cover items that come from another job.
         has_cache: whether the job has a cache, in which case its records need digests.
         digester: the stage's digester, if digests include the code of the items' classes.
     """
@@ -67,7 +67,10 @@ class CallOutcomeRestorer:
         self._job_seed = None if managed.seeder is None else managed.seeder.seed
         self._journals = journals
         self._has_cache = has_cache
-        self._digester = digester or ItemDigester(with_code=not managed.has_version)
+        self._tokens = tokens
+        self._digester = digester or ItemDigester(
+            with_code=not managed.has_version, with_all_tokens=True
+        )
         self._lookup: CallResultLookup | None = None
         if find is not None:
             # Use a separate digester, so that this process's tokens do not conflict with the job's.
@@ -81,17 +84,30 @@ class CallOutcomeRestorer:
         # Maps each digest to the number of records with that digest from the current origin.
         self._occurrences: dict[bytes, int] = {}
 
+    def list_tokens(self) -> ObjectTokens:
+        """Return the tokens to store with new results: the job's, and those of the items so far.
+
+        An ambiguous name is omitted, because it is useless, and each item can have its own class.
+        """
+        of_items = self._digester.tokens.difference(self._tokens)
+        counts = Counter(name for name, _ in (*self._tokens, *of_items))
+        return *self._tokens, *sorted(entry for entry in of_items if counts[entry[0]] == 1)
+
     def restore(self, calls: deque[RecordCall]) -> Iterator[RecordCall]:
         """Remove all records from ``calls``, and yield each with its earlier outcome, if any.
 
-        Cached results are fetched lazily, so they do not all have to fit in memory at the same
-        time.
+        The records are digested immediately. Cached results are fetched lazily, so they do not all
+        have to fit in memory at the same time.
         """
         questions: list[CacheQuery] = []
         searches = deque(self._search_journals(call, questions) for call in calls)
         calls.clear()
         self._digester.warn_if_unknown()
-        results = self._look_up(questions)
+        return self._apply_cached_results(searches, self._look_up(questions))
+
+    def _apply_cached_results(
+        self, searches: deque[_RecordSearch], results: Iterator[FoundCallResult | None]
+    ) -> Iterator[RecordCall]:
         while searches:
             search = searches.popleft()
             for missing in search.missing:
