@@ -48,6 +48,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
         id: a unique identifier of this result.
         pickled: the pickled result, with secrets concealed (``util/secret_values.py``).
         tokens: the object tokens of the run that pickled the result (``pickling/aliases.py``).
+        changes_item: whether the call is known to have changed its item.
     """
 
     id: int
@@ -55,6 +56,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counters: dict[str, int]
     needs_origin: bool
     tokens: ObjectTokens
+    changes_item: bool = False
 
 
 FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]

@@ -121,7 +121,14 @@ class TestSelection:
         add(store, [row(0, counters={"tokens": 7}, needs_origin=True)])
         add(store, [row(1)], tokens=())
         first, second, third = CallResultReader(store, KEY).find([*map(key_of, range(3))])
-        assert msgspec.structs.astuple(first) == (1, b"answer 0;", {"tokens": 7}, True, TOKENS)
+        assert msgspec.structs.astuple(first) == (
+            1,
+            b"answer 0;",
+            {"tokens": 7},
+            True,
+            TOKENS,
+            False,
+        )
         assert (second.tokens, third) == ((), None)
 
     def test_failures_and_printed_lines_are_not_stored(self, store, folder, tmp_path):
@@ -407,7 +414,7 @@ class TestJournalsOfEarlierReleases:
     @pytest.fixture(autouse=True)
     def journals(self, store, put):
         rows = [row(2), row(0, has_failed=True), row(1, printed=[("stdout", b"secret")])]
-        without_ids = [msgspec.structs.astuple(one)[:-1] for one in rows]
+        without_ids = [msgspec.structs.astuple(one)[:8] for one in rows]
         put(store, KEY, self.OF_0_3, msgspec.msgpack.encode([TOKENS, without_ids]))
         put(store, KEY, self.OF_0_5, msgspec.msgpack.encode([(), [row(3)]]))
 

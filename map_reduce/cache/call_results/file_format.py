@@ -53,6 +53,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counters: dict[str, int]
     needs_origin: bool
     token_set: int
+    changes_item: bool = False
 
 
 class IndexRow(NamedTuple):
@@ -130,7 +131,14 @@ def to_row(row: JournalRow, answer_id: int, token_set: int) -> AnswerRow:
     Printed output is omitted, since it often contains secrets.
     """
     return AnswerRow(
-        row.digest, row.origin, answer_id, row.pickled, row.counters, row.needs_origin, token_set
+        row.digest,
+        row.origin,
+        answer_id,
+        row.pickled,
+        row.counters,
+        row.needs_origin,
+        token_set,
+        row.changes_item,
     )
 
 

@@ -118,7 +118,7 @@ class CallResultReader:
             else:
                 tokens = token_sets[row.token_set]
                 answer = CachedCallResult(
-                    row.id, row.pickled, row.counters, row.needs_origin, tokens
+                    row.id, row.pickled, row.counters, row.needs_origin, tokens, row.changes_item
                 )
             answers.append(answer)
         return answers, repeats

@@ -33,6 +33,7 @@ from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem, ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
+from map_reduce.execution.calls.item_changes import describe_lost_changes
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.lookup_channel import LookupChannel
 from map_reduce.execution.calls.outages import looks_like_outage
@@ -265,7 +266,9 @@ class AttemptCalls:
         for records in self._read_groups():
             group = []
             size_bytes = 0
-            for call in earlier.restore(records):
+            restored = earlier.restore(records)
+            self._journal.set_tokens(earlier.list_tokens())
+            for call in restored:
                 if call.number >= self._records.start:
                     group.append(call)
                     size_bytes += call.size_bytes
@@ -394,6 +397,8 @@ class AttemptCalls:
         self._counts["records_reused"] += call.is_cached
         self._counts["items_reused"] += call.count_cached()
         limits = self._calls.limits
+        if self._managed.keeps_items and any(one.changes_item for one in call.list_items()):
+            warn(describe_lost_changes(limits.step), subject=f"lost changes of {limits.step}")
         if limits.cache_key and not (self._managed.dedupes or self._warnings):
             self._warnings = self._answers.add(limits.step, call.list_result_ids())
         self._streak = FailureStreak(self._streak.successes + 1)

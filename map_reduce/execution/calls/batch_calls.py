@@ -112,6 +112,10 @@ class BatchCall(RecordCall):
             )
         return results
 
+    def list_items(self) -> list[RecordCall]:
+        # The call for a subset has no parts of its own.
+        return self.parts or self.missing
+
     def count_failed(self) -> int:
         return super().count_failed() or sum(type(part.result) is FailedItem for part in self.parts)
 

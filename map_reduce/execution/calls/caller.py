@@ -27,6 +27,7 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
+from map_reduce.execution.calls.item_changes import has_changed, outline_item
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
@@ -242,6 +243,8 @@ class CallRunner:
             serve_call(call.counters, call.query_origin)
             if call.set_seeds is not None:
                 call.set_seeds()
+            watched = call.list_items() if managed.keeps_items else []
+            outlines = [outline_item(one.item) for one in watched]
             self._in_flight += 1
             self._started += 1
             stamp = self._held.stamp(self._started)
@@ -250,6 +253,8 @@ class CallRunner:
                 returned = await self._invoker.call(managed.function, arguments, self._timeout_s)
             finally:
                 self._in_flight -= 1
+            for one, outline in zip(watched, outlines, strict=True):
+                one.changes_item |= has_changed(one.item, outline)
             call.conclude(*returned)
             self._held.record_call(stamp, call.error)
             if number == second_try:

@@ -47,6 +47,7 @@ class RecordCall:
         number: the record's position in the split.
         digest: the record's digest, if the job has a cache.
         needs_origin: whether the function has queried the record's origin.
+        changes_item: whether a call is known to have changed the item (``item_changes.py``).
         is_cached: whether the outcome comes from an earlier run.
         is_restored: whether the outcome comes from an earlier run or attempt, so no call is needed.
         answer_id: the id of the outcome's journal row, or 0 if it has no row.
@@ -85,6 +86,7 @@ class RecordCall:
     first_error: str = ""
     is_rejected: bool = False
     earlier_causes: tuple[str, ...] = ()
+    changes_item: bool = False
 
     def resume(self, handover: Handover | None) -> None:
         """Continue from the calls that the record has had in an earlier worker, if any."""
@@ -114,6 +116,10 @@ class RecordCall:
         """Set the outcome to the result or the error of a call."""
         self.result = result
         self.error = error
+
+    def list_items(self) -> list[RecordCall]:
+        """Return a ``RecordCall`` for each item that has its own result."""
+        return [self]
 
     def count_failed(self) -> int:
         """Return the number of the record's items that have failed."""
@@ -162,6 +168,7 @@ class RecordCall:
                 self.counters,
                 printed,
                 self.answer_id,
+                self.changes_item,
             )
         ]
 
@@ -176,6 +183,7 @@ class RecordCall:
         self.counters = row.counters
         self.is_restored = True
         self.needs_origin = row.needs_origin
+        self.changes_item = row.changes_item
         self.answer_id = row.answer_id
         self.size_bytes += len(row.pickled)
         # The node filters out the lines that an earlier attempt has already printed.
@@ -190,6 +198,7 @@ class RecordCall:
         self.is_cached = True
         self.is_restored = True
         self.needs_origin = stored.needs_origin
+        self.changes_item = stored.changes_item
         self.answer_id = stored.id
         self.size_bytes += len(stored.pickled)
 

@@ -9,13 +9,19 @@ from __future__ import annotations
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.pipeline.keys import key_function
-from map_reduce.execution.pipeline.plan import CallItems, ResultRule
+from map_reduce.execution.pipeline.plan import CallItems, CallOnce, ResultRule
 
 
 def make_picker(call: CallItems) -> ItemFunction:
     """Return a function that extracts the call's argument from a record."""
     pick = key_function(call.columns)
     return (lambda batch: [*map(pick, batch)]) if call.rule and call.policy.per_item else pick
+
+
+def keeps_items(call: CallItems) -> bool:
+    """Return whether a step passes its items on, as ``filter`` and ``with_column`` do."""
+    method = call.step_method if isinstance(call, CallOnce) else call.method
+    return method == "filter" or call.columns is not None
 
 
 def apply_rule(call: CallItems, get_result: ItemFunction, has_failed: bool) -> ItemFunction:
