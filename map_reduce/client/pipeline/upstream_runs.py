@@ -143,9 +143,7 @@ def substitute_upstream_results(
     replaced = 0
     for step in ordered:
         if step in found:
-            source = found[step]
-            basis = "position" if step in pinned else source.seed_path_basis
-            new[step] = steps.ReadStep(step.name, step.place, (), (source,), replaced + 1, basis)
+            new[step] = _make_read_step(step, found[step], replaced + 1, is_pinned=step in pinned)
             replaced = 0
         elif step not in needed:
             replaced += not (isinstance(step, steps.ReadStep) or step.is_part)
@@ -156,6 +154,19 @@ def substitute_upstream_results(
         else:
             new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
     return new[last]
+
+
+def _make_read_step(
+    step: steps.Step, source: StepItems, replaces: int, *, is_pinned: bool
+) -> steps.ReadStep:
+    """Return the step that reads the items of ``step``, which has run as a separate job."""
+    read = steps.ReadStep(step.name, step.place, (), (source,), replaces)
+    if is_pinned or source.seed_path_basis == "position":
+        return read
+    # Keys and contents are the same in both jobs, so a sample with the same seed would otherwise
+    # keep all items that an earlier sample has kept.
+    samples = sum(map(steps.is_sample, steps.topological_order(step)))
+    return replace(read, seed_path_basis=source.seed_path_basis, samples=samples)
 
 
 def _find_steps_with_pinned_seed_paths(

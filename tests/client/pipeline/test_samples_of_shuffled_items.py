@@ -84,6 +84,13 @@ def test_sample_keeps_order_of_persisted_items_and_runs_no_step_again(read, call
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("name", ["distinct", "counts"])
+def test_samples_with_same_seed_before_and_after_persist_are_independent(read, name):
+    half = PIPELINES[name](read(NUMBERS)).sample(0.5, seed=1).persist()
+    assert 10 < len(choose(half)) < half.count() - 10
+
+
+@pytest.mark.long
 def test_equal_persisted_items_are_sampled_independently(read):
     assert 30 < len(choose(read(NUMBERS).distinct().map(bool).persist())) < 90
 

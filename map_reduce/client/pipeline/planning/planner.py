@@ -227,7 +227,8 @@ class _Planner(StageBuilder):
         if isinstance(step, steps.ReadStep):
             self._steps_so_far += step.replaces
             numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
-            return Flow(tuple(Feed(StageInput(source=number)) for number in numbers))
+            feeds = tuple(Feed(StageInput(source=number)) for number in numbers)
+            return Flow(feeds, samples=step.samples)
         # Messages name steps by number, so only the steps that the user wrote are counted.
         if step.name != steps.HELPER:
             self._steps_so_far += not step.is_part
