@@ -1004,10 +1004,12 @@ class JobScheduler:
     def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
         """Commit an attempt's output as the result of a task (rule 4)."""
         self.connectivity.record_output(attempt, task, output, self._now_s)
-        if isinstance(task, MapTask) and isinstance(output, MapOutput) and output.spool:
-            queue_spooled_records(
-                task, output, self.divider, self.map_queue, self.nodes.slots_total
-            )
+        if isinstance(task, MapTask) and isinstance(output, MapOutput):
+            output = self._losses.flag_changed_skips(task, output)
+            if output.spool:
+                queue_spooled_records(
+                    task, output, self.divider, self.map_queue, self.nodes.slots_total
+                )
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):

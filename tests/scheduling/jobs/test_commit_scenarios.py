@@ -3,9 +3,18 @@
 import math
 
 import pytest
+from msgspec.structs import replace
 from scheduling_fakes import FakeCluster, FakeNode, items, job, member, raised, scheduler_of
 
-from map_reduce.messages import AttemptEnded, AttemptId, MapWork, ReduceWork
+from map_reduce.messages import (
+    AttemptEnded,
+    AttemptId,
+    BadRecord,
+    MapWork,
+    ReduceWork,
+    Tally,
+    TaskRules,
+)
 from map_reduce.scheduling.jobs.commits import BATCH_RESULTS_MAX, GATHER_S
 from map_reduce.scheduling.jobs.events import Cancel, Committed
 
@@ -272,6 +281,38 @@ def test_new_master_reruns_lost_map_tasks_with_their_original_ranges():
     assert all(work.patience_s == math.inf for _, work in reruns), "a rerun must not be divided"
     cluster.settle()
     cluster.check_result()
+
+
+def run_all_with_bad_lines(cluster, lines):
+    """Finish all started attempts, each of which skips the lines with these numbers."""
+    skipped = tuple(BadRecord(f"line {number}", "", "ConnectionError") for number in lines)
+    tally = Tally(records_skipped=len(skipped), skipped=skipped)
+    cluster.take_all()
+    for at, attempt in cluster.running():
+        ended = cluster.end(at, attempt)
+        cluster.feed(replace(ended, outcome=replace(ended.outcome, tally=tally)))
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [([3], []), ([], [3]), ([3], [4]), ([3], [3]), ([], [])]
+)
+def test_rerun_during_reduce_phase_warns_if_it_skips_other_records(before, after):
+    spec = replace(job(items(0), items(1)), rules=TaskRules(skips=True, skips_max=10))
+    cluster = FakeCluster(scheduler_of(spec))
+    cluster.join(A)
+    run_all_with_bad_lines(cluster, before)
+    cluster.take_all()
+    cluster.end_one("reduce", cluster.running()[0][1].task)
+    cluster.crash(A)
+    cluster.join(B)
+    run_all_with_bad_lines(cluster, after)
+    cluster.settle()
+
+    tally = cluster.ending.tally
+    expected = [] if before == after else ["changed bad records"]
+    assert cluster.ending.failure is None
+    assert [subject for subject, _ in tally.warnings] == expected
+    assert bool(tally.uncertain) == bool(expected)
 
 
 def test_new_master_keeps_reduce_partitioning_despite_more_slots():
