@@ -13,6 +13,7 @@ from map_reduce.execution.user_code.functions import (
 )
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.job import Cache
+from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import SUMMED
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.shipping.functions import recognise_sum
@@ -69,4 +70,9 @@ def describe_combining(
     # Drop the name, because a combiner's fingerprint only tags entries and has no keys of its own.
     fingerprint = fingerprint._replace(name=None)
     tag = fingerprint.digest[:TAG_BYTES].hex()
-    return CombinerSettings((tag, "", *sums) if is_builtin else (tag,), fingerprint)
+    tags: tuple[str, ...] = (tag,)
+    if combiner is reducers.sum:
+        # As a reducer it stores exact partial sums, and as a user's combiner rounded numbers.
+        # Releases up to 0.10.0 used one tag for both, and their entries are still accepted.
+        tags = derive_key(tag, "exact" if is_builtin else "rounded")[: len(tag)], tag
+    return CombinerSettings((*tags, "", *sums) if is_builtin else tags, fingerprint)
