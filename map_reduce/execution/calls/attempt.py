@@ -247,6 +247,7 @@ class AttemptCalls:
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
             can_move=self._calls.can_move,
+            step=self._calls.limits.step,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         return Dispatcher(

@@ -24,6 +24,7 @@ from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
+from map_reduce.execution.calls.item_changes import ResultWatch
 from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
@@ -54,6 +55,7 @@ class DispatchRules(NamedTuple):
         journal_s: the interval at which the journal is passed to the node.
         stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
         can_move: as in ``CallWork``.
+        step: names the step in warnings.
     """
 
     allowance: Allowance
@@ -62,6 +64,7 @@ class DispatchRules(NamedTuple):
     journal_s: float
     stops_at_error: bool
     can_move: bool = False
+    step: str = ""
 
 
 class Dispatcher(CallRunner):
@@ -101,6 +104,7 @@ class Dispatcher(CallRunner):
         self._buffer = buffer
         self._search = search
         self._culprits = culprits
+        self._results = ResultWatch(rules.step)
         self._unread = rules.records
         # The last record whose error is expected to end the attempt.
         self._fatal_number = -math.inf
@@ -261,6 +265,9 @@ class Dispatcher(CallRunner):
         batch.size_bytes += subset.size_bytes
 
     def _deliver(self, call: RecordCall) -> None:
+        # A step with dedupe pickles each result, instead of holding it.
+        if call.error is None and not (call.is_restored or self._managed.dedupes):
+            self._results.add(call.result)
         rows = call.to_rows()
         for row in rows:
             self._journal.add(row)

@@ -1,8 +1,11 @@
-"""Detects that a call has changed its item, in a step whose items continue after the call.
+"""Detects that a call has changed its item, or the result of an earlier call.
 
 A call gets its own copy of the item, and a cached result needs no call at all. So ``filter`` and
 ``with_column`` pass the original item on, and lose the change. The journal and the cache record
 which calls have made a change, so that every run that uses their results can warn.
+
+A stage holds the results of its calls until it stores them. So if a function reuses the object that
+it returns, later steps get that object's last state, although the cache has the right results.
 
 The comparison does not use the items' methods. It ignores private attributes and cached properties,
 because reading an object can change them.
@@ -22,12 +25,16 @@ from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.pickling.introspection import get_static_attribute
 from map_reduce.pickling.objects import attributes_and_slots
 from map_reduce.pickling.ownership import is_user_class
+from map_reduce.util.user_warnings import warn
 
-OBJECTS_MAX = 64
+OBJECTS_MAX = 32
 """Maximum number of an item's containers and instances that are compared."""
 
 VALUES_MAX = 256
 """Maximum number of an object's entries, or of kibibytes of its buffer, that are compared."""
+
+RESULTS_WATCHED = 8
+"""Number of an attempt's first results that are watched."""
 
 _COLLECTIONS: tuple[Any, ...] = (list, tuple, set, deque)
 
@@ -70,6 +77,29 @@ def describe_lost_changes(step: str) -> str:
         "because this step calls the function with a copy. To keep the change, use map with the "
         "same call limits, and return the changed item. Otherwise, change a copy in the function"
     )
+
+
+class ResultWatch:
+    """Warns if one of an attempt's first results has changed by the end of the next call."""
+
+    def __init__(self, step: str) -> None:
+        self._step = step
+        self._count = 0
+        self._last: Any = None
+        self._outline: list[Any] = []
+
+    def add(self, result: Any) -> None:
+        """Check the previous result, and watch this one."""
+        if has_changed(self._last, self._outline):
+            warn(
+                f"{self._step}: the function changes an object after returning it. This step holds "
+                "its results, so later steps get that object in its last state. Return a copy, "
+                "such as copy.deepcopy(result)",
+                subject=f"changed results of {self._step}",
+            )
+        self._count += 1
+        self._last = result if self._count <= RESULTS_WATCHED else None
+        self._outline = outline_item(self._last)
 
 
 def _are_same(first: Any, second: Any) -> bool:

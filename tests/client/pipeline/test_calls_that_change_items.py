@@ -1,4 +1,4 @@
-"""A step with call limits warns if it loses its function's changes to an item."""
+"""A step with call limits warns if it loses changes to its items, or if its results change."""
 
 import functools
 import uuid
@@ -44,11 +44,11 @@ def has_tags(row):
     return bool(sorted(row["tags"]))
 
 
-def list_warnings(run):
+def list_warnings(run, topic="changes its argument"):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         run()
-    return [str(one.message) for one in caught if "changes its argument" in str(one.message)]
+    return [str(one.message) for one in caught if topic in str(one.message)]
 
 
 CHANGING_STEPS = {
@@ -98,6 +98,23 @@ def test_take_warns_once(read, name):
 )
 def test_step_that_loses_no_change_does_not_warn(read, add_step):
     assert list_warnings(add_step(read(ROWS)).collect) == []
+
+
+@pytest.mark.parametrize("limits", [{"retry": 1}, {"concurrency": 1}])
+def test_function_that_reuses_its_result_warns(read, limits):
+    buffer = []
+
+    def fill(number):
+        buffer[:] = [number]
+        return number, buffer
+
+    [text] = list_warnings(read(range(4)).map(fill, **limits).collect, "after returning")
+    assert "map(fill)" in text
+
+
+def test_function_that_returns_an_unchanged_shared_object_does_not_warn(read):
+    shared = {"label": ["a"]}
+    assert list_warnings(read(range(4)).map(lambda _: shared, retry=1).collect, "returning") == []
 
 
 @dataclass
