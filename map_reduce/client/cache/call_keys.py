@@ -254,6 +254,13 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
                 f"{label.text}: an earlier step has another function with the same name and "
                 "version, so the cache would mix their results. Give them different versions"
             )
+        # The step keeps its key, because a new one would repeat the calls that are cached.
+        if has_namesake and has_own_name:
+            warn(
+                f"{label.text}: an earlier step has another function with the same name. "
+                "Cache(version=…) identifies functions by name, so each step can get the other's "
+                "results. Rename both functions, which makes their calls again"
+            )
         if version is None and cache.version is not None and not has_own_name:
             own = _key(fingerprint, label.number)
             key = own if has_namesake else _find_numbered_key(store, fingerprint, own)

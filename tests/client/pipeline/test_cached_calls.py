@@ -1,6 +1,7 @@
 """The cache prevents successful calls from being repeated, and never returns stale results."""
 
 import uuid
+from types import FunctionType
 
 import pytest
 from expected_warnings import warns_of_skipped
@@ -53,6 +54,19 @@ def test_lambdas_under_a_version_do_not_share_results(read):
     numbers = read([1, 2], options=Options(cache=Cache(version=uuid.uuid4().hex)))
     steps = numbers.map(lambda n: n + 1, retry=2).map(lambda n: -n, retry=2)
     assert steps.take(2) == steps.collect() == [-2, -3]
+
+
+def double(number):
+    return 2 * number
+
+
+def test_namesakes_under_a_cache_version_warn(read):
+    namesake = FunctionType((lambda number: -number).__code__.replace(co_name="double"), globals())
+    namesake.__qualname__ = "double"
+    numbers = read([1, 3], options=Options(cache=Cache(version=uuid.uuid4().hex)))
+    with pytest.warns(MapReduceWarning, match="another function with the same name") as caught:
+        numbers.map(double, retry=1).map(namesake, retry=1).collect()
+    assert sum("the same name" in str(one.message) for one in caught) == 1
 
 
 def test_inserting_line_repeats_calls_only_if_map_uses_line_numbers(server, letters, options):
