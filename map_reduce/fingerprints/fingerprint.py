@@ -41,6 +41,8 @@ ITEMS_PART = "the items"
 
 _VALUES_PART = "the declared values"
 
+_CONSTANTS_PART = "the identity of constants"
+
 _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
 """Name prefixes of the general fingerprint parts.
 
@@ -58,6 +60,9 @@ class Fingerprint(NamedTuple):
         name: identifies the functions if they have an explicit cache version.
         is_taken_over: whether the user has replaced ``digest`` with the digest of another name.
         released: the digests in releases 0.5.0 and 0.4.0, if either differs from ``digest``.
+        has_constants: whether the code or data contains an installed package's constant, which
+            releases up to 0.10.0 copied. This does not affect ``digest``. It is false if the code
+            has a version, because edits must not change its keys.
     """
 
     digest: bytes
@@ -67,6 +72,7 @@ class Fingerprint(NamedTuple):
     name: Name | None = None
     is_taken_over: bool = False
     released: tuple[bytes, ...] = ()
+    has_constants: bool = False
 
     @property
     def digests(self) -> tuple[bytes, ...]:
@@ -97,7 +103,7 @@ def fingerprint_code(
     code = _digest_code(walk, functions, is_inline)
     if cache.version is None:
         parts |= code | {"the version of map-reduce": digest_literal(WORK_VERSION)}
-        return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
+        return _assemble(parts, walk)
 
     parts["the version"] = digest_literal(cache.version)
     common = combine_parts(parts)
@@ -126,6 +132,11 @@ def fingerprint_code(
     return Fingerprint(digests[0], exact, walk.list_tokens(), ignored, name)
 
 
+def _assemble(parts: Mapping[str, bytes], walk: Walk) -> Fingerprint:
+    digest = combine_parts(parts)
+    return Fingerprint(digest, parts, walk.list_tokens(), has_constants=walk.has_constants)
+
+
 def _digest_code(walk: Walk, functions: Mapping[str, Any], is_inline: bool) -> dict[str, bytes]:
     walk.add_roles(functions)
     process.add_patches(walk, is_inline=is_inline)
@@ -151,7 +162,19 @@ def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Finger
     walk = (Walk if with_code else ContentWalk)(is_input=True)
     walk.add_part(ITEMS_PART, items if isinstance(items, DataFrameRows) else list(items))
     parts = complete_parts(walk) if with_code else walk.finish()
-    return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
+    return _assemble(parts, walk)
+
+
+def mark_constants(code: Fingerprint) -> Fingerprint:
+    """Return a code fingerprint that does not match results computed with copies of constants.
+
+    Releases up to 0.10.0 copied the constants of installed packages, so that ``is`` was false. This
+    function is not for the keys of call results, which never change.
+    """
+    if not code.has_constants:
+        return code
+    parts = {**code.parts, _CONSTANTS_PART: digest_literal(_CONSTANTS_PART)}
+    return code._replace(digest=digest_literal((_CONSTANTS_PART, code.digest)), parts=parts)
 
 
 def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> str:

@@ -25,7 +25,7 @@ from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
-from map_reduce.pickling.pickler import Pickler, is_writable_memmap
+from map_reduce.pickling.pickler import Pickler, is_by_name, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.system import signals
@@ -106,11 +106,15 @@ class ValueDigester:
         self._known: dict[int, tuple[Any, bytes, FirstSeen | None]] = {}
         # Maps the id of each object that is still being digested to its depth, to detect cycles.
         self._open: dict[int, int] = {}
+        # Maps the id of a set's member and a depth to the member and its sort key.
+        self._sort_keys: dict[tuple[int, int], tuple[Any, bytes]] = {}
 
     @functools.cached_property
     def _pickler(self) -> Pickler:
         pickler = Pickler(io.BytesIO())
         pickler.links_memmaps = False
+        # Existing cache keys contain the state of a constant, not its name.
+        pickler.finds_constants = False
         return pickler
 
     @functools.cached_property
@@ -201,14 +205,30 @@ class ValueDigester:
     def record_name(self, module: str, name: str) -> None:
         """Handle an object that is digested by its module and name."""
 
+    def record_copy(self, value: Any) -> None:
+        """Handle an object that is digested by its pickled state."""
+
     def sort(self, members: Iterable[Any]) -> list[Any]:
         """Return the members of a set in an order that does not depend on their hashes."""
         levels = self._set_levels - 1
         if levels < 0:
             return []
         return sorted(
-            members, key=lambda item: digest_plain(item) or ValueDigester(levels).digest(item)
+            members, key=lambda item: digest_plain(item) or self._compute_sort_key(item, levels)
         )
+
+    def _compute_sort_key(self, member: Any, levels: int) -> bytes:
+        """Return a digest of a set's member that does not depend on what was digested before.
+
+        The digests are memoized, because members that refer back to their sets, like the token
+        types of Pygments, would otherwise be digested millions of times.
+        """
+        key = id(member), levels
+        if key not in self._sort_keys:
+            digester = ValueDigester(levels)
+            digester._sort_keys = self._sort_keys
+            self._sort_keys[key] = member, digester.digest(member)
+        return self._sort_keys[key][1]
 
     def _digest_contents(self, value: Any, place: FirstSeen | None) -> bytes:
         kind: Any = type(value)
@@ -326,6 +346,8 @@ class ValueDigester:
             attributes = getattr(value, "__dict__", {})
             is_own = is_user_class(kind) or "__wrapped__" in attributes
             return kind, module, reduced, without_docstring(attributes) if is_own else None
+        if not is_by_name(reduced):
+            self.record_copy(value)
         make, arguments, state, items, pairs, fill = (*reduced, None, None, None, None)[:6]
         if issubclass(kind, Broadcast) and make is load_broadcast:
             # Omit the id of the job that produced the broadcast.

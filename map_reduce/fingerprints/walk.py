@@ -23,10 +23,12 @@ from map_reduce.job import KEYWORD_OPTIONS, Options
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.identifiers import DIGEST_BYTES
 from map_reduce.pickling import markers
+from map_reduce.pickling.installed_constants import find_family
 from map_reduce.pickling.introspection import (
     dispatch_implementations,
     get_annotations,
     globals_in_annotations,
+    is_compiled,
     locate,
     owning_module,
 )
@@ -74,9 +76,6 @@ _DERIVED_ATTRIBUTES = frozenset(
 )
 """Class attributes that are mere metadata, or are derived from others (often lazily)."""
 
-_IMMUTABLE_TYPE = 1 << 8
-"""``Py_TPFLAGS_IMMUTABLETYPE``, which is set only on classes implemented in C."""
-
 
 class Walk(ValueDigester):
     """Traverses code and data, and collects the parts of a fingerprint.
@@ -104,6 +103,8 @@ class Walk(ValueDigester):
         """Markers in the input items that are not bound to any global variable."""
         self.has_generated_classes = False
         """Whether the walk has seen a class generated at run time (``generated_classes.py``)."""
+        self.has_constants = False
+        """Whether the walk has seen a constant of ``pickling/installed_constants.py``."""
         self._is_input = is_input
         self._parts: dict[str, bytes] = {}
         self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
@@ -212,6 +213,10 @@ class Walk(ValueDigester):
         self.words.add(name)
         if not is_user_module(sys.modules.get(module)):
             self.packages.add(module)
+
+    def record_copy(self, value: Any) -> None:
+        if not self.has_constants:
+            self.has_constants = bool(find_family(value, with_unhashable=not self._is_input))
 
     def identify(self, value: Any, place: FirstSeen | None) -> str:
         if not self._is_input:
@@ -477,21 +482,12 @@ class NameWalk(Walk):
 def is_installed(value: Any) -> bool:
     """Return whether a function or class is fully identified by its name and package version."""
     if type(value) is not types.FunctionType:
-        return _is_compiled(value) or not (is_user_class(value) or locate(value) is None)
+        return is_compiled(value) or not (is_user_class(value) or locate(value) is None)
     owner = owning_module(value.__globals__)
     if owner is None or is_user_module(owner):
         return False
     location = locate(value, value.__qualname__)
     return location is not None and not is_user_module(location[0])
-
-
-def _is_compiled(kind: type) -> bool:
-    return (
-        bool(kind.__flags__ & _IMMUTABLE_TYPE)
-        or getattr(vars(kind).get("__new__"), "__self__", None) is kind
-        # Cython modules share some types, which live in a module with such a name.
-        or "_cython_3" in str(kind.__module__)
-    )
 
 
 def read_attributes(kind: type) -> dict[str, Any]:

@@ -30,6 +30,7 @@ earlier releases loadable. ``arrays.py`` and ``buffers.py`` let a node's workers
 ``memmaps.py``, ``memmap_references.py``, ``managers.py`` and ``script_files.py`` handle the
 resources that workers share with the script. ``django_settings.py`` and ``numba_functions.py``
 support those two packages. ``cloudpickle_internals.py`` wraps cloudpickle's private API.
+``markers.py`` and ``installed_constants.py`` preserve the identity of objects.
 
 The rules for sending state, and the list of settings in ``process_settings.py``, are frozen. Handle
 a new case with a clear error or an argument, not with another rule. Decision 0005 explains why.

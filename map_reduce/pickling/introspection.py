@@ -19,6 +19,9 @@ from typing import Any
 from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.lazy_imports import read_global
 
+_IMMUTABLE_TYPE = 1 << 8
+"""``Py_TPFLAGS_IMMUTABLETYPE``, which is set only on classes implemented in C."""
+
 _COPIES: ContextVar[Mapping[int, dict[str, Any]]] = ContextVar("copies of namespaces")
 
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
@@ -61,6 +64,16 @@ def is_mock(value: Any) -> bool:
 def unwrap(function: Any) -> Any:
     """Return the innermost function of a decorated function, like :func:`inspect.unwrap`."""
     return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+
+
+def is_compiled(kind: type) -> bool:
+    """Return whether a class is implemented in an extension module or in the interpreter."""
+    return (
+        bool(kind.__flags__ & _IMMUTABLE_TYPE)
+        or getattr(vars(kind).get("__new__"), "__self__", None) is kind
+        # Cython modules share some types, which live in a module with such a name.
+        or "_cython_3" in str(kind.__module__)
+    )
 
 
 def get_static_attribute(kind: type, name: str) -> Any:

@@ -170,6 +170,12 @@ def attributes_and_slots(value: Any) -> SplitState:
     return attributes, slots
 
 
+def get_base_value(value: Any) -> Any:
+    """Return the string, number or tuple that an instance of a subclass holds, or else None."""
+    extract = _BASES[builtin_base(type(value))]
+    return None if extract is None else extract(value)
+
+
 def has_default_pickling(kind: type) -> bool:
     """Return whether a class overrides none of the pickling methods, such as ``__reduce__``."""
     return all(

@@ -364,8 +364,10 @@ class Restorer:
             from map_reduce.pickling import pickler
 
             writer = state.TreePickler(file) if piece.is_tree else pickler.Pickler(file, PROTOCOL)
-        if type(writer) is not state.TreePickler and not (is_contents and state.is_flat(current)):
-            writer.persistent_id = references.persistent_id  # type: ignore[method-assign]
+        if not isinstance(writer, state.TreePickler):
+            writer.is_for_code = True
+            if not (is_contents and state.is_flat(current)):
+                writer.persistent_id = references.persistent_id  # type: ignore[method-assign]
         try:
             writer.dump(current)
         except MemoryError:

@@ -882,6 +882,8 @@ def _is_declared_after(value: Any, other: script.ScriptStatement) -> bool:
 class _TrackingPickler(ArrayPickler):
     """A pickler that reports every object it pickles by name to a :class:`BundleBuilder`."""
 
+    is_for_code = True
+
     def __init__(
         self,
         file: Any,

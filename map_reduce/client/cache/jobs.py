@@ -17,6 +17,7 @@ from map_reduce.client.inputs.seeding import describe_job_seed_paths
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.inputs.stable.contents import get_format_key_fields
 from map_reduce.fingerprints import fingerprint_code
+from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import digest_of
@@ -38,7 +39,7 @@ def look_up_job(
     exact = CachedFeed(
         stage=0,
         input=0,
-        fingerprint=fingerprint_code(functions, cache, is_inline=lookup.is_inline),
+        fingerprint=mark_constants(fingerprint_code(functions, cache, is_inline=lookup.is_inline)),
         splits=split_input.splits,
         contents=split_input.contents,
         combining=describe_combining(

@@ -29,6 +29,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 from weakref import WeakValueDictionary
 
+from map_reduce.pickling.installed_constants import ConstantReducer
 from map_reduce.pickling.markers import ATOMS, get_token
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.pickling.pickler import is_writable_memmap
@@ -97,6 +98,7 @@ class ItemSnapshot:
         pickler = _Pickler(file, pickle.HIGHEST_PROTOCOL)
         pickler.snapshot = self
         pickler.find_part = find_part
+        pickler.constants = ConstantReducer(pickle.dumps)
         try:
             pickler.dump(value)
         except MemoryError:
@@ -276,6 +278,7 @@ def _is_kept_by_reference(kind: Any) -> bool:
 class _Pickler(pickle.Pickler):
     snapshot: ItemSnapshot
     find_part: Callable[[Any], ItemSnapshot | None]
+    constants: ConstantReducer
 
     def persistent_id(self, value: Any) -> int | None:
         kind: Any = type(value)
@@ -297,7 +300,7 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         if not is_pickled_as_list(type(value)):
-            return NotImplemented
+            return self.constants.reduce(value)
         self.snapshot.has_iterators = True
         elements = list(value)
         return (iter, (elements,)) if hasattr(value, "__next__") else (list, (elements,))
