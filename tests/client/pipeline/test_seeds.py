@@ -160,6 +160,32 @@ def test_a_sample_is_the_same_for_every_action(read):
     assert test.top(3) == chosen[:-4:-1]
 
 
+def test_sample_of_bare_path_is_the_same_for_two_steps_that_name_columns(read, tmp_path):
+    path = tmp_path / "rows.csv"
+    path.write_text("id,x\n" + "".join(f"{number},0\n" for number in range(60)))
+    chosen = read(path, options=SEED).sample(0.5)
+    ids = chosen.select("id")
+    assert ids.join(chosen.select("id", "x"), on="id").count() == ids.count()
+
+
+@pytest.mark.parametrize("step", [lambda items: items.sample(0.5), lambda items: items.map(draw)])
+def test_step_whose_numbers_change_because_of_similar_branch_warns(read, step):
+    numbers = read(range(9), options=SEED)
+    second = step(numbers)
+    both = step(numbers).concat(second)
+    both.explain()
+    second.collect()
+    with pytest.warns(MapReduceWarning, match="other random numbers than in an earlier action"):
+        both.collect()
+
+
+def test_similar_branches_that_cannot_draw_do_not_warn(read):
+    numbers = read(range(9), options=SEED)
+    second = numbers.map(abs).sample(0.5, seed=1)
+    chosen = second.collect()
+    assert numbers.map(abs).sample(0.5, seed=1).concat(second).collect() == 2 * chosen
+
+
 @pytest.mark.slow
 def test_random_numbers_for_job_results_do_not_depend_on_server(servers):
     def run(server):

@@ -106,6 +106,10 @@ def compile_plan(
         last = substitute_upstream_results(ordered, get_items, options)
     if runs:
         warn_of_changed_variables(last)
+    if runs and options.seed is not None:
+        from map_reduce.client.pipeline.planning.seed_names import warn_of_changed_seeds
+
+        warn_of_changed_seeds(last, options.seed)
     # make(reason) returns the stable plan, and make("") returns the tuned plan.
     make = partial(
         _run_passes, last, action, output, operations, runner, options, is_earlier_job, persists

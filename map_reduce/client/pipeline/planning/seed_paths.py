@@ -48,6 +48,7 @@ from map_reduce.client.pipeline.planning.item_order import (
     find_sampled_steps,
     find_varying_batches,
 )
+from map_reduce.client.pipeline.planning.seed_names import name_steps
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.pipeline.placed_items import PlacedKey
@@ -103,7 +104,7 @@ class _Rewriter:
         self._skips = options.skip is not None
         self._shows_order = shows_order
         self._steps = steps.topological_order(last)
-        self._names = _name_steps(self._steps)
+        self._names = name_steps(self._steps)
         self._is_cached = bool(options.cache)
         self._consumers = Counter(earlier for step in self._steps for earlier in step.inputs)
         self._sampled_steps = find_sampled_steps(self._steps)
@@ -386,35 +387,7 @@ def create_first_seeder(seed: int, name: str) -> Seeder:
     """Return the seeder that a step with this name would get directly after ``read``."""
     read = steps.ReadStep("", "", (), ())
     step = Step(name, "", (read,))
-    return Seeder(seed, _name_steps([read, step])[step])
-
-
-def _name_steps(ordered: list[Step]) -> dict[Step, str]:
-    """Give each step a name for seeding.
-
-    As far as possible, the name depends only on the preceding steps, so that a step draws the same
-    numbers for every action. Steps with the same lineage are numbered, so that their numbers
-    differ. The steps before and after a limit that replaces a job are named as in two jobs.
-    """
-    lineages: dict[Step, str] = {}
-    earlier_jobs: dict[Step, int] = {}
-    names = {}
-    uses = Counter[tuple[str, int]]()
-    for step in ordered:
-        earlier_jobs[step] = max(map(earlier_jobs.__getitem__, step.inputs), default=0)
-        earlier_jobs[step] += steps.replaces_job(step)
-        if step.name == steps.HELPER:
-            # This helper only drops unused columns, which must not change any random numbers.
-            lineages[step], names[step] = lineages[step.inputs[0]], ""
-            continue
-        parts = step.name, *map(lineages.__getitem__, step.inputs)
-        # Ignore the name of a read step, because it contains file paths.
-        is_read = isinstance(step, steps.ReadStep) or steps.replaces_job(step)
-        lineage = digest_string("" if is_read else " ".join(parts)).hex()
-        lineages[step] = lineage
-        uses[lineage, earlier_jobs[step]] += 1
-        names[step] = f"{lineage}-{uses[lineage, earlier_jobs[step]]}"
-    return names
+    return Seeder(seed, name_steps([read, step])[step])
 
 
 def _calls_function_per_item(step: Step) -> bool:
