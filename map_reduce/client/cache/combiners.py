@@ -12,6 +12,7 @@ from map_reduce.execution.user_code.functions import (
     sums_values,
 )
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
+from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.job import Cache
 from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import SUMMED
@@ -68,7 +69,7 @@ def describe_combining(
         {"combine": combiner}, Cache(version=cache.version), is_inline=is_inline
     )
     # Drop the name, because a combiner's fingerprint only tags entries and has no keys of its own.
-    fingerprint = fingerprint._replace(name=None)
+    fingerprint = mark_constants(fingerprint)._replace(name=None)
     tag = fingerprint.digest[:TAG_BYTES].hex()
     tags: tuple[str, ...] = (tag,)
     if combiner is reducers.sum:

@@ -9,6 +9,7 @@ import msgspec
 
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
+from map_reduce.client.cache.corrections import correct_job
 from map_reduce.client.cache.edited_files import FileWatch, list_chunk_uses
 from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
@@ -36,10 +37,11 @@ def look_up_job(
     cache = job.options.caching
     assert cache is not None
     functions = {"map": job.map, **({"sort": True} if job.sort else {})}
+    code = mark_constants(fingerprint_code(functions, cache, is_inline=lookup.is_inline))
     exact = CachedFeed(
         stage=0,
         input=0,
-        fingerprint=mark_constants(fingerprint_code(functions, cache, is_inline=lookup.is_inline)),
+        fingerprint=code,
         splits=split_input.splits,
         contents=split_input.contents,
         combining=describe_combining(
@@ -49,7 +51,8 @@ def look_up_job(
     )
 
     def describe() -> CachedFeed:
-        feed = exact._replace(fingerprint=lookup.names.apply(exact.fingerprint))
+        named = lookup.names.apply(exact.fingerprint)
+        feed = exact._replace(fingerprint=correct_job(named, job.map, sources))
         return (
             feed if job.options.seed is None else _with_seed(feed, job, sources, split_input.ends)
         )

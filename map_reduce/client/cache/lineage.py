@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from map_reduce._version import PYTHON
 from map_reduce.cache.stages import StageStore
+from map_reduce.client.cache.corrections import can_have_matched_nan
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.plan_fingerprints import StageCode
 from map_reduce.client.inputs.stable.contents import SplitContent
@@ -140,10 +141,18 @@ class Lineage:
         released += (content.released for content in filter(None, self._contents(number)))
         versions = len(code.output.digests) if any(released) else 1
         keys = [*dict.fromkeys(self._key(number, version) for version in range(versions))]
+        if keys[0] == _UNKNOWN:
+            return _UNKNOWN, None
+        is_corrected = can_have_matched_nan(self._planned[number].output, self._pipeline)
         for key in keys:
-            if key != _UNKNOWN and (stored := store.find(key)) is not None:
+            stored = store.find(key)
+            # A join that was broadcast has skipped its shuffle, so its result is correct.
+            if stored is not None and (not is_corrected or stored.summary.phase == "skipped"):
                 return key, stored
-        return keys[0], None
+        if not is_corrected:
+            return keys[0], None
+        key = derive_key(keys[0], "keys with NaN")
+        return key, store.find(key)
 
     def _key(self, number: int, version: int) -> str:
         """Return a stage's cache key. ``version`` is an index into each ``digests`` tuple."""

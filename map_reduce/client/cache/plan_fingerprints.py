@@ -6,7 +6,7 @@ The user's functions are fingerprinted as in any job. The rest of a plan is plai
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,13 +14,16 @@ from msgspec.structs import asdict, astuple, replace
 
 from map_reduce import reducers
 from map_reduce.client.cache.combiners import CombinerSettings, describe_combining
+from map_reduce.client.cache.corrections import correct_feed
 from map_reduce.client.cache.feeds import add_fingerprint_part
 from map_reduce.client.cache.key_forms import PlanPart, get_cache_key_fields
 from map_reduce.client.cache.last_run import STEPS_PART
 from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, SourceInput
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.seeding import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
+from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache
 
@@ -47,25 +50,21 @@ class StageCode(NamedTuple):
 
 
 def describe_stages(
-    pipeline: plan.PipelinePlan,
-    unread: Mapping[int, tuple[str, ...]],
-    lookup: CacheLookup,
-    custom: Container[int] = (),
+    pipeline: plan.PipelinePlan, inputs: Sequence[AnyInput], lookup: CacheLookup
 ) -> list[StageCode]:
     """Return the fingerprints of each stage. Raises ConfigError for a missing dependency.
 
     Args:
-        unread: for each source number, the columns that are omitted from the source's rows.
-        custom: the numbers of the sources that the user's own functions read.
+        inputs: the descriptions of the pipeline's sources.
     """
     fingerprint = Fingerprinter(lookup).take
 
     def describe_feed(feed: plan.Feed, output: plan.StageOutput) -> Fingerprint:
         code = fingerprint(feed.operations, _describe_output_kind(output))
-        columns = () if feed.input.stage else unread.get(feed.input.source)
-        return (
-            add_fingerprint_part(code, "the choice of columns", ascii(columns)) if columns else code
-        )
+        source = None if feed.input.stage else inputs[feed.input.source]
+        if isinstance(source, FileInput) and (unread := source.format.rows.unread):
+            code = add_fingerprint_part(code, "the choice of columns", ascii(unread))
+        return correct_feed(code, feed, output, source)
 
     codes = []
     for stage in pipeline.stages:
@@ -80,7 +79,7 @@ def describe_stages(
             FeedCode(
                 describe_feed(feed, output),
                 combining,
-                _is_worth_caching(feed, output, custom),
+                _is_worth_caching(feed, output, inputs),
                 (*(operation.label.number for operation in feed.operations), output.label.number),
             )
             for feed in stage.feeds
@@ -146,7 +145,7 @@ class Fingerprinter:
             functions += filter(callable, fields)
         identities = tuple(map(id, functions))
         if identities not in self._known:
-            self._known[identities] = self.fingerprint_functions(functions)
+            self._known[identities] = mark_constants(self.fingerprint_functions(functions))
         code, old = (
             add_fingerprint_part(self._known[identities], STEPS_PART, ascii(form))
             for form in (typed, untyped)
@@ -240,7 +239,9 @@ def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> Combin
     return CombinerSettings()
 
 
-def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput, custom: Container[int]) -> bool:
+def _is_worth_caching(
+    feed: plan.Feed, output: plan.StageOutput, inputs: Sequence[AnyInput]
+) -> bool:
     """Return whether restoring a feed's pairs from the cache can be faster than recomputing them.
 
     An earlier stage's items are read as fast as a cache entry, so a feed that reads them is only
@@ -252,7 +253,7 @@ def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput, custom: Contain
         # The results of managed calls are cached individually (``call_keys.py``).
         return False
     if not feed.input.stage:
-        has_work = bool(feed.operations) or feed.input.source in custom
+        has_work = bool(feed.operations) or isinstance(inputs[feed.input.source], SourceInput)
         return has_work or isinstance(output, plan.Shuffle | plan.CountItems)
     combines = isinstance(output, plan.ReduceGroups) and output.combine is not None
     values = (value for operation in feed.operations for value in asdict(operation).values())

@@ -22,7 +22,7 @@ from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLoo
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
-from map_reduce.client.inputs.kinds import AnyInput, FileInput, SourceInput
+from map_reduce.client.inputs.kinds import AnyInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.client.jobs.reusable_work import list_map_keys
@@ -100,13 +100,7 @@ class PipelineCache:
         self._store = StageStore(session.cache)
         self._job_name = job_name
         self._calls = describe_steps(pipeline, self._lookup)
-        self._unread = {
-            number: data.format.rows.unread
-            for number, data in enumerate(inputs)
-            if isinstance(data, FileInput)
-        }
-        self._custom = {n for n, data in enumerate(inputs) if isinstance(data, SourceInput)}
-        self._codes = describe_stages(pipeline, self._unread, self._lookup, self._custom)
+        self._codes = describe_stages(pipeline, inputs, self._lookup)
 
     def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
         """Yield the stages, adding the cache key for call results to each stage with calls."""
@@ -279,7 +273,7 @@ class PipelineCache:
             code for feed in self._look_up(lineage, sources) for code in feed.found.list_code()
         )
         if names.choose((*codes, *self._list_code(lineage))):
-            self._codes = describe_stages(self._plan, self._unread, self._lookup, self._custom)
+            self._codes = describe_stages(self._plan, self._inputs, self._lookup)
 
     def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
         """Yield a ``CachedCode`` for each stage with calls, and for each part of a reusable

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from map_reduce.client.pipeline.cache_plan import PipelineCache
+from map_reduce.client.cache.call_keys import describe_steps
+from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.execution.pipeline.plan import Feed, PipelinePlan
 from map_reduce.job import Options
 from map_reduce.messages.entry_names import has_v0_3_call_results
@@ -21,12 +22,11 @@ def preserve_legacy_batching(
     """Disable content-based batching for functions that have cached results from version 0.3."""
     session.check_usable()
     stages = list(pipeline.stages)
-    cache = PipelineCache(session, pipeline, (), (), options, "")
-    keyed = cache.add_call_keys([stage.describe_for_master() for stage in stages])
-    for before, stage in enumerate(keyed, -1):
-        if stage.calls is not None and stages[before].rebatches:
-            key = stage.calls.cache_key
-            entries = session.cache.find([key]).get(key, ())
+    for number, calls in describe_steps(pipeline, CacheLookup(session, "", options)).items():
+        # Stages are numbered from 1, and the stage before the calls forms their batches.
+        before = number - 2
+        if stages[before].rebatches:
+            entries = session.cache.find([calls.key]).get(calls.key, ())
             if any(has_v0_3_call_results(entry.name) for entry in entries):
                 feeds = (Feed(stages[before].feeds[0].input),)
                 stages[before] = replace(stages[before], feeds=feeds)
