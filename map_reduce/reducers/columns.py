@@ -46,6 +46,8 @@ def condense_aggregates(
     reducer: figures.FiguresReducer, keys: list[Any], groups: CompiledGroups
 ) -> list[Any]:
     """Return one partial result per key for several aggregates, which must all have combiners."""
+    if not reducer.figures:
+        return [figures._FiguresPart(()) for _ in keys]
     by_aggregate: list[list[list[Any]]] = [[] for _ in reducer.figures]
     # Process the aggregates in column order, because selecting a column sorts it again.
     by_column = sorted(enumerate(reducer.figures), key=lambda one: one[1].position or 0)

@@ -211,3 +211,11 @@ def test_sum_and_mean_of_one_column_survive_a_mix_of_scanned_and_parsed_rows(
     results, _, _ = run("k", figures, split, mapped)
     assert results == [repr(("a", {"rows": 2000, "f0": first, "f1": second}))]
     assert 0 < len(mapped) < len(values)
+
+
+def test_aggregate_without_aggregates_gives_the_distinct_keys_of_scanned_rows(tmp_path):
+    (tmp_path / "csv").write_text("a,1\nb,2\n" * 500)
+    split = split_of(tmp_path / "csv", Rows("csv", ",", ("k", "v")))
+    functions = assemble(lambda _, row: [(row["k"], ())], FiguresReducer(()), None)
+    scanning = functions._replace(ready_made=AggregateFields(("k",), True, ()))
+    assert run_functions(scanning, split)[0] == [repr(("a", {})), repr(("b", {}))]
