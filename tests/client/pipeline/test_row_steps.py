@@ -21,8 +21,7 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
 from map_reduce.execution.shuffle.value_file import ValueFile
-from map_reduce.reducers.figures import NO_ROW, ROWS_PER_PART_MAX, Figure, FiguresReducer
-from map_reduce.reducers.ready_made import MultiValueResult
+from map_reduce.reducers.figures import ROWS_PER_PART_MAX, Figure, FiguresReducer
 from map_reduce.util.descending import descending
 from map_reduce.util.mirror_images import unmirror_key
 from map_reduce.util.ordering import less
@@ -134,27 +133,6 @@ def make_reducer(*parts):
     """Return a reducer that counts rows, and applies each of ``parts`` to their only column."""
     figures = (Figure(str(at), part, 0, True, "") for at, part in enumerate(parts))
     return FiguresReducer((Figure("rows", reducers.count, None, False, ""), *figures))
-
-
-COMBINING = (reducers.sum, reducers.mean, reducers.stdev, reducers.first, reducers.last)
-COMBINING += (reducers.min, reducers.top(3), reducers.distinct)
-
-
-@pytest.mark.parametrize("parts", [COMBINING, (*COMBINING, reducers.median, reducers.collect)])
-@pytest.mark.parametrize("kind", [float, Decimal])
-@pytest.mark.sampled
-def test_aggregates_do_not_depend_on_how_values_are_combined(parts, kind):
-    draw, reducer = random.Random(1), make_reducer(*parts)
-    numbers = [kind(draw.randrange(99)) / 10 if draw.random() < 0.7 else None for _ in range(600)]
-    present = [number for number in numbers if number is not None]
-    expected = [600, *(part("key", present) for part in parts)]
-    values = [*zip(numbers), NO_ROW]
-    for _ in range(20):
-        assert list(reducer("key", values).values()) == expected
-        start = draw.randrange(len(values))
-        cut = slice(start, start + draw.choice((1, 3, 20, 200)))
-        combined = reducer.combine("key", values[cut])
-        values[cut] = combined if type(combined) is MultiValueResult else [combined]
 
 
 def test_combining_sum_and_median_produces_parts_of_bounded_size():

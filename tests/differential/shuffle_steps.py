@@ -1,0 +1,193 @@
+"""Draws the steps that group, sort or join. Each function returns the table after its step."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from functools import reduce
+from itertools import islice
+from typing import Any
+
+import item_steps
+import plain_steps
+from item_steps import PAIR
+from plain_reducers import COMBINING, REDUCERS, PlainReducer
+from table_cases import Case, Column, Table, require
+from table_keys import (
+    Key,
+    draw_key,
+    draw_key_maker,
+    draw_sort_key,
+    has_specified_ties,
+)
+from table_programs import evaluate
+from table_sources import ANY_FORMAT, SMALL_SIZES, draw_source
+
+JOINED_ITEMS_MAX = 4000
+
+
+def group_by(case: Case, table: Table) -> Table:
+    key = draw_key(case, table)
+    groups = plain_steps.group(table.items, key.get)
+    call = f"group_by({key.code})"
+    if case.happens(0.4):
+        call += ".flat_map(lambda group: group[1])"
+        return case.derive(table, call, table.items, is_ordered=False)
+    if not table.is_ordered:
+        call += ".map_values(len)"
+        groups = [(value, len(items)) for value, items in groups]
+    return case.derive(table, call, groups, PAIR, is_ordered=False)
+
+
+def count_by(case: Case, table: Table, key: Key | None = None) -> Table:
+    key = key or draw_key(case, table)
+    counts = [(value, len(items)) for value, items in plain_steps.group(table.items, key.get)]
+    return case.derive(table, f"count_by({key.code})", counts, PAIR, is_ordered=False)
+
+
+def distinct(case: Case, table: Table) -> Table:
+    if case.happens(0.3):
+        require(all(map(table.is_key, table.columns)))
+        key = Key("", lambda item: item, table.columns, is_function=True)
+    else:
+        key = draw_key(case, table)
+        require(has_specified_ties(table, key))
+    firsts = [items[0] for _, items in plain_steps.group(table.items, key.get)]
+    return case.derive(table, f"distinct({key.code})", firsts, is_ordered=False)
+
+
+def draw_reducers(case: Case, table: Table, column: Column) -> list[PlainReducer]:
+    """Return a few or all reducers for a column, in random order. They can share their state."""
+    candidates = case.choose([COMBINING, COMBINING, REDUCERS])
+    suitable = [reducer for reducer in candidates if table.accepts(reducer, column)]
+    count = min(len(suitable), case.choose([1, 3, 99]))
+    return case.chance.sample(suitable, count)
+
+
+def reduce_by_key(case: Case, table: Table) -> Table:
+    if table.has_rows:
+        table = case.choose([item_steps.map_to_pairs, item_steps.map_fields])(case, table)
+    require(table.is_key(0))
+    chosen = draw_reducers(case, table, 1)
+    if table.has_none(1):
+        chosen = [reducer for reducer in chosen if reducer.takes in ("anything", "keys")]
+    require(chosen)
+    groups = plain_steps.group_values(table.items)
+    if len(chosen) == 1:
+        code = chosen[0].code
+        pairs = [(key, chosen[0].compute(values)) for key, values in groups]
+    else:
+        named = {case.new_name("r"): reducer for reducer in chosen}
+        code = "{" + ", ".join(f"{name!r}: {one.code}" for name, one in named.items()) + "}"
+        code = case.choose([code, f"reducers.as_reducer({code})"])
+        pairs = [
+            (key, {name: reducer.compute(values) for name, reducer in named.items()})
+            for key, values in groups
+        ]
+    return case.derive(table, f"reduce_by_key({code})", pairs, is_ordered=False)
+
+
+def draw_fold(case: Case, table: Table) -> tuple[str, str, list[Any]]:
+    """Return an expression of ``item``, a function that folds its values, and an initial value."""
+    cell = f"item[{case.choose(table.columns)!r}]"
+    # Many items share each vector, which the function must not be allowed to change.
+    choices = [(f"VECTORS[is_odd({cell})]", "add_in_place", [0, 0, 7])]
+    if table.is_ordered:
+        choices.append((f"[{cell}]", "extend_in_place", ["start"]))
+        choices.append((f"[{cell}]", "lambda left, right: (left + right)[-5:]", []))
+    return case.choose(choices)
+
+
+def fold(function: str, values: list[Any]) -> Any:
+    return reduce(evaluate(function), values[1:], deepcopy(values[0]))
+
+
+def fold_by_key(case: Case, table: Table) -> Table:
+    column = case.choose_column(table, table.is_key)
+    value, function, _ = draw_fold(case, table)
+    code = f"lambda item: (item[{column!r}], {value})"
+    groups = plain_steps.group_values(map(evaluate(code), table.items))
+    pairs = [(key, fold(function, values)) for key, values in groups]
+    return case.derive(table, f"map({code}).fold_by_key({function})", pairs, PAIR, is_ordered=False)
+
+
+def sort(case: Case, table: Table) -> Table:
+    key = draw_sort_key(case, table)
+    reverse: Any = case.happens(0.5)
+    if len(key.columns) > 1 and not key.is_function and case.happens(0.6):
+        reverse = [case.happens(0.5) for _ in key.columns]
+    items = plain_steps.sort(table.items, key.get, reverse)
+    call = f"sort({key.code}, reverse={reverse})"
+    return case.derive(table, call, items, is_ordered=has_specified_ties(table, key))
+
+
+def _draw_other_side(case: Case, table: Table) -> Table:
+    """Return a new input, an earlier table of the pipeline, or a summary of such a table."""
+    if case.happens(0.5):
+        return draw_source(case, ANY_FORMAT, SMALL_SIZES)
+    earlier = case.choose(table.lineage())
+    if case.happens(0.5):
+        return earlier
+    return case.choose([count_by, distinct, item_steps.limit, item_steps.sample])(case, earlier)
+
+
+def _draw_join_keys(case: Case, left: Table, right: Table) -> tuple[Key, Key]:
+    left_columns = case.choose_columns(left, left.is_key, case.choose([1, 1, 2]))
+    right_columns = []
+    for column in left_columns:
+        if column in right.columns and right.is_key(column):
+            right_columns.append(column)
+        else:
+            types = left.types(column)
+            right_columns.append(
+                case.choose_column(right, lambda at, t=types: right.types(at) == t)
+            )
+    make_key = draw_key_maker(case)
+    return make_key(left_columns), make_key(right_columns)
+
+
+def join(case: Case, table: Table, other: Table | None = None) -> Table:
+    left = table
+    right = other or _draw_other_side(case, table)
+    if case.happens(0.3):
+        left, right = right, left
+    left_key, right_key = _draw_join_keys(case, left, right)
+    how = case.choose(["inner", "left", "right", "outer", "semi", "anti"])
+    has_several_columns = len(left_key.columns) > 1 and not left_key.is_function
+    keys = left_key.get, right_key.get
+    joined = plain_steps.join(left.items, right.items, keys, how, has_several_columns)
+    items = list(islice(joined, JOINED_ITEMS_MAX + 1))
+    require(len(items) <= JOINED_ITEMS_MAX)
+
+    arguments = f"{right.name}, left_on={left_key.code}, right_on={right_key.code}, how={how!r}"
+    if left_key.code == right_key.code:
+        arguments = f"{right.name}, on={left_key.code}, how={how!r}"
+    if how not in ("right", "outer") and case.happens(0.15):
+        arguments += ", broadcast=True"
+    if how in ("semi", "anti"):
+        columns = left.columns
+    elif left.has_rows and right.has_rows and case.happens(0.8):
+        arguments += ", merge=True"
+        items, columns = _merge(items, left, right, left_key, right_key)
+    else:
+        columns = PAIR
+    return case.derive(left, f"join({arguments})", items, columns, is_ordered=False, other=right)
+
+
+def join_with_input(case: Case, table: Table) -> Table:
+    """Join a table with the first table of its pipeline, as a split into two sets does."""
+    return join(case, table, table.lineage()[0])
+
+
+def _merge(
+    pairs: list[Any], left: Table, right: Table, left_key: Key, right_key: Key
+) -> tuple[list[Any], list[str]]:
+    require(all(side.items or side.has_schema for side in (left, right)))
+    shared = []
+    if not left_key.is_function:
+        names = zip(left_key.columns, right_key.columns, strict=True)
+        shared = [name for name, other in names if name == other]
+    right_names = plain_steps.name_right_columns(left.columns, right.columns, shared)
+    columns = [*left.columns, *right_names.values()]
+    # The manual does not say what happens if a name with the suffix is taken too.
+    require(len(set(columns)) == len(columns))
+    return [plain_steps.merge(pair, left.columns, right_names, shared) for pair in pairs], columns
