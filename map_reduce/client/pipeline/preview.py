@@ -205,16 +205,24 @@ class _Preview:
             yield from self._call_once(number, stage.call)
             return
         for index, round_ in enumerate(self._list_rounds(number)):
-            yielded = 0
+            yielded: list[Any] = []
+            items: list[Any] = []
             while True:
-                limit = None if stage.call else yielded + self._count_missing(number)
+                limit = None if stage.call else len(items) + self._count_missing(number)
                 handle = self._submit(stage, round_, limit)
                 self._finish_round(number, index, handle)
                 if stage.call is not None:
                     stage = _with_spent_calls(stage, handle)
                 items = _first_items(handle, limit)
-                yield from items[yielded:]
-                if (yielded := len(items)) != limit:
+                new = items
+                if yielded:
+                    # Imported lazily, because few previews repeat a round.
+                    from map_reduce.client.pipeline.repeated_rounds import list_new_items
+
+                    new = list_new_items(stage, yielded, items)
+                yielded += new
+                yield from new
+                if len(items) != limit:
                     break
             _, tally = self._tallies[number, index]
             self._options = _with_remaining_skips(self._options, JobTally(tally).skipped)

@@ -113,6 +113,44 @@ def test_take_stops_and_closes_the_reader(read):
     assert events == [0, 1, 2, "closed a"]
 
 
+def make_rotating_source():
+    """Return a source that starts at another record each time, like a database's shared scan."""
+    reads = itertools.count()
+
+    def rotate(count):
+        start = next(reads)
+        return ({"id": (number - start) % count} for number in range(count))
+
+    return Source([40], rotate)
+
+
+def keep_fifths(rows):
+    return [row for row in rows if row["id"] % 5 == 0]
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.flat_map(lambda row: keep_fifths([row]), retry=2),
+        pytest.param(
+            lambda rows: rows.map_batches(keep_fifths, 6, retry=2), marks=pytest.mark.long
+        ),
+    ],
+    ids=["items", "batches"],
+)
+def test_take_after_calls_gets_each_record_once_if_the_order_changes(read, step):
+    rows = step(read(make_rotating_source())).take(10)
+    assert sorted(row["id"] for row in rows) == [*range(0, 40, 5)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("size", [1, 6])
+def test_take_after_calls_gets_each_record_once_if_its_contents_change(read, size):
+    rows = read(range(40)).map(lambda number: {"id": number, "token": os.urandom(8)})
+    taken = rows.map_batches(keep_fifths, size, retry=2).take(10)
+    assert [row["id"] for row in taken] == [*range(0, 40, 5)]
+
+
 def reuse_row(count):
     row = {}
     for number in range(count):
