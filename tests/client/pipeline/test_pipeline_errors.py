@@ -1,5 +1,6 @@
 """Errors identify the step, the user's source line and the record. Bad records can be skipped."""
 
+import copy
 import os
 import re
 import socket
@@ -288,6 +289,20 @@ def test_bad_record_limit_applies_across_all_stages(read):
     assert "in step 1, map(invert)" in text
     assert "in step 3, map(invert)" in text
     assert "collect()" not in text
+
+
+def test_combiner_that_fails_after_changing_a_value_causes_a_warning(read):
+    def extend_first(key, lists):
+        for other in lists[1:]:
+            lists[0].extend(other)
+        return lists[0]
+
+    def count(key, lists):
+        return sum(map(len, filter(None, lists)))
+
+    pairs = read([("a", [1]), ("a", [2]), ("a", None)] * 20, options=allowing(1))
+    with pytest.warns(MapReduceWarning, match="the combiner failed for key 'a'.* in place"):
+        pairs.map(copy.deepcopy).reduce_by_key(count, combine=extend_first).collect()
 
 
 def test_take_and_top_skip_bad_records(read):
