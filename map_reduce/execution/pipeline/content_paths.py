@@ -1,7 +1,8 @@
 """Derives seed paths from the contents of items whose positions depend on the cluster.
 
-The items are numbered, grouped by their digests, and sorted back into their order. Equal items get
-different seed paths. Which of them gets which path can vary, but they are interchangeable.
+Equal items need different seed paths. So if there can be any, the items are numbered, grouped by
+their digests, and sorted back into their order. Which of the equal items gets which path can vary,
+but they are interchangeable.
 """
 
 from __future__ import annotations
@@ -13,13 +14,32 @@ from map_reduce.execution.placed import Placed
 from map_reduce.fingerprints.items import ItemDigester
 
 
+def _digest_item(item: Any) -> str:
+    # Omit the code of the item's classes, so that editing a method does not change a sample.
+    return ItemDigester(with_code=False).digest([item]).hex()
+
+
+def place_unique_item(item: Any) -> Placed:
+    """Attach a seed path to an item that differs from all other items."""
+    return Placed(f"{_digest_item(item)} 0", item)
+
+
 def digest_contents(numbered: tuple[int, Any]) -> str:
-    """Return the digest of the item in a (position, item) pair, without the code of its classes."""
-    return ItemDigester(with_code=False).digest([numbered[1]]).hex()
+    """Return the digest of the item in a (position, item) pair."""
+    return _digest_item(numbered[1])
 
 
-def place_copies(group: tuple[str, Iterable[tuple[int, Any]]]) -> Iterator[tuple[int, Placed]]:
-    """Attach a different seed path to each of several equal items, and keep their positions."""
+def place_copies(group: tuple[str, Iterable[tuple[int, Any]]]) -> Iterator[Placed]:
+    """Attach a different seed path to each of several equal items.
+
+    Each path starts with the item's position, by which it sorts. A pair of the position and the
+    item would appear in error messages and bad records.
+    """
     digest, copies = group
     for number, (position, item) in enumerate(copies):
-        yield position, Placed(f"{digest} {number}", item)
+        yield Placed(f"{position:016x} {digest} {number}", item)
+
+
+def remove_position(placed: Placed) -> Placed:
+    """Remove the position that :func:`place_copies` has put before a seed path."""
+    return Placed(placed.place.partition(" ")[2], placed.item)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from map_reduce import Options, reducers
+from map_reduce.errors import MapError
 from map_reduce.scheduling.jobs import partitioning, stages
 
 NUMBERS = [*range(120), *range(40)]
@@ -88,6 +89,21 @@ def test_sample_keeps_order_of_persisted_items_and_runs_no_step_again(read, call
 def test_samples_with_same_seed_before_and_after_persist_are_independent(read, name):
     half = PIPELINES[name](read(NUMBERS)).sample(0.5, seed=1).persist()
     assert 10 < len(choose(half)) < half.count() - 10
+
+
+@pytest.mark.long
+def test_items_without_duplicates_get_the_same_seed_paths_without_a_shuffle(read):
+    unique = read(NUMBERS).distinct()
+    kept = unique.persist()
+    assert choose(kept) == choose(unique.map(int).persist())
+    assert "shuffle" not in kept.sample(0.5).explain()
+
+
+@pytest.mark.long
+def test_error_after_sample_of_persisted_items_shows_only_the_item(read):
+    kept = read(["x"]).distinct().map(str).persist()
+    with pytest.raises(MapError, match=r"at item 0 \(counted from 0\): 'x'"):
+        kept.sample(1).map(int).collect()
 
 
 @pytest.mark.long

@@ -287,6 +287,12 @@ def steps_since_0_10_0():
     rows = server.read(Sql("sqlite:///rows.db", "select n from t"), options=CACHE)
     yield "rows of a query, calls", rows.map(called, retry=1).collect()
 
+def steps_since_0_11_0():
+    unique = server.read(range(3), options=CACHE).distinct()
+    for name, items in ("unique", unique), ("equal", unique.map(bool)):
+        sample = items.persist().sample(1, seed=1)
+        yield f"sample of {name} persisted items", sorted(sample.map(called).collect())
+
 GENERATOR = random.Random(1)
 
 def draw(item):
@@ -419,6 +425,7 @@ warnings.simplefilter("ignore")
 if sys.argv[1] == "unreleased":
     with ServerInterface("embedded", quiet=True, slots=1) as server:
         report("0.10.0", steps_since_0_10_0())
+        report("0.11.0", steps_since_0_11_0())
     sys.exit()
 if sys.argv[1] == "wrappers":
     with ServerInterface("embedded", quiet=True, slots=1) as server:

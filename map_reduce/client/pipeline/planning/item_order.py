@@ -12,7 +12,7 @@ from typing import Literal
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.side_sizes import ignores_order
 from map_reduce.client.pipeline.steps import Step
-from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline import plan, rows
 
 Variation = Literal["none", "ties", "all"]
 """The part of an order that can vary. After a sort, only the order of ties can."""
@@ -27,9 +27,13 @@ def choose_seed_path_basis(last: Step) -> steps.SeedPathBasis:
     step = last
     while step.is_filter or isinstance(step, steps.SampleStep | steps.RebalanceStep):
         step = step.inputs[0]
-    if isinstance(step, steps.ReadStep) and step.seed_path_basis == "key":
+    if isinstance(step, steps.ReadStep) and step.seed_path_basis != "position":
+        return step.seed_path_basis
+    if isinstance(step, steps.GROUPING):
         return "key"
-    return "key" if isinstance(step, steps.GROUPING) else "content"
+    # The rows of an aggregate contain their keys.
+    is_unique = isinstance(step, steps.DistinctStep) or type(step.function) is rows.GroupAsRow
+    return "unique content" if is_unique else "content"
 
 
 def find_inputs_to_sort(ordered: list[Step]) -> set[tuple[Step, Step]]:

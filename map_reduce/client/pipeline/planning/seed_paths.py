@@ -407,6 +407,11 @@ def _is_filtering_join(step: Step) -> bool:
 def _place_persisted_items(step: steps.ReadStep) -> Step:
     if step.seed_path_basis == "key":
         return _apply(step, plan.PlaceRecords(InputPlaces(by_key=True)))
+    if step.seed_path_basis == "unique content":
+        # Imported lazily, because few pipelines need it.
+        from map_reduce.execution.pipeline import content_paths
+
+        return _map(step, content_paths.place_unique_item)
     return _place_by_content(step)
 
 
@@ -419,7 +424,7 @@ def _place_by_content(step: Step) -> Step:
     groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), content_paths.digest_contents)
     placed = _apply(groups, plan.FlatMapItems(content_paths.place_copies))
     by_position = steps.SortStep(steps.HELPER, step.place, (placed,), 0, reverse=False)
-    return _map(by_position, plan.drop_key)
+    return _map(by_position, content_paths.remove_position)
 
 
 def _apply(step: Step, operation: plan.ItemOperation) -> Step:
