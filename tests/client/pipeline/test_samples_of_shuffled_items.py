@@ -107,6 +107,15 @@ def test_error_after_sample_of_persisted_items_shows_only_the_item(read):
 
 
 @pytest.mark.long
+def test_adding_sample_does_not_repeat_cached_calls_for_groups(read, calls):
+    groups = read(NUMBERS, options=Options(cache=True)).distinct().group_by(lambda n: n % 3)
+    members = groups.map(calls.wrap("call"), retry=1).flat_map(list_members)
+    members.collect()
+    choose(members)
+    assert calls.count("call") == 3
+
+
+@pytest.mark.long
 def test_equal_persisted_items_are_sampled_independently(read):
     assert 30 < len(choose(read(NUMBERS).distinct().map(bool).persist())) < 90
 

@@ -36,16 +36,19 @@ def choose_seed_path_basis(last: Step) -> steps.SeedPathBasis:
     return "unique content" if is_unique else "content"
 
 
-def find_inputs_to_sort(ordered: list[Step]) -> set[tuple[Step, Step]]:
+def find_inputs_to_sort(ordered: list[Step], *, is_cached: bool) -> set[tuple[Step, Step]]:
     """Return the inputs to sort, so that each group that is expanded and sampled has a fixed order.
 
-    Each element is a pair of a step and one of its inputs.
+    Each element is a pair of a step and one of its inputs. Groups that are passed to cached calls
+    are not sorted, because adding a sample would otherwise repeat these calls.
     """
     sampled = steps.find_upstream(ordered, steps.is_sample)
     expanded = steps.find_upstream(ordered, lambda step: step in sampled and _can_expand(step))
     variations = _find_variations(ordered)
     found = set()
     needs_order = {step for step in expanded if _can_keep_value_order(step)}
+    if is_cached:
+        needs_order -= _find_call_arguments(ordered)
     for step in reversed(ordered):
         if step not in needs_order:
             continue
@@ -102,6 +105,16 @@ def _find_variations(ordered: list[Step]) -> dict[Step, Variation]:
         else:
             variations[step] = inherited
     return variations
+
+
+def _find_call_arguments(ordered: list[Step]) -> set[Step]:
+    """Return the steps whose items reach a managed call before any step expands them."""
+    found: set[Step] = set()
+    for step in reversed(ordered):
+        is_call = isinstance(step.item_operation, plan.CallItems)
+        if is_call or (step in found and not _can_expand(step)):
+            found.update(step.inputs)
+    return found
 
 
 def _is_broadcast_join(step: Step) -> bool:

@@ -108,8 +108,10 @@ class _Rewriter:
         self._is_cached = bool(options.cache)
         self._consumers = Counter(earlier for step in self._steps for earlier in step.inputs)
         self._sampled_steps = find_sampled_steps(self._steps)
+        self._inputs_to_sort: set[tuple[Step, Step]] = set()
         # With a seed, the input of every group is sorted anyway.
-        self._inputs_to_sort = find_inputs_to_sort(self._steps) if self._seed is None else set()
+        if self._seed is None:
+            self._inputs_to_sort = find_inputs_to_sort(self._steps, is_cached=self._is_cached)
         self._varying_batches = find_varying_batches(self._steps)
         self._items: dict[Step, _Items] = {}
         self._with_fixed_order: set[Step] = {last} if shows_order else set()
