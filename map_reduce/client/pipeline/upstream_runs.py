@@ -138,7 +138,7 @@ def substitute_upstream_results(
             needed.update(step.inputs)
     remaining = [step for step in ordered if step in needed and step not in found]
     pinned = _find_steps_with_pinned_seed_paths(remaining, options)
-    replacing = _find_limits_that_replace_jobs(remaining, pinned)
+    replacing = _find_limits_that_replace_jobs(remaining, pinned, consumers)
     new: dict[steps.Step, steps.Step] = {}
     replaced = 0
     for step in ordered:
@@ -182,7 +182,7 @@ def _find_steps_with_pinned_seed_paths(
 
 
 def _find_limits_that_replace_jobs(
-    ordered: list[steps.Step], pinned: set[steps.Step]
+    ordered: list[steps.Step], pinned: set[steps.Step], consumers: Counter[steps.Step]
 ) -> set[steps.Step]:
     """Return the limits among a job's steps that would be separate jobs without other branches."""
     limits: set[steps.Step] = {
@@ -191,13 +191,15 @@ def _find_limits_that_replace_jobs(
         if isinstance(step, steps.LimitStep)
         and needs_upstream_job(step, _count_consumers(steps.topological_order(step)))
     }
-    for limit in limits & pinned & steps.find_upstream(ordered, steps.is_sample):
+    # For ``explain``, a limit stays in the job even without another branch.
+    kept = {limit for limit in limits & pinned if not needs_upstream_job(limit, consumers)}
+    for limit in kept & steps.find_upstream(ordered, steps.is_sample):
         warn(
             f"a sample after {limit.name} at {limit.place} chooses other items than in a run "
             "without the pipeline's other branch, so that its cached calls stay valid. To get the "
             "same items in each run, add persist() after the limit"
         )
-    return limits - pinned
+    return limits - kept
 
 
 def _is_call_without_version(step: steps.Step) -> bool:

@@ -121,6 +121,12 @@ def test_cached_calls_after_shared_limit_keep_seed_paths_of_their_records(read, 
     assert calls.count("call") == 10
 
 
+@pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+def test_explain_of_cached_calls_after_unshared_limit_does_not_warn(read):
+    numbers = read(range(9), options=Options(seed=1, cache=True))
+    numbers.limit(5).sample(0.5).map(draw, retry=1).explain()
+
+
 def test_step_numbers_in_errors_include_persist_and_limit(read):
     with pytest.raises(ValueError, match=r"step 5, map\(int\) at test_limit_and_persist"):
         read(["a"]).map(str).persist().map(str).limit(1).map(int).collect()

@@ -82,7 +82,7 @@ def _find_variations(ordered: list[Step]) -> dict[Step, Variation]:
     after_persist: set[Step] = set()
     for step in ordered:
         earlier = (variations[one] for one in _list_ordering_inputs(step))
-        inherited = max(earlier, key=_VARIATIONS.index, default="none")
+        inherited: Variation = max(earlier, key=_VARIATIONS.index, default="none")
         is_shuffle = isinstance(step, (*steps.GROUPING, steps.DistinctStep, steps.JoinStep))
         if not is_shuffle and not after_persist.isdisjoint(step.inputs):
             after_persist.add(step)
