@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from map_reduce.client.inputs.items.snapshots import restore, take_snapshots
+from map_reduce.execution.pipeline.pair_functions import FoldValues
 from map_reduce.fingerprints import fingerprint_code, fingerprint_items
 from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.job import Cache
@@ -133,6 +134,14 @@ def test_repeated_item_of_an_iterator_keeps_its_constants(lexer):
     assert first is not second
     assert second[0] is lexer.KEYWORD
     assert second[1] is lexer.ZERO
+
+
+def test_values_of_a_fold_keep_their_constants(lexer):
+    constants = [lexer.KEYWORD, lexer.ZERO, lexer.Colour.RED, lexer.ANY]
+    fold = FoldValues(lambda first, second: first + second)
+    *folded, settings = fold("key", [constants, [lexer.DEFAULTS]])
+    assert [*map(id, folded)] == [*map(id, constants)]
+    assert settings is not lexer.DEFAULTS
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from typing import Any
 from map_reduce.execution.pipeline.plan import PlanFunction
 from map_reduce.execution.shuffle.serialization import SCALARS, dumps
 from map_reduce.execution.user_code.map_errors import PAIR_TYPES, explain_bad_pair
-from map_reduce.pickling import markers
+from map_reduce.pickling import installed_constants, markers, objects
 from map_reduce.util.native import compiled
 
 _IMMUTABLE_TYPES = SCALARS | {date, datetime, timedelta, Decimal, frozenset, object}
@@ -90,6 +90,10 @@ def copy_value(value: Any) -> Any:
 
 def _is_sentinel(value: Any) -> bool:
     """Return whether a value is a marker without attributes that a function could modify."""
-    if type(value) is object:
+    kind: Any = type(value)
+    if kind is object:
         return True
+    if installed_constants.find_family(value, with_unhashable=False):
+        # An object that is hashed by its value must not be modified.
+        return kind.__hash__ is not object.__hash__ or not any(objects.attributes_and_slots(value))
     return id(value) in markers.TOKENS and getattr(value, "__dict__", None) == {}
