@@ -129,7 +129,8 @@ def find_family(value: Any, *, with_unhashable: bool) -> list[Any]:
     if not has_constants(kind):
         return []
     named = _find_named(kind, len(sys.modules))
-    if not named.has_links and id(value) not in named.locations:
+    # Ordinary instances must not cost a search. A newer member links to its family.
+    if id(value) not in named.reachable and not (named.has_links and _has_links(value)):
         return []
     if kind.__hash__ is None and not with_unhashable and _get_attributes(value):
         return []
@@ -144,6 +145,7 @@ class _NamedConstants:
 
     Attributes:
         locations: the first location of each constant, by ``id``.
+        reachable: these constants and those that they linked to when they were found, by ``id``.
         has_links: whether the constants can refer to further constants.
     """
 
@@ -158,9 +160,10 @@ class _NamedConstants:
                 if type(value) is kind and id(value) not in self.locations and _is_constant(value):
                     self.values.append(value)
                     self.locations[id(value)] = module, name
+        self.reachable = _add_linked(self.values)
         # A __getattr__ can create links later.
         is_lazy = get_static_attribute(kind, "__getattr__") is not None
-        self.has_links = is_lazy or any(True for one in self.values for _ in _iter_links(one))
+        self.has_links = is_lazy or any(map(_has_links, self.values))
 
 
 @functools.lru_cache(maxsize=256)
@@ -190,6 +193,10 @@ def _iter_links(value: Any) -> Iterator[Any]:
         yield from (part for part in parts if type(part) is type(value))
 
 
+def _has_links(value: Any) -> bool:
+    return any(True for _ in _iter_links(value))
+
+
 def _add_linked(values: Iterable[Any]) -> dict[int, Any]:
     """Return some objects and all objects that they link to, by ``id``."""
     found: dict[int, Any] = {}
@@ -205,7 +212,7 @@ def _add_linked(values: Iterable[Any]) -> dict[int, Any]:
 def _is_constant(value: Any) -> bool:
     """Return whether an object consists only of immutable data and links."""
     kind = type(value)
-    has_links = any(True for _ in _iter_links(value))
+    has_links = _has_links(value)
     for attribute in _get_attributes(value).values():
         if type(attribute) in _COLLECTIONS:
             if not has_links or any(type(part) is not kind for part in attribute):
