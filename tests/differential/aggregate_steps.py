@@ -75,10 +75,13 @@ def aggregate_in_c(case: Case, table: Table) -> Table:
     return _apply(case, table, _group_by_names(names), aggregates)
 
 
-def summarize_partitions(case: Case, table: Table) -> Table:
+def use_partition_column(case: Case, table: Table) -> Table:
     """Use only the partition column, so that no column of the files is needed."""
-    if case.happens(0.6):
+    if case.happens(0.7):
         return count_by(case, table, name_key(["year"]))
+    if case.happens(0.3):
+        years = [{"year": row["year"]} for row in table.items]
+        return case.derive(table, "select('year')", years, ["year"])
     return _apply(case, table, _group_by_names(["year"]), case.choose([[], [ROW_COUNT]]))
 
 

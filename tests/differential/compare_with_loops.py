@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,15 +46,14 @@ class Comparison:
         folder = self._folder / f"case-{seed}"
         folder.mkdir()
         case = Case(seed, folder, self)
-        for variant, program, action in draw_runs(case):
-
-            def check(items: list[Any], action: Any = action) -> str | None:
-                _, expected, is_ordered = action
-                return describe_difference(items, expected, is_ordered, case.orders_columns)
-
-            self._run(program, variant, check)
-            if variant.cached:
-                self._run(program, variant, check, "the second run")
+        for variant, program, action, role in draw_runs(case):
+            check = partial(
+                describe_difference,
+                expected=action.expected,
+                is_ordered=action.is_ordered,
+                orders_columns=case.orders_columns,
+            )
+            self._run(program, variant, check, role)
         if not self._is_verbose:
             shutil.rmtree(folder)
 
@@ -71,7 +71,7 @@ class Comparison:
         program: str,
         variant: Variant,
         check: Callable[[Any], str | None],
-        role: str = "a run",
+        role: str,
     ) -> Any:
         description = f"# {role}, with {variant}\n{program}"
         if self._is_verbose:

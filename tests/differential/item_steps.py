@@ -30,8 +30,15 @@ def draw_cell_expression(case: Case, table: Table) -> str:
     return case.choose(choices)
 
 
+def allows_calls(case: Case, table: Table) -> bool:
+    """Return whether a step with call limits can follow, without changing the seeded choices."""
+    # With the cache, such a step makes the choices after a limit depend on the other branches.
+    has_limit = any(".limit(" in earlier.code for earlier in table.lineage())
+    return len(table.items) <= CALLS_MAX and not (has_limit and case.seed is not None)
+
+
 def draw_call_limits(case: Case, table: Table) -> str:
-    if len(table.items) > CALLS_MAX:
+    if not allows_calls(case, table):
         return ""
     return case.choose(["", "", "", ", retry=2", ", concurrency=3"])
 
@@ -136,7 +143,7 @@ def assign(case: Case, table: Table) -> Table:
 
 
 def with_column(case: Case, table: Table) -> Table:
-    require(table.has_rows and len(table.items) <= CALLS_MAX)
+    require(table.has_rows and allows_calls(case, table))
     name = case.new_name("c")
     source = case.choose_column(table, table.is_scalar)
     function = evaluate("is_odd")
@@ -183,6 +190,7 @@ def limit(case: Case, table: Table) -> Table:
 
 def sample(case: Case, table: Table) -> Table:
     """Draw a seeded sample. Later steps and all variants must see the items of its first run."""
+    require(case.seed is not None or not _follows_persisted_ties(table))
     fraction = case.choose([0.2, 0.5, 0.8])
     calls = [f"sample({fraction}, seed={case.chance.randrange(100)})"]
     if case.seed is not None:
@@ -190,6 +198,16 @@ def sample(case: Case, table: Table) -> Table:
     sampled = case.derive(table, case.choose(calls), table.items)
     case.library.observe(case, sampled, lambda items: _check_sample(case, table, fraction, items))
     return sampled
+
+
+def _follows_persisted_ties(table: Table) -> bool:
+    """Return whether a sample would depend on the order of a sort's ties, as the manual warns."""
+    return any(
+        ".sort(" in earlier.code and not earlier.is_ordered
+        for persisted in table.lineage()
+        if ".persist(" in persisted.code
+        for earlier in persisted.lineage()
+    )
 
 
 def _check_sample(case: Case, table: Table, fraction: float, items: list[Any]) -> str | None:

@@ -7,7 +7,7 @@ from typing import NamedTuple, TypeVar
 
 import item_steps as items
 import shuffle_steps as shuffles
-from aggregate_steps import aggregate, aggregate_in_c, summarize_partitions
+from aggregate_steps import aggregate, aggregate_in_c, use_partition_column
 from table_actions import ACTIONS, Action, collect_with_branch
 from table_cases import Case, Table, UnsuitableError
 from table_programs import write_program
@@ -33,7 +33,7 @@ STEPS: list[Step] = [
     *(items.select, items.assign, items.with_column, items.drop, items.rename),
     *(items.limit, items.limit, items.sample),
     *(shuffles.group_by, shuffles.count_by, shuffles.distinct, shuffles.distinct),
-    *(shuffles.reduce_by_key, shuffles.fold_by_key, aggregate),
+    *(shuffles.reduce_by_key, shuffles.reduce_with_combiner, shuffles.fold_by_key, aggregate),
     *(shuffles.sort, shuffles.sort, shuffles.join, shuffles.join, shuffles.join, shuffles.join),
 ]
 
@@ -51,15 +51,15 @@ STREAMING: list[Step] = [items.filter_items, items.assign, items.repeat_items]
 
 OPENINGS = [
     Opening(SCANNED, [[aggregate_in_c]]),
-    Opening(PARTITIONED, [[summarize_partitions]]),
-    Opening(ORDERED, [STREAMING, [items.limit], [items.sample]]),
+    Opening(PARTITIONED, [[use_partition_column]]),
+    Opening(ORDERED, [STREAMING, [items.limit], [items.sample], [shuffles.join_with_beginning]]),
     Opening(ANY_FORMAT, [GROUPS, [items.persist], [items.sample]]),
-    Opening(ANY_FORMAT, [[shuffles.join]]),
+    Opening(ANY_FORMAT, [[shuffles.join_on_nan]]),
     Opening(ANY_FORMAT, [[shuffles.sort], STEPS]),
     Opening(SCANNED, [[aggregate_in_c, aggregate, shuffles.reduce_by_key]]),
     Opening(ANY_FORMAT, [STEPS, STEPS, STEPS]),
     Opening(ANY_FORMAT, [[shuffles.join], [aggregate, items.select]], SMALL_SIZES),
-    Opening(ANY_FORMAT, [STEPS, [items.sample], [shuffles.join_with_input]]),
+    Opening(ANY_FORMAT, [STEPS, [items.sample], [shuffles.join_with_beginning]]),
     Opening(ANY_FORMAT, [STEPS, STEPS, STEPS], SMALL_SIZES + LARGE_SIZES),
 ]
 """Consecutive seeds take these in turn.
@@ -74,11 +74,18 @@ class Run(NamedTuple):
     variant: Variant
     program: str
     action: Action
+    role: str = "a run"
 
 
 def draw_runs(case: Case) -> list[Run]:
     last = draw_pipeline(case)
-    return [draw_run(case, last, variant) for variant in draw_variants(case.chance)]
+    variants = draw_variants(case.chance)
+    runs = [draw_run(case, last, variant) for variant in variants]
+    [cached] = (run for run in runs if run.variant.cached)
+    # The cache must also serve a script that has other workers, or does not have the C extension.
+    other = case.choose(variants)
+    variant = cached.variant._replace(workers=other.workers, compiled=other.compiled)
+    return [*runs, cached._replace(variant=variant, role="the second cached run")]
 
 
 def draw_pipeline(case: Case) -> Table:
@@ -95,7 +102,9 @@ def draw_run(case: Case, last: Table, variant: Variant) -> Run:
     actions = [collect_with_branch] if variant.branches else ACTIONS
     action = _apply_any(case, last, actions, actions)
     persisted = case.choose(_list_persistable(last)) if variant.persists else None
-    program = write_program(case, last, action.code, cached=variant.cached, persisted=persisted)
+    program = write_program(
+        case, last, action.code, cached=variant.cached, skips=variant.skips, persisted=persisted
+    )
     return Run(variant, program, action)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
-from functools import reduce
+from functools import partial, reduce
 from itertools import islice
 from typing import Any
 
@@ -13,10 +13,13 @@ from item_steps import PAIR
 from plain_reducers import COMBINING, REDUCERS, PlainReducer
 from table_cases import Case, Column, Table, require
 from table_keys import (
+    NAN_TEMPLATES,
     Key,
+    KeyMaker,
     draw_key,
     draw_key_maker,
     draw_sort_key,
+    function_key,
     has_specified_ties,
 )
 from table_programs import evaluate
@@ -86,6 +89,18 @@ def reduce_by_key(case: Case, table: Table) -> Table:
     return case.derive(table, f"reduce_by_key({code})", pairs, is_ordered=False)
 
 
+def reduce_with_combiner(case: Case, table: Table) -> Table:
+    """Reduce with a user's combiner, which must see the values in their order."""
+    require(table.is_ordered)
+    key = case.choose_column(table, table.is_key)
+    pair = f"lambda item: (item[{key!r}], (1, item[{case.choose(table.columns)!r}]))"
+    code = "lambda key, values: (sum(count for count, _ in values), values[-1][1])"
+    groups = plain_steps.group_values(map(evaluate(pair), table.items))
+    pairs = [(key, evaluate(code)(key, values)) for key, values in groups]
+    call = f"map({pair}).reduce_by_key({code}, combine={code})"
+    return case.derive(table, call, pairs, PAIR, is_ordered=False)
+
+
 def draw_fold(case: Case, table: Table) -> tuple[str, str, list[Any]]:
     """Return an expression of ``item``, a function that folds its values, and an initial value."""
     cell = f"item[{case.choose(table.columns)!r}]"
@@ -130,7 +145,7 @@ def _draw_other_side(case: Case, table: Table) -> Table:
     return case.choose([count_by, distinct, item_steps.limit, item_steps.sample])(case, earlier)
 
 
-def _draw_join_keys(case: Case, left: Table, right: Table) -> tuple[Key, Key]:
+def _draw_join_keys(case: Case, left: Table, right: Table, make_key: KeyMaker) -> tuple[Key, Key]:
     left_columns = case.choose_columns(left, left.is_key, case.choose([1, 1, 2]))
     right_columns = []
     for column in left_columns:
@@ -141,16 +156,28 @@ def _draw_join_keys(case: Case, left: Table, right: Table) -> tuple[Key, Key]:
             right_columns.append(
                 case.choose_column(right, lambda at, t=types: right.types(at) == t)
             )
-    make_key = draw_key_maker(case)
     return make_key(left_columns), make_key(right_columns)
 
 
-def join(case: Case, table: Table, other: Table | None = None) -> Table:
-    left = table
-    right = other or _draw_other_side(case, table)
+def join(case: Case, table: Table) -> Table:
+    return _join(case, table, _draw_other_side(case, table), draw_key_maker(case))
+
+
+def join_on_nan(case: Case, table: Table) -> Table:
+    """Join on tuples with NaN. A dict of a broadcast and a shuffle compare those differently."""
+    make_key = partial(function_key, template=case.choose(NAN_TEMPLATES))
+    return _join(case, table, _draw_other_side(case, table), make_key)
+
+
+def join_with_beginning(case: Case, table: Table) -> Table:
+    """Join a table with the result of its first step, as a split into two sets does."""
+    return _join(case, table, table.lineage()[1], draw_key_maker(case))
+
+
+def _join(case: Case, left: Table, right: Table, make_key: KeyMaker) -> Table:
     if case.happens(0.3):
         left, right = right, left
-    left_key, right_key = _draw_join_keys(case, left, right)
+    left_key, right_key = _draw_join_keys(case, left, right, make_key)
     how = case.choose(["inner", "left", "right", "outer", "semi", "anti"])
     has_several_columns = len(left_key.columns) > 1 and not left_key.is_function
     keys = left_key.get, right_key.get
@@ -171,11 +198,6 @@ def join(case: Case, table: Table, other: Table | None = None) -> Table:
     else:
         columns = PAIR
     return case.derive(left, f"join({arguments})", items, columns, is_ordered=False, other=right)
-
-
-def join_with_input(case: Case, table: Table) -> Table:
-    """Join a table with the first table of its pipeline, as a split into two sets does."""
-    return join(case, table, table.lineage()[0])
 
 
 def _merge(

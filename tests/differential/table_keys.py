@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -14,6 +15,12 @@ from table_programs import evaluate
 FEW_VALUES = ("year", "tag", "paid", "day")
 """Columns that give large groups. Only those are combined, condensed and moved to disk."""
 
+NAN_TEMPLATES = (
+    "{0}, math.nan if is_odd({0}) else 1.5",
+    "{0}, float('nan') if is_odd({0}) else None",
+)
+"""Tuples with a shared or a new NaN object. Python's tuples are equal only if it is shared."""
+
 
 class Key(NamedTuple):
     """A key's source code, its function for plain loops, and the columns that it reads."""
@@ -24,31 +31,25 @@ class Key(NamedTuple):
     is_function: bool
 
 
+KeyMaker = Callable[[list[Column]], Key]
+
+
 def name_key(columns: list[Column]) -> Key:
     code = repr(columns if len(columns) > 1 else columns[0])
     return Key(code, itemgetter(*columns), columns, is_function=False)
 
 
-def function_key(columns: list[Column], template: str = "{}") -> Key:
+def function_key(columns: list[Column], template: str) -> Key:
     cells = ", ".join(f"item[{column!r}]" for column in columns)
     code = f"lambda item: ({template.format(cells)})"
     return Key(code, evaluate(code), columns, is_function=True)
 
 
-def draw_key_maker(case: Case) -> Callable[[list[Column]], Key]:
+def draw_key_maker(case: Case) -> KeyMaker:
     """Return a function that turns columns into a key. Both sides of a join use the same one."""
     if case.happens(0.6):
         return name_key
-    template = case.choose(
-        [
-            "{}",
-            "{}, 'all'",
-            # NaN objects can be shared or separate, which matters to Python's tuples and dicts.
-            "{0}, math.nan if is_odd({0}) else 1.5",
-            "{0}, float('nan') if is_odd({0}) else None",
-        ]
-    )
-    return lambda columns: function_key(columns, template)
+    return partial(function_key, template=case.choose(["{}", "{}, 'all'", *NAN_TEMPLATES]))
 
 
 def draw_key_columns(case: Case, table: Table) -> list[Column]:

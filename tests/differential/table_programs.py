@@ -46,11 +46,18 @@ def evaluate(code: str) -> Callable[..., Any]:
 
 
 def write_program(
-    case: Case, last: Table, action: str, *, cached: bool = False, persisted: Table | None = None
+    case: Case,
+    last: Table,
+    action: str,
+    *,
+    cached: bool = False,
+    skips: bool = False,
+    persisted: Table | None = None,
 ) -> str:
     """Return a program that needs the variable ``server``, and assigns ``action`` to ``result``."""
     lines = [f"folder = Path({str(case.folder)!r})"]
-    lines.append(f"options = Options(seed={case.seed}, cache={cached})")
+    on_bad_record = "skip:5" if skips else "fail"
+    lines.append(f"options = Options(seed={case.seed}, cache={cached}, {on_bad_record=})")
     for table in last.lineage():
         suffix = ".persist()" if table is persisted else ""
         lines.append(f"{table.name} = {table.code}{suffix}")

@@ -179,14 +179,14 @@ def write_partitions(case: Case, folder: Path, rows: list[Row], columns: list[st
 
 def save_partitions(case: Case, folder: Path, rows: list[Row], columns: list[str]) -> Table:
     """Let the library write partitions, because its files also record types and UTC offsets."""
-    original = write_parquet(case, folder, rows, columns)
+    original = write_list(case, folder, rows, columns)
     if not rows:
         return original
     saved = f"folder / '{folder.name}-saved'"
     by = case.choose([["year"], ["year", "tag"]])
     case.library.prepare(case, original, f"save({saved}, 'parquet', partition_by={by})")
     case.orders_columns = False
-    return read(case, f"Parquet({saved})", rows, columns, is_ordered=False)
+    return read(case, f"Parquet({saved})", original.items, columns, is_ordered=False)
 
 
 SCANNED = (write_csv, write_csv, write_csv, write_json_lines, write_parquet, write_parquet)

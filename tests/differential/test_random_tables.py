@@ -9,7 +9,7 @@ import pytest
 from compare_with_loops import Comparison, open_comparison, run_round
 from random_tables import draw_runs
 from table_cases import Case
-from variant_runs import SETTINGS
+from variant_runs import OBSTACLES, SETTINGS
 
 from map_reduce import Pipeline, reducers
 
@@ -43,7 +43,7 @@ def test_random_programs_use_every_step_action_and_reducer(tmp_path):
 
 def test_first_cases_match_plain_loops_inline(tmp_path, monkeypatch):
     monkeypatch.setitem(SETTINGS, "workers", (0, 0, 0))
-    monkeypatch.setitem(SETTINGS, "compiled", (True, True, True))
+    monkeypatch.setitem(OBSTACLES, "compiled", True)
     with open_comparison(tmp_path) as comparison:
         for seed in range(3):
             comparison.check_case(seed)

@@ -27,6 +27,7 @@ class Variant(NamedTuple):
         workers: the number of worker processes, or 0 for inline mode.
         broadcasts: whether a small side of a join is broadcast instead of shuffled.
         prunes: whether the planner can omit unused columns.
+        skips: whether bad records would be skipped. There are none, but the plan changes.
         persists, branches: whether the program gets an additional ``persist()``, or a branch.
     """
 
@@ -36,26 +37,32 @@ class Variant(NamedTuple):
     prunes: bool = True
     spills: bool = False
     cached: bool = False
+    skips: bool = False
     persists: bool = False
     branches: bool = False
 
 
 SETTINGS = {
     "workers": (0, 1, 4),
-    "compiled": (True, True, False),
     "broadcasts": (True, False, False),
-    "prunes": (True, True, False),
     "spills": (True, True, False),
     "cached": (True, False, False),
-    "persists": (True, False, False),
-    "branches": (True, False, False),
 }
+"""The values that are dealt to the three variants of a case."""
+
+OBSTACLES = {"compiled": False, "prunes": False, "skips": True, "persists": True, "branches": True}
+"""The settings that disable optimizations. The second and third variant share them."""
 
 
 def draw_variants(chance: random.Random) -> list[Variant]:
     """Return three variants that together have every value of every setting."""
-    columns = [chance.sample(SETTINGS[name], 3) for name in Variant._fields]
-    return [Variant(*values) for values in zip(*columns, strict=True)]
+    variants: list[dict[str, Any]] = [{}, {}, {}]
+    for name, values in SETTINGS.items():
+        for variant, value in zip(variants, chance.sample(values, 3), strict=True):
+            variant[name] = value
+    for name, value in OBSTACLES.items():
+        chance.choice(variants[1:])[name] = value
+    return [Variant(**variant) for variant in variants]
 
 
 class ProgramError(Exception):
