@@ -75,7 +75,7 @@ class _Family:
         self._copy = copy
 
     def __reduce__(self) -> Any:
-        kind = type(self._members[0])
+        kind: Any = type(self._members[0])
         named = _find_named(kind, len(sys.modules))
         locations = {
             position: named.locations[id(member)]

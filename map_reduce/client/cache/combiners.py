@@ -56,6 +56,7 @@ def describe_combining(
     if functions.combine is None:
         return CombinerSettings(("", *sums))
     is_builtin = has_optional_combiner(functions)
+    combiner: Any
     if counts:
         combiner = reducers.count
     elif is_builtin:

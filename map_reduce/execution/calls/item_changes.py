@@ -109,7 +109,7 @@ def _are_same(first: Any, second: Any) -> bool:
 
 def _list_values(part: Any) -> list[Any] | None:
     """Return an object's size and first values, or None if its state cannot be compared."""
-    kind = type(part)
+    kind: Any = type(part)
     if issubclass(kind, dict):
         return _list_entries(dict.__len__(part), dict.items(part))
     for base in _COLLECTIONS:

@@ -167,17 +167,13 @@ def test_changed_variable_causes_a_warning_only_if_the_plan_runs():
 
 
 def test_batches_are_split_by_position_only_for_functions_with_results_of_version_0_3(monkeypatch):
-    def add_call_keys(stages):
-        keys = iter(["first", "unbatched", "last"])
-        return [
-            replace(stage, calls=replace(stage.calls, cache_key=next(keys)))
-            if stage.calls
-            else stage
-            for stage in stages
-        ]
+    def describe_steps(pipeline, lookup):
+        numbers = [number for number, stage in enumerate(pipeline.stages, 1) if stage.call]
+        keys = zip(numbers, ["first", "unbatched", "last"], strict=True)
+        return {number: SimpleNamespace(key=key) for number, key in keys}
 
-    cache = SimpleNamespace(add_call_keys=add_call_keys)
-    monkeypatch.setattr(legacy_batches, "PipelineCache", lambda *_: cache)
+    monkeypatch.setattr(legacy_batches, "describe_steps", describe_steps)
+    monkeypatch.setattr(legacy_batches, "CacheLookup", lambda *_: None)
     pipeline = ITEMS.map_batches(draw, 2, retry=1).map(str).map(draw, retry=1)
     pipeline = pipeline.map_batches(draw, 3, retry=1)
     old, new = f"0-1-{'a' * 12}", f"0-1-{'a' * 16}"
