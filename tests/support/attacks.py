@@ -47,7 +47,7 @@ THREADS = 4
 PAUSE_S = 0.01
 # Maximum number of connections that each thread leaves open.
 KEPT_OPEN_MAX = 300
-HELLO = b"hmap-reduce/11 control " + b"1" * 32
+HELLO = b"hmap-reduce/12 control " + b"1" * 32
 PROXY = {"__class__": "Pyro4.core.Proxy", "state": ["PYRO:x@127.0.0.1:9", [], [], [], 0.0, 0]}
 
 Attack = Callable[["Attacker", RawClient], None]
@@ -205,7 +205,7 @@ def foreign_certificates(attacker: Attacker, raw_client: RawClient) -> None:
     raw_client.sock.settimeout(2)
     raw_client.sock = context.wrap_socket(raw_client.sock)
     raw_client.send(
-        RawClient.frame(CONNECT, b"hmap-reduce/11 control") + RawClient.frame(INVOKE, attacker.evil)
+        RawClient.frame(CONNECT, b"hmap-reduce/12 control") + RawClient.frame(INVOKE, attacker.evil)
     )
     disconnect(raw_client)
 

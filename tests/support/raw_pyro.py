@@ -59,7 +59,7 @@ class RawClient:
 
     def handshake(self, plane: str = "control", secret: bytes = TOKEN.secret) -> bytes:
         """Perform the client's handshake with ``secret``, and return the daemon's last frame."""
-        hello = f"map-reduce/11 {plane} {secrets.token_hex(16)}"
+        hello = f"map-reduce/12 {plane} {secrets.token_hex(16)}"
         self.send(self.frame(CONNECT, b"h" + hello.encode()))
         answer = self.receive()
         words = answer[25:].decode().split(" ")
@@ -93,7 +93,7 @@ def compute_proof(
     secret: bytes, speaker: str, hello: str, challenge: str, daemon: tuple[object, ...]
 ) -> bytes:
     """Compute the handshake's HMAC proof independently of the library's implementation."""
-    transcript = f"map-reduce/11\n{speaker}\n{hello}\n{challenge}\n{daemon[0]} {daemon[1]}"
+    transcript = f"map-reduce/12\n{speaker}\n{hello}\n{challenge}\n{daemon[0]} {daemon[1]}"
     return hmac.new(secret, transcript.encode(), "sha256").hexdigest().encode()
 
 
@@ -102,14 +102,14 @@ def prove_as_daemon(sock: socket.socket, secret: bytes = TOKEN.secret) -> None:
     hello = sock.recv(65536)[25:].decode()
     challenge = secrets.token_hex(16)
     proof = compute_proof(secret, "daemon", hello, challenge, sock.getsockname())
-    sock.sendall(RawClient.frame(CONNECTOK, f"hmap-reduce/11 {challenge} ".encode() + proof))
+    sock.sendall(RawClient.frame(CONNECTOK, f"hmap-reduce/12 {challenge} ".encode() + proof))
     sock.recv(65536)
 
 
 def accept_handshake_and_request(sock: socket.socket) -> None:
     """Complete the daemon's side of the handshake, then read and discard one request."""
     prove_as_daemon(sock)
-    sock.sendall(RawClient.frame(CONNECTOK, b"hmap-reduce/11 bulk 9 token"))
+    sock.sendall(RawClient.frame(CONNECTOK, b"hmap-reduce/12 bulk 9 token"))
     sock.recv(65536)
 
 
@@ -118,7 +118,7 @@ PIECE_REQUEST = Request("", None, GetChunk("a block", 0, 1))
 CALL = b"cmap_reduce\nrpc\n"
 # Number of handlers in the node under attack.
 HANDLERS_MAX = 4
-HELLO_FRAME = RawClient.frame(CONNECT, b"hmap-reduce/11 control " + b"1" * 32)
+HELLO_FRAME = RawClient.frame(CONNECT, b"hmap-reduce/12 control " + b"1" * 32)
 
 RawClients = Callable[[Address], RawClient]
 Impostor = Callable[[Callable[[socket.socket], None]], Address]

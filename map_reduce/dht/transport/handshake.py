@@ -10,20 +10,20 @@ With certificates, a TLS handshake authenticates both ends first:
 
     caller                              control daemon             bulk daemon
       ◀═ TLS 1.3, both certificates ═════▶
-      ── "map-reduce/11 control" ────────▶
-      ◀─ "map-reduce/11 bulk 4711 7f3a…" ─
+      ── "map-reduce/12 control" ────────▶
+      ◀─ "map-reduce/12 bulk 4711 7f3a…" ─
       ◀═ TLS 1.3, both certificates ════════════════════════════════▶
-      ── "map-reduce/11 7f3a…" ─────────────────────────────────────▶
-      ◀─ "map-reduce/11" ────────────────────────────────────────────
+      ── "map-reduce/12 7f3a…" ─────────────────────────────────────▶
+      ◀─ "map-reduce/12" ────────────────────────────────────────────
 
 A token requires mutual challenge-response authentication. Each end generates a nonce, and proves
 that it knows the token with an HMAC-SHA256. The HMAC covers the first message, both nonces, the
 daemon's address and port as each end sees them, and the sender's role:
 
-      ── "map-reduce/11 control NONCE" ──▶
-      ◀─ "map-reduce/11 NONCE PROOF" ─────   now the caller trusts the daemon
+      ── "map-reduce/12 control NONCE" ──▶
+      ◀─ "map-reduce/12 NONCE PROOF" ─────   now the caller trusts the daemon
       ── PROOF ──────────────────────────▶   now the daemon trusts the caller
-      ◀─ "map-reduce/11 bulk 4711 7f3a…" ─
+      ◀─ "map-reduce/12 bulk 4711 7f3a…" ─
 
 The nonces prevent replay attacks, and the sender's role prevents reflection attacks. The address
 prevents relay attacks: a process that has taken over a node's old port cannot forward the messages

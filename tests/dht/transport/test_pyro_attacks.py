@@ -60,8 +60,8 @@ def encoded(value: dict[str, str] | list[object]) -> dict[int, bytes]:
     }
 
 
-GREETINGS = encoded({"handshake": "map-reduce/11", "object": "Pyro.Daemon"})
-HELLO = b"hmap-reduce/11 control " + b"1" * 32
+GREETINGS = encoded({"handshake": "map-reduce/12", "object": "Pyro.Daemon"})
+HELLO = b"hmap-reduce/12 control " + b"1" * 32
 CALLS = {
     **encoded(["map_reduce", "rpc", ["data"], {}]),
     2: json.dumps({"object": "x", "method": "rpc", "params": ["data"], "kwargs": {}}).encode(),
@@ -76,7 +76,7 @@ def test_frame_with_foreign_serializer_closes_connection(
     newcomer.send(RawClient.frame(CONNECT, GREETINGS.get(serializer, b""), serializer=serializer))
     assert newcomer.receive() == b""
     greeted = raw_clients(node.address)
-    assert greeted.handshake()[24:].startswith(b"hmap-reduce/11 bulk")
+    assert greeted.handshake()[24:].startswith(b"hmap-reduce/12 bulk")
     body = CALLS.get(serializer, b"")
     greeted.send(RawClient.frame(INVOKE, body, serializer=serializer))
     assert greeted.receive() == b""
@@ -203,8 +203,8 @@ def test_malformed_handshake_gets_no_response(
 @pytest.mark.parametrize(
     "hello",
     [
-        *(b"hhello", b"h", b"hmap-reduce/11", b"bmap-reduce/11"),
-        *(b"hmap-reduce/1 control", b"hmap-reduce/11 control", b"hmap-reduce/11 control 1"),
+        *(b"hhello", b"h", b"hmap-reduce/12", b"bmap-reduce/12"),
+        *(b"hmap-reduce/1 control", b"hmap-reduce/12 control", b"hmap-reduce/12 control 1"),
         *(b"hmap-reduce/1" + HELLO[14:], HELLO + b"1", HELLO + b" 1", HELLO.replace(b"con", b"")),
     ],
 )

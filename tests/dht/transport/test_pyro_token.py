@@ -59,14 +59,14 @@ def test_captured_proof_cannot_be_replayed(node: Node, raw_clients: RawClients) 
     assert b"bulk" in honest.handshake()
     again = raw_clients(node.address)
     again.send(overheard[0])
-    assert b"map-reduce/11" in again.receive()
+    assert b"map-reduce/12" in again.receive()
     again.send(overheard[1])
     assert again.receive()[6:8] == struct.pack("!H", CONNECTFAIL)
 
 
 def test_server_proof_cannot_be_reflected_by_caller(node: Node, raw_clients: RawClients) -> None:
     raw_client = raw_clients(node.address)
-    raw_client.send(RawClient.frame(CONNECT, b"hmap-reduce/11 control " + b"1" * 32))
+    raw_client.send(RawClient.frame(CONNECT, b"hmap-reduce/12 control " + b"1" * 32))
     proof = raw_client.receive()[25:].split(b" ")[2]
     raw_client.send(RawClient.frame(CONNECT, b"h" + proof))
     assert raw_client.receive()[6:8] == struct.pack("!H", CONNECTFAIL)
@@ -79,7 +79,7 @@ def test_empty_zero_or_missing_proof_is_rejected(node: Node, raw_clients: RawCli
         RawClient.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)),
     ):
         raw_client = raw_clients(node.address)
-        raw_client.send(RawClient.frame(CONNECT, b"hmap-reduce/11 control " + b"1" * 32) + second)
+        raw_client.send(RawClient.frame(CONNECT, b"hmap-reduce/12 control " + b"1" * 32) + second)
         raw_client.receive()
         assert b"bulk" not in raw_client.receive()
     assert node.handled == []

@@ -443,7 +443,7 @@ Pyro4.config.SSL_CACERTS = "{client}/authorities.pem"
 Pyro4.config.SSL_CLIENTCERT = "{client}/certificate.pem"
 Pyro4.config.SSL_CLIENTKEY = "{client}/key.pem"
 with Pyro4.Proxy("PYRO:map_reduce@{address}") as proxy:
-    proxy._pyroHandshake = "map-reduce/11 control"
+    proxy._pyroHandshake = "map-reduce/12 control"
     for _ in range(3):
         print(repr(wire.decode_reply(proxy.rpc(wire.encode_request(Request("", None, Ping()))))))
 """
