@@ -9,10 +9,8 @@ Do not change a condition or its name: that would change the keys again.
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterable
 from functools import partial
-from types import FunctionType
 from typing import Any
 
 from map_reduce import reducers
@@ -27,13 +25,9 @@ from map_reduce.maps import Fields
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.tables.partition_columns import find_raw_partition_values
 from map_reduce.reducers.figures import FiguresReducer
-from map_reduce.util import bytecode
 from map_reduce.util.column_names import find_name
 
 CORRECTION_PART = "the computation in map-reduce"
-
-_PURE_FUNCTIONS = (max, min, operator.add, operator.mul, operator.and_, operator.or_, operator.xor)
-_PURE_NAMES = frozenset(("abs", "len", "max", "min", "round"))
 
 
 def correct_job(code: Fingerprint, map_function: Any, sources: Iterable[object]) -> Fingerprint:
@@ -135,12 +129,4 @@ def _can_fold_in_place(reduce: Any) -> bool:
     """Return whether a reducer belongs to ``reduce(f)``, and ``f`` might change its arguments."""
     if type(reduce) is not partial or reduce.func is not folding.fold:
         return False
-    function = reduce.args[0]
-    if not isinstance(function, FunctionType):
-        return not any(function is pure for pure in _PURE_FUNCTIONS)
-    codes = [*bytecode.inner_code(function.__code__)]
-    if bytecode.find_rebound_names(codes[0]) or any(map(bytecode.can_set_items, codes)):
-        return True
-    names = {name for code in codes for name in code.co_names}
-    calls_only_builtins = names <= _PURE_NAMES and not function.__closure__
-    return any(map(bytecode.has_calls, codes)) and not calls_only_builtins
+    return folding.can_modify_arguments(reduce.args[0])

@@ -71,6 +71,15 @@ def test_reduce_keeps_the_identity_of_a_sentinel_as_initial(read):
     assert read([]).reduce(first, initial=NOTHING) is NOTHING
 
 
+def test_fold_passes_the_original_items_to_a_function_that_cannot_modify_them():
+    blank = {"total": -1}
+
+    def add(first, second):
+        return second if first is blank else {"total": first["total"] + second["total"]}
+
+    assert folding.fold(add, (), folding.KEY, [blank, {"total": 1}, {"total": 2}]) == {"total": 3}
+
+
 def test_fold_passes_on_items_that_cannot_be_copied():
     def count(total, item):
         return 1 + (total if type(total) is int else len([*total]))
