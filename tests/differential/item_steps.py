@@ -190,7 +190,7 @@ def limit(case: Case, table: Table) -> Table:
 
 def sample(case: Case, table: Table) -> Table:
     """Draw a seeded sample. Later steps and all variants must see the items of its first run."""
-    require(case.seed is not None or not _follows_persisted_ties(table))
+    require(case.seed is not None or not _can_have_varying_sample(table))
     fraction = case.choose([0.2, 0.5, 0.8])
     calls = [f"sample({fraction}, seed={case.chance.randrange(100)})"]
     if case.seed is not None:
@@ -200,14 +200,20 @@ def sample(case: Case, table: Table) -> Table:
     return sampled
 
 
-def _follows_persisted_ties(table: Table) -> bool:
-    """Return whether a sample would depend on the order of a sort's ties, as the manual warns."""
-    return any(
-        ".sort(" in earlier.code and not earlier.is_ordered
-        for persisted in table.lineage()
-        if ".persist(" in persisted.code
-        for earlier in persisted.lineage()
-    )
+def _can_have_varying_sample(table: Table) -> bool:
+    """Return whether a sample could depend on a sort's ties or on a join's strategy.
+
+    The manual names these cases.
+    """
+
+    def follows(later: Table, method: str) -> list[Table]:
+        return [earlier for earlier in later.lineage() if f".{method}(" in earlier.code]
+
+    for persisted in follows(table, "persist"):
+        if follows(persisted, "join") or not all(t.is_ordered for t in follows(persisted, "sort")):
+            return True
+    groups = (group for one in follows(table, "flat_map") for group in follows(one, "group_by"))
+    return any(follows(group, "join") for group in groups)
 
 
 def _check_sample(case: Case, table: Table, fraction: float, items: list[Any]) -> str | None:

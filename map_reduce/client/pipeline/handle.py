@@ -26,7 +26,7 @@ from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_forma
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.source_metadata import SourceMetadata
-    from map_reduce.client.pipeline.steps import SeedPathBasis
+    from map_reduce.client.pipeline.steps import ChooseBasis, SeedPathBasis
 
 T = TypeVar("T")
 
@@ -62,6 +62,16 @@ class PipelineHandle(JobControl, Generic[T]):
 
     _seed_path_basis: SeedPathBasis = "position"
     """What identifies the items on any cluster, if this job has run for a ``persist``."""
+
+    _choose_basis: ChooseBasis | None = None
+    """Chooses that basis when the job has finished."""
+
+    def _settle_seed_path_basis(self) -> None:
+        """Set the basis of a finished ``persist`` job, which depends on how its joins have run."""
+        if self._choose_basis is not None:
+            self._seed_path_basis = self._choose_basis(self._monitor.status().progress.stages)
+            # The function refers to earlier steps, whose persisted items must be released.
+            self._choose_basis = None
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         from map_reduce.client.jobs import async_wait

@@ -96,6 +96,7 @@ class PersistedJob:
                 handle = start()
                 try:
                     handle.wait()
+                    handle._settle_seed_path_basis()
                     finished.append(handle._as_earlier_job())
                 except BaseException:
                     handle.release()

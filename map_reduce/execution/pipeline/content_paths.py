@@ -11,12 +11,19 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from map_reduce.execution.placed import Placed
-from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.fingerprints import combine_parts, fingerprint_items
+from map_reduce.fingerprints.items import digest_builtin_item
+from map_reduce.fingerprints.walk import UNKNOWN_PART
 
 
 def _digest_item(item: Any) -> str:
+    if (digest := digest_builtin_item([item])) is not None:
+        return digest.hex()
     # Omit the code of the item's classes, so that editing a method does not change a sample.
-    return ItemDigester(with_code=False).digest([item]).hex()
+    parts = fingerprint_items([item], with_code=False).parts
+    # An unknown part, such as a marker without a name, gets a random digest for the cache.
+    known = {name: part for name, part in parts.items() if UNKNOWN_PART not in name}
+    return combine_parts(known).hex()
 
 
 def place_unique_item(item: Any) -> Placed:

@@ -34,11 +34,14 @@ PIPELINES = {
     "equal items": lambda numbers: numbers.distinct().map(lambda n: Label(n % 7)).persist(),
     "counts": lambda numbers: numbers.count_by().filter(bool).persist(),
     "aggregate": lambda numbers: numbers.aggregate({"n": abs}, c=reducers.count).persist(),
-    "join": lambda numbers: join_labels(numbers).persist(),
+    "join": lambda numbers: join_labels(numbers, how="outer").persist(),
+    "probed shuffle": lambda numbers: (
+        numbers.distinct().join(numbers, on=abs, how="semi").persist()
+    ),
     "twice": lambda numbers: numbers.distinct().persist().sample(0.9, seed=2).persist(),
     "batches": lambda numbers: numbers.distinct().persist().map_batches(list, 7),
     "groups": lambda numbers: group_and_expand(numbers.distinct()),
-    "groups of a join": lambda numbers: group_and_expand(join_labels(numbers)),
+    "groups of a join": lambda numbers: group_and_expand(join_labels(numbers, how="outer")),
     "groups of ties": lambda numbers: group_and_expand(numbers.distinct().sort(lambda n: n % 2)),
     "groups after persist": lambda numbers: group_and_expand(numbers.distinct().persist()),
     "lists from a reducer": lambda numbers: (
@@ -128,12 +131,31 @@ def test_equal_persisted_items_are_sampled_independently(read):
         (None, lambda numbers: numbers.distinct().sort()),
         (None, lambda numbers: numbers.distinct().limit(50).sample(0.9, seed=2)),
         (None, lambda numbers: join_labels(numbers, broadcast=True)),
+        (None, lambda numbers: join_labels(numbers, how="left")),
+        (None, lambda numbers: numbers.join(numbers.count_by(), left_on=abs, right_on=0)),
+        (None, lambda numbers: numbers.count_by().join(numbers, left_on=0, right_on=abs)),
         (1, lambda numbers: numbers.distinct()),
     ],
 )
 def test_persisted_items_in_fixed_order_are_sampled_like_a_list(read, seed, prepare):
     kept = prepare(read(NUMBERS, options=Options(seed=seed))).persist()
     assert choose(kept) == choose(read(kept.collect()))
+
+
+@pytest.mark.long
+def test_sample_after_join_that_is_too_large_to_broadcast_ignores_partitions(read, monkeypatch):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 0)
+    expected = choose(join_labels(read(NUMBERS)).persist())
+    use_other_cluster(monkeypatch)
+    assert sorted(choose(join_labels(read(NUMBERS)).persist())) == sorted(expected)
+
+
+@pytest.mark.long
+@pytest.mark.workers
+def test_sample_of_persisted_items_with_a_marker_is_the_same_in_each_action(read):
+    missing = object()
+    kept = read(NUMBERS).map(lambda number: (number, missing)).distinct().persist()
+    assert choose(kept) == choose(kept)
 
 
 @pytest.mark.long

@@ -227,7 +227,7 @@ def _run_passes(
     if persists and options.seed is None:
         from map_reduce.client.pipeline.planning.item_order import choose_seed_path_basis
 
-        planned = planned._replace(seed_path_basis=choose_seed_path_basis(last))
+        planned = planned._replace(choose_basis=partial(choose_seed_path_basis, last, stages))
     return planned._replace(
         plan=stages,
         is_copied=lambda source: shows_items and _is_copied(source, pruned),

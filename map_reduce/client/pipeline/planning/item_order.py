@@ -7,12 +7,20 @@ paths, or a sort. Orders that cannot vary get neither, because released samples 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Literal
 
 from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.probe_sides import (
+    FindProbeSide,
+    find_probed_side,
+    guess_probe_side,
+)
 from map_reduce.client.pipeline.planning.side_sizes import ignores_order
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.execution.pipeline import plan, rows
+from map_reduce.messages.stages import StageProgress
 
 Variation = Literal["none", "ties", "all"]
 """The part of an order that can vary. After a sort, only the order of ties can."""
@@ -20,9 +28,12 @@ Variation = Literal["none", "ties", "all"]
 _VARIATIONS: tuple[Variation, ...] = ("none", "ties", "all")
 
 
-def choose_seed_path_basis(last: Step) -> steps.SeedPathBasis:
-    """Return what identifies the items of ``last`` on any cluster, once they are stored."""
-    if _find_variations(steps.topological_order(last))[last] != "all":
+def choose_seed_path_basis(
+    last: Step, pipeline: plan.PipelinePlan, stages: Sequence[StageProgress]
+) -> steps.SeedPathBasis:
+    """Return what identifies the items of ``last`` on any cluster, after a job has stored them."""
+    find_side = partial(find_probed_side, pipeline, stages)
+    if _find_variations(steps.topological_order(last), find_side)[last] != "all":
         return "position"
     step = last
     while step.is_filter or isinstance(step, steps.SampleStep | steps.RebalanceStep):
@@ -44,15 +55,17 @@ def find_inputs_to_sort(ordered: list[Step], *, is_cached: bool) -> set[tuple[St
     """
     sampled = steps.find_upstream(ordered, steps.is_sample)
     expanded = steps.find_upstream(ordered, lambda step: step in sampled and _can_expand(step))
-    variations = _find_variations(ordered)
-    found = set()
     needs_order = {step for step in expanded if _can_keep_value_order(step)}
+    if not needs_order:
+        return set()
+    variations = _find_variations(ordered, guess_probe_side)
+    found = set()
     if is_cached:
         needs_order -= _find_call_arguments(ordered)
     for step in reversed(ordered):
         if step not in needs_order:
             continue
-        for earlier in _list_ordering_inputs(step):
+        for earlier in _list_ordering_inputs(step, guess_probe_side):
             if variations[earlier] == "all":
                 found.add((step, earlier))
             elif variations[earlier] == "ties":
@@ -62,8 +75,9 @@ def find_inputs_to_sort(ordered: list[Step], *, is_cached: bool) -> set[tuple[St
 
 def find_varying_batches(ordered: list[Step]) -> set[Step]:
     """Return the ``map_batches`` steps whose results have varying positions."""
-    variations = _find_variations(ordered)
-    return {step for step in ordered if steps.get_batch_size(step) and variations[step] == "all"}
+    batched = [*filter(steps.get_batch_size, ordered)]
+    variations = _find_variations(ordered, guess_probe_side) if batched else {}
+    return {step for step in batched if variations[step] == "all"}
 
 
 def find_sampled_steps(ordered: list[Step]) -> set[Step]:
@@ -75,13 +89,15 @@ def find_sampled_steps(ordered: list[Step]) -> set[Step]:
     return found
 
 
-def _find_variations(ordered: list[Step]) -> dict[Step, Variation]:
+def _find_variations(ordered: list[Step], find_side: FindProbeSide) -> dict[Step, Variation]:
     sampled = find_sampled_steps(ordered)
     variations: dict[Step, Variation] = {}
     # The steps that depend on persisted items in a varying order. A limit does not sort those.
     after_persist: set[Step] = set()
     for step in ordered:
-        earlier = (variations[one] for one in _list_ordering_inputs(step))
+        ordering = _list_ordering_inputs(step, find_side)
+        is_broadcast = len(ordering) < len(step.inputs)
+        earlier = (variations[one] for one in ordering)
         inherited: Variation = max(earlier, key=_VARIATIONS.index, default="none")
         is_shuffle = isinstance(step, (*steps.GROUPING, steps.DistinctStep, steps.JoinStep))
         if not is_shuffle and not after_persist.isdisjoint(step.inputs):
@@ -93,7 +109,7 @@ def _find_variations(ordered: list[Step]) -> dict[Step, Variation]:
         elif isinstance(step, steps.ReadStep):
             is_unordered = any(source.is_unordered for source in step.sources)
             variations[step] = "all" if is_unordered else "none"
-        elif is_shuffle and not _is_broadcast_join(step):
+        elif is_shuffle and not is_broadcast:
             variations[step] = "all"
         elif isinstance(step, steps.SortStep):
             variations[step] = "none" if inherited == "none" else "ties"
@@ -117,13 +133,10 @@ def _find_call_arguments(ordered: list[Step]) -> set[Step]:
     return found
 
 
-def _is_broadcast_join(step: Step) -> bool:
-    return isinstance(step, steps.JoinStep) and step.broadcasts
-
-
-def _list_ordering_inputs(step: Step) -> tuple[Step, ...]:
-    """Return the inputs whose order a step can keep. A broadcast join follows its left side."""
-    return step.inputs[:1] if _is_broadcast_join(step) else step.inputs
+def _list_ordering_inputs(step: Step, find_side: FindProbeSide) -> tuple[Step, ...]:
+    """Return the inputs whose order a step can keep. A broadcast join follows its probed side."""
+    side = find_side(step) if isinstance(step, steps.JoinStep) else None
+    return step.inputs if side is None else (step.inputs[side],)
 
 
 def _can_keep_value_order(step: Step) -> bool:

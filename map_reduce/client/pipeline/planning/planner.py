@@ -88,7 +88,8 @@ class PlanWithSources(NamedTuple):
             determine the tasks or cache keys of another job.
         is_awaited: as in ``PipelineStages``.
         planning_s: the time that planning took, including the earlier jobs.
-        seed_path_basis: for a ``persist``, what identifies the stored items on any cluster.
+        choose_basis: for a ``persist``, returns what identifies the stored items on any cluster,
+            given the stages of the finished job.
 
     The other flags are as in ``StagePlan`` and ``PipelineProgram``.
     """
@@ -108,7 +109,7 @@ class PlanWithSources(NamedTuple):
     is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False
     call_columns: CallColumns = ()
     planning_s: float = 0.0
-    seed_path_basis: steps.SeedPathBasis = "position"
+    choose_basis: steps.ChooseBasis | None = None
 
 
 def plan_pipeline(
