@@ -26,6 +26,7 @@ from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.tables.partition_columns import find_raw_partition_values
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.util.column_names import find_name
+from map_reduce.util.mutation import can_modify_arguments
 
 CORRECTION_PART = "the computation in map-reduce"
 
@@ -129,4 +130,4 @@ def _can_fold_in_place(reduce: Any) -> bool:
     """Return whether a reducer belongs to ``reduce(f)``, and ``f`` might change its arguments."""
     if type(reduce) is not partial or reduce.func is not folding.fold:
         return False
-    return folding.can_modify_arguments(reduce.args[0])
+    return can_modify_arguments(reduce.args[0])

@@ -15,23 +15,18 @@ from __future__ import annotations
 import copy
 import functools
 import io
-import operator
 import pickle
 from collections.abc import Callable, Iterator, Sequence
-from types import FunctionType
 from typing import Any
 
 from map_reduce.execution.pipeline.pair_functions import copy_value
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.pickling import markers, objects
-from map_reduce.util import bytecode
+from map_reduce.util.mutation import can_modify_arguments
 
 KEY = "all items"
 
 FoldFunction = Callable[[Any, Any], Any]
-
-_PURE_FUNCTIONS = (max, min, operator.add, operator.mul, operator.and_, operator.or_, operator.xor)
-_PURE_NAMES = frozenset(("abs", "len", "max", "min", "round"))
 
 
 def with_one_key(item: Any) -> tuple[str, Any]:
@@ -49,21 +44,6 @@ def fold(function: FoldFunction, initial: tuple[Any, ...], key: str, values: Seq
         if shared:
             total = _fold_while_unchanged(function, total, remaining, shared)
     return functools.reduce(function, remaining, total)
-
-
-def can_modify_arguments(function: FoldFunction) -> bool:
-    """Return whether a function might modify its arguments.
-
-    Cache keys depend on the result (``client/cache/corrections.py``).
-    """
-    if not isinstance(function, FunctionType):
-        return not any(function is pure for pure in _PURE_FUNCTIONS)
-    codes = [*bytecode.inner_code(function.__code__)]
-    if bytecode.find_rebound_names(codes[0]) or any(map(bytecode.can_set_items, codes)):
-        return True
-    names = {name for code in codes for name in code.co_names}
-    calls_only_builtins = names <= _PURE_NAMES and not function.__closure__
-    return any(map(bytecode.has_calls, codes)) and not calls_only_builtins
 
 
 class _SharedMarker:

@@ -82,9 +82,11 @@ def test_fold_passes_the_original_items_to_a_function_that_cannot_modify_them():
 
 def test_fold_passes_on_items_that_cannot_be_copied():
     def count(total, item):
-        return 1 + (total if type(total) is int else len([*total]))
+        total["count"] += len([*total.pop("letters")])
+        return total
 
-    assert folding.fold(count, (), folding.KEY, [(letter for letter in "ab"), None]) == 3
+    first = {"count": 1, "letters": (letter for letter in "ab")}
+    assert folding.fold(count, (), folding.KEY, [first, None]) == {"count": 3}
 
 
 def test_reduce_folds_within_tasks_before_shuffle(read, monkeypatch):
