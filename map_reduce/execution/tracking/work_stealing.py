@@ -192,6 +192,7 @@ class RecordWindow:
         has_frames: whether each record is a frame of rows.
         shows_borders: whether results can depend on the boundaries between tasks. If so, records
             are not released merely because slots are idle.
+        has_state: returns whether the steps keep state, which then counts like ``shows_borders``.
         can_join: set if the script joins the outputs of shared records. Given the mapping time, it
             returns whether that is possible and cheap.
         paused_until_s: the time at which the last pause ended. Infinite during a pause.
@@ -211,6 +212,7 @@ class RecordWindow:
         self.batch_records = 1
         self.has_frames = False
         self.shows_borders = False
+        self.has_state: Callable[[], bool] = bool
         self.can_join: Callable[[float], bool] | None = None
         # Records before this number are never released.
         self._kept_before: float = 0
@@ -509,9 +511,9 @@ class RecordWindow:
             slow_s = self._slow_threshold(part, spent_s, is_preempted=is_preempted)
             is_slow = should_release(spent_s, started, left, slow_s, current_record_s)
             is_due = is_slow or (is_full and left)
-            can_share = has_idle_slots and not splits_batch and self.can_share(spent_s)
-            is_shared = can_share and is_worth_sharing(spent_s, started, left, self._reading_s)
-            if not (is_due or is_shared):
+            is_wanted = has_idle_slots and not splits_batch
+            is_worthwhile = is_wanted and is_worth_sharing(spent_s, started, left, self._reading_s)
+            if not (is_due or (is_worthwhile and self.can_share(spent_s))):
                 return None
             granularity = 1 if splits_batch else self.batch_records
             return self._release_unstarted(
@@ -520,7 +522,10 @@ class RecordWindow:
 
     def can_share(self, spent_s: float) -> bool:
         """Return whether idle slots can take fast records, after ``spent_s`` seconds of mapping."""
-        return not self.shows_borders and (self.can_join is None or self.can_join(spent_s))
+        if self.shows_borders or not (self.can_join is None or self.can_join(spent_s)):
+            return False
+        # This check comes last, because it can take milliseconds.
+        return not self.has_state()
 
     def _time_current_record(self, started: int, now_s: float) -> float:
         """Return the time since a check first saw that ``started`` records had started."""

@@ -23,6 +23,7 @@ from map_reduce.messages import Progress, StageProgress
 
 ITEMS = read([1, 2]).map(abs)
 STATEFUL = ITEMS.map(lambda item, seen=[]: seen.append(item))
+FILLING = ITEMS.map({}.setdefault)
 COMBINED = ITEMS.count_by().reduce_by_key(lambda key, values: 0, lambda key, values: 0)
 COLLECT, LOOP, PERSIST = {"is_for_script": True}, {"has_loop": True}, {}
 
@@ -58,6 +59,7 @@ def list_reasons(division):
         (ITEMS, PERSIST, [STORED_PARTS]),
         (STATEFUL, COLLECT, [STATE]),
         (STATEFUL, save("csv"), [STATE]),
+        (FILLING, PERSIST, [STATE]),
         (ITEMS, save("csv"), [None]),
         (ITEMS, save("csv.zst"), [None]),
         (ITEMS, save("csv.zst", is_private=False), [SAVED_FILES]),

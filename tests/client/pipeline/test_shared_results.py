@@ -53,6 +53,12 @@ def crash_once(flag, function, row):
     return function(row)
 
 
+def is_new(seen, key):
+    count = len(seen)
+    seen.add(key)
+    return len(seen) > count
+
+
 def read_part(count):
     return ({"n": number} for number in range(count))
 
@@ -119,6 +125,14 @@ def test_shared_save_writes_the_files_of_an_undivided_run(name, server, numbers,
 def test_cached_rerun_writes_the_files_of_the_shared_run(name, server, numbers, slow, pids):
     rows = server.read(numbers, options=Options(cache=True)).map(slow)
     check_same_files(SAVES[name], rows, rows, pids)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("first", "seen"), [(0, {-1}), (ROWS // 2, set())])
+def test_step_that_passes_a_set_to_a_helper_is_not_shared(first, seen, server, numbers, slow):
+    rows = server.read(numbers).map(slow)
+    unique = rows.filter(lambda row: row["n"] >= first and is_new(seen, row["k"]))
+    assert unique.persist().count() == 3
 
 
 @pytest.mark.long

@@ -1,0 +1,367 @@
+"""Observes whether a pipeline's steps keep state in a worker, so that their tasks are not shared.
+
+The script finds direct changes in the bytecode (``shipping/function_state.py``). This module finds
+the others, such as those through a helper function, an alias or a lookup in a ``defaultdict``. It
+takes a snapshot of the steps' data before the worker's first call, and another before it shares.
+
+A snapshot starts at the steps, and follows the variables and attributes that the user's code names.
+It also follows the contents of containers, as far as the limits below allow. The objects of
+installed packages and the caches of :mod:`functools` are omitted, because they only memoize.
+
+Invariants:
+
+- A snapshot runs no user code, so it accesses objects only through the methods of built-in types.
+- A snapshot keeps only scalars alive, so that finalizers run at their usual time.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from array import array
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping
+from functools import cache, cached_property, partial
+from itertools import islice
+from types import (
+    BuiltinMethodType,
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    MethodType,
+    MethodWrapperType,
+    ModuleType,
+    NoneType,
+)
+from typing import Any
+
+from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
+from map_reduce.util.bytecode import find_imports, inner_code
+
+CONTAINER_VALUES_MAX = 4096
+"""Number of a container's first values that a snapshot records, in addition to its length."""
+
+BUFFER_VALUES_MAX = 1 << 16
+"""Number of an array's first values that a snapshot records."""
+
+COST_MAX = 30_000
+"""Cost at which a snapshot stops following the contents of containers. A recorded value costs 1."""
+
+OBJECT_COST = 30
+"""Cost of inspecting an object, in addition to its values."""
+
+PAUSE_FACTOR = 20
+"""Minimum time between two comparisons, as a multiple of the first one's duration."""
+
+_SCALAR_IDS = frozenset(map(id, (NoneType, bool, int, float, complex, str, bytes)))
+"""The ids of the scalar types. Hashing a class could run the code of its metaclass."""
+
+_FILLING_NAMES: dict[type, tuple[str, ...]] = {
+    set: ("add", "update"),
+    list: ("append", "extend", "insert", "heappush", "insort"),
+    deque: ("append", "appendleft", "extend"),
+}
+"""The names through which code can fill a container. Code can fill a dict without any name."""
+
+_CONTAINERS = (dict, set, list, deque, tuple)
+
+_DELEGATES: dict[Any, tuple[str, ...]] = {
+    MethodType: ("__func__", "__self__"),
+    BuiltinMethodType: ("__self__",),
+    MethodWrapperType: ("__self__",),
+    staticmethod: ("__func__",),
+    classmethod: ("__func__",),
+    property: ("fget", "fset"),
+}
+"""The attributes that hold the objects to which a built-in wrapper delegates."""
+
+_CONSTRUCTORS = ("__new__", "__init__", "__post_init__")
+
+_PLAIN_MODULES = ("types", "collections", "queue")
+"""The standard modules whose classes only hold the user's data."""
+
+_get_mro = vars(type)["__mro__"].__get__
+_get_class_variables = vars(type)["__dict__"].__get__
+
+
+class StateWatch:
+    """Compares the steps' data with a snapshot. Create the watch before the steps' first call."""
+
+    def __init__(self, steps: tuple[object, ...]) -> None:
+        self._steps = steps
+        self._first = _Snapshot(steps)
+        self._has_state = self._first.implies_state
+        self._next_check_s = 0.0
+
+    def has_state(self) -> bool:
+        """Return whether the steps have changed their data, or are expected to change it.
+
+        This is safe to call while another thread runs the steps.
+        """
+        if self._has_state or time.monotonic() < self._next_check_s:
+            return self._has_state
+        start_s = time.thread_time()
+        if _Snapshot(self._steps).differs_from(self._first):
+            self._has_state = True
+        self._next_check_s = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start_s)
+        return self._has_state
+
+
+class _Snapshot:
+    """A summary of the objects that some steps can reach.
+
+    An object is *named* if the steps reach it through variables and attributes alone. Named objects
+    are inspected first, and regardless of the cost.
+
+    Attributes:
+        implies_state: whether the steps have an iterator, or a named empty container that their
+            code can fill. These count as state even if the first records leave them unchanged.
+    """
+
+    def __init__(self, steps: tuple[object, ...]) -> None:
+        self.implies_state = False
+        # The summaries of containers and instances, and of functions, classes and modules, by id.
+        self._data: dict[int, object] = {}
+        self._definitions: dict[int, object] = {}
+        self._named: deque[Any] = deque(steps)
+        self._contents: deque[Any] = deque()
+        self._seen: set[int] = set()
+        self._cost = 0
+        # The names in the code so far, and the values of the attributes with other names.
+        self._names: set[str] = set()
+        self._unnamed: defaultdict[str, list[Any]] = defaultdict(list)
+        self._filling_names: set[str] = set()
+        try:
+            self._inspect_all()
+        except RuntimeError:
+            # Another thread has resized a container during its iteration.
+            self.implies_state = True
+        if self._filling_names & self._names:
+            self.implies_state = True
+        self._contents.clear()
+        self._named.clear()
+        self._unnamed.clear()
+
+    def differs_from(self, earlier: _Snapshot) -> bool:
+        """Return whether the data has changed. An import that adds only code is not a change."""
+        return (
+            self.implies_state
+            or self._data != earlier._data
+            or any(self._definitions.get(key) != old for key, old in earlier._definitions.items())
+        )
+
+    def _inspect_all(self) -> None:
+        while self._named or (self._contents and self._cost < COST_MAX):
+            is_named = bool(self._named)
+            value = (self._named if is_named else self._contents).popleft()
+            if id(type(value)) not in _SCALAR_IDS and id(value) not in self._seen:
+                self._seen.add(id(value))
+                self._cost += OBJECT_COST
+                self._inspect(value, is_named)
+
+    def _inspect(self, value: Any, is_named: bool) -> None:
+        kind = type(value)
+        module = _get_module_name(kind)
+        if kind is FunctionType:
+            self._inspect_function(value)
+        elif issubclass(kind, type):
+            if _is_user_class(value):
+                self._add_names(_CONSTRUCTORS)
+                self._inspect_class(value)
+        elif kind is ModuleType:
+            if _is_user_module_name(vars(value).get("__name__")):
+                self._inspect_namespace(value, vars(value))
+        elif module.partition(".")[0] == THIS_LIBRARY:
+            self._follow_library_object(value)
+        elif kind is partial:
+            self._named += (value.func, *value.args, *value.keywords.values())
+        elif module == "functools":
+            self._named.append(_read_attributes(value).get("__wrapped__"))
+        elif module == "builtins" and kind in _DELEGATES:
+            self._named += (getattr(value, name) for name in _DELEGATES[kind])
+        elif module in ("builtins", "itertools") and "__next__" in _get_class_variables(kind):
+            self.implies_state = True
+        elif (data := _read_buffer(value)) is not None:
+            self._cost += len(data) // 64
+            self._data[id(value)] = hash(data)
+        else:
+            self._inspect_data(value, is_named)
+
+    def _inspect_function(self, function: FunctionType) -> None:
+        self._follow_attributes(vars(function))
+        namespace = function.__globals__
+        # An installed decorator copies ``__module__``, so only the globals identify the owner.
+        if not _is_user_module_name(namespace.get("__name__", function.__module__)):
+            return
+        codes = [*inner_code(function.__code__)]
+        names = [name for code in codes for name in code.co_names]
+        self._add_names(names)
+        variables = [namespace[name] for name in names if name in namespace]
+        # Unlike cell_contents, this does not raise if a cell is empty.
+        variables += gc.get_referents(*(function.__closure__ or ()))
+        variables += function.__defaults__ or ()
+        variables += (function.__kwdefaults__ or {}).values()
+        self._named += variables
+        self._definitions[id(function)] = _summarize([*variables, *vars(function).values()])
+        package = namespace.get("__package__") or ""
+        for code in codes:
+            for statement in find_imports(code):
+                self._named += map(sys.modules.get, statement.modules(package))
+
+    def _inspect_class(self, kind: type) -> None:
+        for base in _get_mro(kind):
+            if id(base) not in self._definitions and _is_user_class(base):
+                self._inspect_namespace(base, _get_class_variables(base))
+
+    def _inspect_namespace(self, owner: object, namespace: Mapping[str, Any]) -> None:
+        variables = dict(namespace)
+        self._follow_attributes(variables)
+        # Python itself adds special names and submodules, for example when it pickles or imports.
+        own = [
+            value
+            for name, value in variables.items()
+            if not _is_special(name) and type(value) is not ModuleType
+        ]
+        self._definitions[id(owner)] = _summarize(own)
+
+    def _follow_library_object(self, value: object) -> None:
+        """Follow the fields of a step or wrapper, except for the library's own containers."""
+        fields = [*gc.get_referents(value), *_read_attributes(value).values()]
+        for field in fields[:CONTAINER_VALUES_MAX]:
+            if type(field) is tuple:
+                self._follow_library_object(field)
+            elif callable(field) or _get_module_name(type(field)).startswith(f"{THIS_LIBRARY}."):
+                self._named.append(field)
+
+    def _inspect_data(self, value: Any, is_named: bool) -> None:
+        """Record the contents of a container, and the attributes of an instance."""
+        kind = type(value)
+        length = 0
+        values: list[Any] = []
+        base: Any = next((one for one in _CONTAINERS if issubclass(kind, one)), None)
+        if base is not None:
+            length, values = _read_container(value, base)
+            if is_named and not length:
+                self._record_empty(base)
+        if _is_user_class(kind) or _get_module_name(kind) in _PLAIN_MODULES:
+            attributes = _read_attributes(value)
+            values += attributes.values()
+            self._inspect_class(kind)
+            if is_named:
+                self._follow_attributes(attributes)
+        elif base is None:
+            return
+        self._cost += len(values)
+        summary = _summarize(values)
+        if summary is not values:
+            self._contents += values
+        # A tuple cannot change, so one that an import has added is not state.
+        records = self._definitions if kind is tuple else self._data
+        records[id(value)] = length, summary
+
+    def _record_empty(self, base: type) -> None:
+        if base is dict:
+            self.implies_state = True
+        self._filling_names.update(_FILLING_NAMES.get(base, ()))
+
+    def _follow_attributes(self, attributes: Mapping[str, Any]) -> None:
+        """Follow each attribute as soon as some code names it, and special methods in any case."""
+        for name, value in attributes.items():
+            if type(name) is not str:
+                continue
+            is_implicit = _is_special(name) and name not in _CONSTRUCTORS and callable(value)
+            if is_implicit or name in self._names:
+                self._named.append(value)
+            else:
+                self._unnamed[name].append(value)
+
+    def _add_names(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._names.add(name)
+            self._named += self._unnamed.pop(name, ())
+
+
+def _summarize(values: list[Any]) -> list[Any]:
+    """Return the values with an id in place of each object, or the same list if all are scalars."""
+    if _SCALAR_IDS.issuperset(map(id, map(type, values))):
+        return values
+    return [value if id(type(value)) in _SCALAR_IDS else id(value) for value in values]
+
+
+def _read_container(container: Any, base: Any) -> tuple[int, list[Any]]:
+    """Return the length and the first values of a container that has the built-in type ``base``."""
+    length = base.__len__(container)
+    if base is not dict:
+        return length, [*islice(base.__iter__(container), CONTAINER_VALUES_MAX)]
+    values = [*islice(dict.values(container), CONTAINER_VALUES_MAX)]
+    # The first key changes if a dict of constant size evicts its oldest entry.
+    return length, [*values, *islice(dict.keys(container), 1)]
+
+
+def _read_buffer(value: Any) -> bytes | None:
+    """Return the length and the first values of an array, or None for any other object.
+
+    The values are copied, because a view would prevent the steps from resizing the array.
+    """
+    kind = type(value)
+    if kind is bytearray or kind is array:
+        first = value[:BUFFER_VALUES_MAX]
+    elif kind is getattr(sys.modules.get("numpy"), "ndarray", None) and not value.dtype.hasobject:
+        first = value.flat[:BUFFER_VALUES_MAX].tobytes()
+        return b"%d %b" % (value.size, first)
+    else:
+        return None
+    return b"%d %b" % (len(value), first)
+
+
+def _read_attributes(instance: object) -> dict[str, Any]:
+    """Return an instance's attributes and slots, except for the values of cached properties."""
+    attributes: dict[str, Any] = {}
+    cached = []
+    for base in _get_mro(type(instance))[:-1]:
+        variables = _get_class_variables(base)
+        for name, member in variables.items():
+            kind = type(member)
+            is_slot = kind is MemberDescriptorType
+            if name == "__dict__" and (is_slot or kind is GetSetDescriptorType):
+                attributes.update(dict.items(member.__get__(instance)))
+            elif is_slot and "__slots__" in variables:
+                attributes[name] = _read_slot(member, instance)
+            elif kind is cached_property:
+                cached.append(name)
+    for name in cached:
+        attributes.pop(name, None)
+    return attributes
+
+
+def _read_slot(slot: Any, instance: object) -> Any:
+    try:
+        return slot.__get__(instance)
+    except AttributeError:
+        # The slot has no value yet.
+        return None
+
+
+def _is_special(name: object) -> bool:
+    return type(name) is str and name.startswith("__") and name.endswith("__")
+
+
+def _get_module_name(kind: type) -> str:
+    name = vars(type)["__module__"].__get__(kind)
+    return name if type(name) is str else ""
+
+
+def _is_user_class(kind: type) -> bool:
+    return _is_user_module_name(_get_module_name(kind))
+
+
+def _is_user_module_name(name: object) -> bool:
+    """Return whether a module is the user's. If it is not loaded, its code was sent by value."""
+    if type(name) is not str:
+        return False
+    module = sys.modules.get(name)
+    return module is None or (type(module) is ModuleType and _is_user_module(module))
+
+
+_is_user_module = cache(is_user_module)
