@@ -28,6 +28,7 @@ from map_reduce.writers.columns import (
     name_columns,
     split_item,
 )
+from map_reduce.writers.frame_items import FRAME_HINT, is_frame_class
 
 Layout = tuple[ResultColumn, ...]
 """The columns of one item."""
@@ -191,12 +192,17 @@ def decode_runs(staged: bytes) -> list[Run]:
 def _split_into_columns(items: list[Any]) -> tuple[list[Layout], dict[ResultColumn, list[Any]]]:
     """Return each item's columns, and each column's cells, with None for a missing cell."""
     first = items[0]
-    are_dicts = {*map(type, items)} == {dict}
+    kinds = {*map(type, items)}
+    are_dicts = kinds == {dict}
     # Most batches are dicts with the same keys, which need no Python call each.
     if are_dicts and first and countOf(map(tuple, items), tuple(first)) == len(items):
         layout, _ = split_item(first)
         cells = ([*map(itemgetter(key), items)] for key in first)
         return [layout] * len(items), dict(zip(layout, cells, strict=True))
+    if frames := [*filter(is_frame_class, kinds)]:
+        raise OutputError(
+            f"to_sql() needs rows, but an item is a whole {frames[0].__name__}. {FRAME_HINT}"
+        )
     rows = [*map(split_item, items)]
     layouts = [layout for layout, _ in rows]
     if (EMPTY_COLUMN,) in layouts:

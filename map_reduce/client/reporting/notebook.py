@@ -19,6 +19,7 @@ from map_reduce.client.reporting.progress_bar import bar_html, escape, get_noteb
 from map_reduce.client.reporting.summary import RunSummary
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
+from map_reduce.util.user_warnings import no_warnings
 from map_reduce.writers.columns import PIPELINE, ColumnUnion, name_columns, split_item
 
 ROWS_MAX = 10
@@ -125,7 +126,11 @@ class JobCard:
 def split_into_columns(items: Iterable[Any]) -> tuple[Sequence[str], list[Any]]:
     """Return the column names and rows that the items would have in a saved table."""
     union = ColumnUnion()
-    rows = [union.add(split_item(item)) for item in items]
+    # The items can be lazy, and their own warnings must not be suppressed.
+    items = [*items]
+    # A preview loses nothing if it shows a frame in one cell.
+    with no_warnings():
+        rows = [union.add(split_item(item)) for item in items]
     named = name_columns(union.columns, PIPELINE)
     return [*named.values()], [*map(union.make_column_selector(named), rows)]
 
