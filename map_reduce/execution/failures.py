@@ -211,6 +211,11 @@ class UserCodeFailure(Exception):
         return self.location is None and not self.unpicklable and self.kind is not CombineError
 
     @property
+    def is_skippable(self) -> bool:
+        """Whether the attempt can continue without the failed record or key."""
+        return not (self.is_out_of_memory or self.affects_whole_job)
+
+    @property
     def frames(self) -> str:
         """The outermost frames of the traceback, with a newline before each line.
 

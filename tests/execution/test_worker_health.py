@@ -5,7 +5,7 @@ import sqlite3
 import pytest
 
 from map_reduce.errors import WorkerBrokenError
-from map_reduce.execution.diagnostics.worker_health import WorkerHealth
+from map_reduce.execution.diagnostics.worker_health import Verdict, WorkerHealth
 from map_reduce.messages.calls import Allowance, CallLimits, CallWork
 from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import LaneWork, StartAttempt, TaskRules, WorkerChoice
@@ -49,14 +49,14 @@ def test_failure_is_inconclusive_if_earlier_failure_explains_it(earlier, message
     health = begin_attempt()
     errors = [RuntimeError(text) for text in (*earlier, message)]
     for error in errors:
-        health.record_failure(error)
+        health.judge(error)
     assert health.is_inconclusive(errors[-1]) is expected
 
 
 def test_first_failure_is_inconclusive_beside_other_calls():
     health = begin_attempt()
     error = RuntimeError(CUDA)
-    health.record_failure(error, is_alone=False)
+    health.judge(error, is_alone=False)
     assert health.is_inconclusive(error)
 
 
@@ -64,7 +64,7 @@ def test_failed_rollback_is_conclusive_if_same_call_lost_connection():
     health = begin_attempt()
     error = RuntimeError(CLOSED)
     error.__context__ = RuntimeError(TERMINATED)
-    health.record_failure(error, is_alone=False)
+    health.judge(error, is_alone=False)
     assert not health.needs_replacement
 
 
@@ -82,10 +82,10 @@ def test_later_success_refutes_only_ambiguous_error(
 ):
     monkeypatch.setattr(PROCESS, "holds_values", holds_values)
     health = begin_attempt()
-    health.record_failure(RuntimeError(message))
+    health.judge(RuntimeError(message))
     health.record_success(failures_before_success)
     error = RuntimeError(message)
-    health.record_failure(error)
+    health.judge(error)
     assert health.is_inconclusive(error) is expected
 
 
@@ -93,9 +93,9 @@ def test_later_success_refutes_only_ambiguous_error(
 @pytest.mark.parametrize(("earlier", "expected"), [(AMBIGUOUS, False), (CLOSED, True)])
 def test_ambiguous_errors_alone_restart_no_task(circumstances, earlier, expected):
     health = begin_attempt()
-    health.record_failure(RuntimeError(earlier))
+    health.judge(RuntimeError(earlier))
     error = RuntimeError(AMBIGUOUS)
-    health.record_failure(error, **circumstances)
+    health.judge(error, **circumstances)
     assert health.is_inconclusive(error) is expected
 
 
@@ -112,7 +112,7 @@ def test_ambiguous_errors_alone_restart_no_task(circumstances, earlier, expected
 )
 def test_attempt_decides_which_guesses_count(rules, error, expected):
     health = begin_attempt(**rules)
-    health.record_failure(error, is_alone=False)
+    health.judge(error, is_alone=False)
     assert health.is_inconclusive(error) is expected
 
 
@@ -129,20 +129,36 @@ def test_attempt_decides_which_guesses_count(rules, error, expected):
     ],
 )
 def test_last_retry_needs_new_worker_if_driver_finds_connection_unusable(error, expected):
-    assert begin_attempt(skips=False).needs_new_worker(error) is expected
+    verdict = begin_attempt(skips=False).judge(error, is_owed_new_worker=True)
+    assert (verdict is Verdict.HAND_OVER) is expected
 
 
 def test_wrapped_declaration_counts_until_it_is_accepted():
     health = begin_attempt(skips=False)
     error = RuntimeError("the retries are exhausted")
     error.__cause__ = WorkerBrokenError()
-    assert health.is_declared(error)
-    health.accept_declaration(error)
+    assert health.judge(error, is_fatal=True) is Verdict.HAND_OVER
+    assert health.judge(error, is_last_chance=True) is Verdict.BLAME_RECORD
     assert health.is_retired
     assert not health.is_declared(error)
 
 
 @pytest.mark.parametrize("health", [WorkerHealth(), begin_attempt(WorkerChoice.FINAL)], ids="ab")
 def test_process_that_is_not_replaced_hands_nothing_over(health):
-    assert not health.is_declared(WorkerBrokenError())
-    assert not health.needs_new_worker(sqlite3.OperationalError(CLOSED))
+    assert health.judge(WorkerBrokenError()) is Verdict.BLAME_RECORD
+    error = sqlite3.OperationalError(CLOSED)
+    assert health.judge(error, is_owed_new_worker=True) is Verdict.BLAME_RECORD
+
+
+@pytest.mark.parametrize(
+    ("circumstances", "first", "second"),
+    [
+        ({}, Verdict.BLAME_RECORD, Verdict.REPEAT_ELSEWHERE),
+        ({"counts": False}, Verdict.BLAME_RECORD, Verdict.BLAME_RECORD),
+        ({"is_fatal": True}, Verdict.FAIL, Verdict.BLAME_RECORD),
+    ],
+)
+def test_only_recorded_failure_explains_later_one(circumstances, first, second):
+    health = begin_attempt()
+    assert health.judge(RuntimeError("bad row"), **circumstances) is first
+    assert health.judge(RuntimeError(ABORTED)) is second

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.worker_health import Verdict
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.skipping import write_batches
 from map_reduce.execution.skipping.policy import CheckLevel
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -19,6 +21,7 @@ class Failure(Exception):
     fault = Fault.RECORD
     items = ("batch",)
     affects_whole_job = is_out_of_memory = is_final = False
+    is_skippable = UserCodeFailure.is_skippable
 
 
 class Write:
@@ -47,10 +50,8 @@ class Write:
         )
         health = SimpleNamespace(
             failures=0,
-            record_failure=lambda error, can_move: None,
+            judge=self.judge,
             record_success=lambda failures: None,
-            is_inconclusive=lambda error: self.is_broken,
-            is_declared=lambda error: self.is_declared,
             describe_handover=lambda number: f"handover of {number}",
             retire=lambda: setattr(self, "is_retired", True),
         )
@@ -69,6 +70,13 @@ class Write:
             self.receipts += write(repeat(None), iter(range(count)))
             self.receipts += finish()
         return [item for receipt in self.receipts for item in receipt]
+
+    def judge(self, error, *, is_fatal, **circumstances):
+        if self.is_declared:
+            return Verdict.HAND_OVER
+        if is_fatal:
+            return Verdict.FAIL
+        return Verdict.REPEAT_ELSEWHERE if self.is_broken else Verdict.BLAME_RECORD
 
     def open_good_records(self, steps, context, deliver):
         def inputs(cursor, keys, records):

@@ -19,7 +19,7 @@ from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.diagnostics.error_text import exception_chain
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.messages.tally import Skipping
@@ -125,12 +125,12 @@ class CulpritSearch:
             yield call
             if call.error is None:
                 continue
-            if not is_job_wide_error(call.error):
-                HEALTH.record_failure(call.error, can_move=False)
-            if call.raised is None or is_job_wide_error(call.error):
-                batch.error = call.error
-                return
-            self._blame(batch, call)
+            match HEALTH.judge(call.error, is_fatal=is_job_wide_error(call.error), can_move=False):
+                case Verdict.BLAME_RECORD if call.raised is not None:
+                    self._blame(batch, call)
+                case _:
+                    batch.error = call.error
+                    return
         batch.restrict_to([])
 
     def abort_batch(self, batch: BatchCall, subset: BatchCall) -> None:

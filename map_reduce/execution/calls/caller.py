@@ -34,7 +34,7 @@ from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.diagnostics.error_causes import Fault, classify
 from map_reduce.execution.diagnostics.error_text import format_error
 from map_reduce.execution.diagnostics.symptoms import is_rejected_statement
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import CallsHandedOverError
 from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
@@ -193,7 +193,8 @@ class CallRunner:
                 if call.error is None:
                     HEALTH.record_success(failures)
                 else:
-                    HEALTH.record_failure(call.error, is_alone=len(self._admitted) == 1)
+                    # The map loop acts on the verdict when it reaches this record.
+                    HEALTH.judge(call.error, is_alone=len(self._admitted) == 1)
                 self._deliver(call)
         except asyncio.CancelledError:
             raise
@@ -319,25 +320,28 @@ class CallRunner:
         error = call.error
         assert error is not None
         wait_s = self._retry_wait_s(error, call.calls_made)
-        if HEALTH.is_declared(error):
-            if not can_hand_over:
+        is_last_try = can_hand_over and wait_s is None
+        verdict = HEALTH.judge(
+            error,
+            counts=False,
+            is_last_chance=is_last_try and call.has_declared,
+            is_owed_new_worker=is_last_try and self._is_owed_new_worker(call),
+        )
+        match verdict:
+            case Verdict.HAND_OVER if can_hand_over:
+                if HEALTH.is_declared(error):
+                    call.has_declared = True
+                else:
+                    self._postponed = error, call.describe_first_error()
+                HEALTH.retire()
+                return wait_s or 0.0
+            # All tries stay here, because the function can be repairing its state, for example by
+            # switching between replicas. A new worker would discard the repair.
+            case Verdict.BLAME_RECORD if wait_s is not None:
+                call.is_rejected |= is_rejected_statement(error)
+                return wait_s
+            case _:
                 return None
-            if wait_s is None and call.has_declared:
-                HEALTH.accept_declaration(error)
-                return None
-            call.has_declared = True
-            HEALTH.retire()
-            return wait_s or 0.0
-        # All tries stay here, because the function can be repairing its state, for example by
-        # switching between replicas. A new worker would discard the repair.
-        if wait_s is not None:
-            call.is_rejected |= is_rejected_statement(error)
-            return wait_s
-        if can_hand_over and self._is_owed_new_worker(call) and HEALTH.needs_new_worker(error):
-            self._postponed = error, call.describe_first_error()
-            HEALTH.retire()
-            return 0.0
-        return None
 
     def _is_owed_new_worker(self, call: RecordCall) -> bool:
         """Return whether a record's retries have all failed in one worker, and would stop the run.

@@ -17,6 +17,9 @@ enough: the function might reconnect, or open a connection for each call.
 A record is *handed over* if its next call must run in a new process: either its function has
 *declared* the worker broken by raising ``WorkerBrokenError``, or its last retry has found its
 connection or device still unusable, and the run would otherwise stop.
+
+Each loop that calls user code passes a failure to :meth:`WorkerHealth.judge`, and matches on the
+:class:`Verdict`. Code that only reports or forwards an error uses the read-only queries.
 """
 
 from __future__ import annotations
@@ -47,6 +50,22 @@ class WorkerState(Enum):
 
     RETIRED = auto()
     """The worker starts no further calls."""
+
+
+class Verdict(Enum):
+    """What follows from a failed call."""
+
+    BLAME_RECORD = auto()
+    """The failure counts against its record, which can be retried or skipped as usual."""
+
+    REPEAT_ELSEWHERE = auto()
+    """The failure is inconclusive, so the call runs again in another worker."""
+
+    HAND_OVER = auto()
+    """The record's next call needs a new process. The loop retires this one if the record moves."""
+
+    FAIL = auto()
+    """The attempt fails, because skipping the record would not help."""
 
 
 class _Event(Enum):
@@ -152,15 +171,45 @@ class WorkerHealth:
         self._state, blame = _TRANSITIONS[self._state].get(event, (self._state, _Blame.RECORD))
         return blame
 
-    def record_failure(
-        self, error: BaseException | None, *, is_alone: bool = True, can_move: bool = True
-    ) -> None:
-        """Record a call's error.
+    def judge(
+        self,
+        error: BaseException | None,
+        *,
+        counts: bool = True,
+        is_fatal: bool = False,
+        is_alone: bool = True,
+        can_move: bool = True,
+        is_last_chance: bool = False,
+        is_owed_new_worker: bool = False,
+    ) -> Verdict:
+        """Return the verdict on a failed call, and update the worker's state.
 
         Args:
+            counts: whether to record the failure. Each failure is recorded at most once, when it
+                has become its record's outcome.
+            is_fatal: whether the error would fail the attempt in any worker.
             is_alone: False if other calls are in progress.
             can_move: whether another worker can take the record without restarting the task.
+            is_last_chance: whether the record has already declared a worker broken, and has no
+                retry left.
+            is_owed_new_worker: whether the record's retries have all failed in this worker, and
+                the run would stop.
         """
+        if self.is_declared(error):
+            if not is_last_chance:
+                return Verdict.HAND_OVER
+            self._accept_declaration(error)
+        elif is_owed_new_worker and self._needs_new_worker(error):
+            return Verdict.HAND_OVER
+        if is_fatal:
+            return Verdict.FAIL
+        if counts:
+            self._record_failure(error, is_alone=is_alone, can_move=can_move)
+        return Verdict.REPEAT_ELSEWHERE if self.is_inconclusive(error) else Verdict.BLAME_RECORD
+
+    def _record_failure(
+        self, error: BaseException | None, *, is_alone: bool, can_move: bool
+    ) -> None:
         blame = self._advance(self._diagnose(error).symptom)
         self.failures += 1
         is_inconclusive = {
@@ -218,7 +267,7 @@ class WorkerHealth:
         """Return the handover of the record that has declared this worker broken."""
         return replace(self.outgoing, number=number)
 
-    def accept_declaration(self, error: BaseException | None) -> None:
+    def _accept_declaration(self, error: BaseException | None) -> None:
         """Let a ``WorkerBrokenError`` count against its record, and retire the worker."""
         declaration = find_declaration(error)
         assert declaration is not None
@@ -230,7 +279,7 @@ class WorkerHealth:
         """Record that a record is handed over to a new worker."""
         self._advance(_Event.HANDOVER)
 
-    def needs_new_worker(self, error: BaseException) -> bool:
+    def _needs_new_worker(self, error: BaseException | None) -> bool:
         """Return whether the error of a record's last retry can be due to this worker."""
         if not self._is_replaceable or is_in_script():
             return False

@@ -30,7 +30,7 @@ from map_reduce.execution.diagnostics.error_text import (
     sanitize_text,
     user_frames,
 )
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.call_results import CallResultPickler
 from map_reduce.pickling.exceptions import pickle_exception
@@ -154,21 +154,19 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
         # Any error except an interruption of the script is delivered through the call's future.
         if is_inline_interruption(error):
             raise
-        if HEALTH.is_declared(error):
-            # A call that was handed over has an attempt to itself. In a chunk, each item has its
-            # own second chance.
-            if HEALTH.handover is None or HEALTH.handover.calls != HEALTH.outgoing.calls:
-                raise
-            HEALTH.accept_declaration(error)
+        # A call that was handed over has an attempt to itself. In a chunk, each item has its own
+        # second chance.
+        handover = HEALTH.handover
+        is_last_chance = handover is not None and handover.calls == HEALTH.outgoing.calls
         # The standard classes keep their workers and never repeat a call. Programs can rely on
         # that, unless they use per_worker, whose values a new worker recreates.
-        if pickling.PROCESS.holds_values:
-            HEALTH.record_failure(error)
-            if HEALTH.is_inconclusive(error):
+        counts = pickling.PROCESS.holds_values
+        match HEALTH.judge(error, counts=counts, is_last_chance=is_last_chance):
+            case Verdict.BLAME_RECORD:
+                failed = arguments[1] if function is run_chunk else arguments
+                return _make_failed_outcome(error, arguments=failed)
+            case _:
                 raise
-        return _make_failed_outcome(
-            error, arguments=arguments[1] if function is run_chunk else arguments
-        )
     if HEALTH.failures:
         HEALTH.record_success(HEALTH.failures)
     if type(result) in PLAIN_TYPES:

@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.map.mapper import BATCH_RECORDS_MAX
@@ -91,10 +91,9 @@ def _find_unconfirmed_cause(
         deque(steps.head([(key, record) if steps.is_keyed else record]), maxlen=0)
     except BaseException as error:
         failure = map_failure(cursor, error)
-        if failure.is_out_of_memory or failure.affects_whole_job:
-            raise failure from error
-        HEALTH.record_failure(failure.original, can_move=False)
-        if HEALTH.is_inconclusive(failure.original):
-            return None
-        return None if failure.fault in (Fault.RECORD, Fault.NODE) else failure.fault
+        match HEALTH.judge(failure.original, is_fatal=not failure.is_skippable, can_move=False):
+            case Verdict.HAND_OVER | Verdict.FAIL:
+                raise failure from error
+            case Verdict.BLAME_RECORD if failure.fault not in (Fault.RECORD, Fault.NODE):
+                return failure.fault
     return None

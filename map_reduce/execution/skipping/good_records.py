@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
 from map_reduce.execution.diagnostics.error_text import format_value
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
@@ -310,22 +310,26 @@ class GoodRecords:
             # Clearing the frames closes the earlier steps' generators, which then update their item
             # counts.
             clear_frames(error.__traceback__)
-        is_handed_over = run.start >= 0 and self._hand_over(cursor, failure)
-        if not is_handed_over and (failure.is_out_of_memory or failure.affects_whole_job):
-            raise failure
-        if run.start < 0:
-            raise ItemsAlreadyEmitted(failure)
+        # The record can be mapped again, so its failure counts only when it is reported.
+        match HEALTH.judge(failure.original, counts=False, is_fatal=not failure.is_skippable):
+            case Verdict.HAND_OVER if run.start >= 0 and self._hand_over(cursor):
+                self._roll_back(run)
+                run.bad_items.clear()
+                return None
+            case Verdict.HAND_OVER | Verdict.FAIL:
+                raise failure
+            case _ if run.start < 0:
+                raise ItemsAlreadyEmitted(failure)
+            case _:
+                self._roll_back(run)
+                return failure
+
+    def _roll_back(self, run: _Run) -> None:
         del run.items[run.start :]
         self._bad_records.restore_counters(run.counters)
-        if is_handed_over:
-            run.bad_items.clear()
-            return None
-        return failure
 
-    def _hand_over(self, cursor: SplitCursor, failure: UserCodeFailure) -> bool:
-        """Release a record that has declared the worker broken, and return whether it was."""
-        if not HEALTH.is_declared(failure.original):
-            return False
+    def _hand_over(self, cursor: SplitCursor) -> bool:
+        """Release the current record to a new worker. Return False if that is impossible."""
         window = self._context.tracker.window
         return self._bad_records.release_from(window, cursor.number, is_handover=True)
 

@@ -41,7 +41,7 @@ from msgspec.structs import replace
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError, shortened
 from map_reduce.execution.batches import TaskInput, UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.operations.record_steps import ItemSkipper
 from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason
@@ -81,7 +81,7 @@ def add_bad_item(
     skipper: ItemSkipper, bad_items: list[UserCodeFailure], failure: UserCodeFailure
 ) -> bool:
     """Append a failure to ``bad_items`` if its item can be skipped alone. Return True if so."""
-    if failure.is_out_of_memory or failure.affects_whole_job or len(bad_items) == BAD_ITEMS_MAX:
+    if not failure.is_skippable or len(bad_items) == BAD_ITEMS_MAX:
         return False
     if skipper.rule == "closed":
         skipper.warn_whole_record_skipped()
@@ -230,22 +230,23 @@ class BadRecordFilter:
     def is_conclusive(self, failure: UserCodeFailure, *, can_move: bool = False) -> bool:
         """Record a failure as soon as it occurs. Return whether it counts against its record."""
         # A step with call limits has recorded the error when its call ended.
-        if self.can_repeat:
-            HEALTH.record_failure(failure.original, can_move=can_move)
+        match HEALTH.judge(failure.original, counts=self.can_repeat, can_move=can_move):
+            case Verdict.REPEAT_ELSEWHERE:
+                failure.culprit = self.doubts.culprit
+                # Neither a record that can move nor a step with a journal repeats a good call.
+                if can_move or not self.can_repeat or not self.doubts.postpone_restart(failure):
+                    return False
+                self.is_storable = False
+            # Blaming a batch for one bad item would lose the batch's good items.
+            case Verdict.BLAME_RECORD if self.can_repeat or not failure.is_separated:
+                self._update_culprit(failure)
+        return True
+
+    def _update_culprit(self, failure: UserCodeFailure) -> None:
+        """Make a failure the culprit, unless an earlier one has already broken the worker."""
         culprit = self.doubts.culprit
-        if HEALTH.is_inconclusive(failure.original):
-            failure.culprit = culprit
-            # Neither a record that can move nor a step with a journal repeats a successful call.
-            if can_move or not self.can_repeat or not self.doubts.postpone_restart(failure):
-                return False
-            self.is_storable = False
-            return True
-        # Blaming a batch for one bad item would lose the batch's good items.
-        if failure.is_separated and not self.can_repeat:
-            return True
         if not (HEALTH.needs_replacement and culprit and HEALTH.can_break_worker(culprit.original)):
             self.doubts.culprit = failure
-        return True
 
     def release_from(self, window: RecordWindow, number: int, *, is_handover: bool = False) -> bool:
         """Leave the records from ``number`` on to another worker. Return False if impossible."""
@@ -278,7 +279,7 @@ class BadRecordFilter:
         Args:
             number: the record's number within its split.
         """
-        if failure.is_out_of_memory or failure.affects_whole_job:
+        if not failure.is_skippable:
             raise failure
         # Records were checked when they failed, because their reports can be deferred.
         if phase == "reduce" and not self.is_conclusive(failure):

@@ -23,7 +23,7 @@ from traceback import clear_frames
 from typing import Any
 
 from map_reduce.counters import TaskFunction
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import ItemsAlreadyEmitted, RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.operations.batch_history import BatchHistory
@@ -363,11 +363,7 @@ class _BatchedMapper(_UnbatchedMapper):
                 # Close the steps' generators now, so that they do not update their counts after the
                 # rollback.
                 clear_frames(error.__traceback__)
-                if HEALTH.is_declared(failure.original):
-                    self._hand_over_group(failure)
-                else:
-                    self._raise_if_final(failure)
-                    HEALTH.record_failure(failure.original)
+                self._handle_failed_batch(failure)
                 return False
             if len(results) < self._chunk.stop:
                 return True
@@ -395,13 +391,19 @@ class _BatchedMapper(_UnbatchedMapper):
             failure.record_number = first
             raise failure
 
-    def _raise_if_final(self, failure: UserCodeFailure) -> None:
-        # Running out of memory is not final either. Only individual records can be skipped, so the
+    def _handle_failed_batch(self, failure: UserCodeFailure) -> None:
+        """Raise a batch's failure, unless its group can be handed over or searched."""
+        # Running out of memory is not fatal here. Only individual records can be skipped, so the
         # batch has to be searched for the record that is responsible.
-        if failure.affects_whole_job:
-            raise failure
-        if self._has_escaped:
-            raise ItemsAlreadyEmitted(failure)
+        is_fatal = failure.affects_whole_job
+        # If results have escaped, the attempt records the failure when it restarts.
+        match HEALTH.judge(failure.original, counts=not self._has_escaped, is_fatal=is_fatal):
+            case Verdict.HAND_OVER:
+                self._hand_over_group(failure)
+            case Verdict.FAIL:
+                raise failure
+            case _ if self._has_escaped:
+                raise ItemsAlreadyEmitted(failure)
 
     def _end_group(self, cursor: SplitCursor, is_good: bool) -> ItemLists:
         assert self._group is not None

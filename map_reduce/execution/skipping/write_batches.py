@@ -29,7 +29,7 @@ from typing import Any
 
 from map_reduce.counters import TaskFunction
 from map_reduce.execution.diagnostics.error_causes import Fault
-from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.operations.record_steps import MapSections
@@ -154,10 +154,10 @@ class _HalvingWriter:
 
     def _can_blame_item(self, failure: UserCodeFailure, first: int) -> bool:
         """Record a batch's failure, and return whether one of its items can have caused it."""
-        if failure.affects_whole_job:
-            return False
-        HEALTH.record_failure(failure.original, can_move=self._window.can_release_from(first))
-        return not HEALTH.is_inconclusive(failure.original)
+        can_move = self._window.can_release_from(first)
+        is_fatal = failure.affects_whole_job
+        verdict = HEALTH.judge(failure.original, is_fatal=is_fatal, can_move=can_move)
+        return verdict is Verdict.BLAME_RECORD
 
     def _write_again(self, numbers: range, depth: int) -> _Receipts:
         """Reread a part of a failed batch, and write it."""
@@ -200,8 +200,7 @@ class _HalvingWriter:
         doubts = bad_records.doubts
         number = cursor.number
         can_move = self._window.can_release_from(number)
-        is_skippable = not (failure.is_out_of_memory or failure.affects_whole_job)
-        if not (is_skippable and bad_records.is_conclusive(failure, can_move=can_move)):
+        if not (failure.is_skippable and bad_records.is_conclusive(failure, can_move=can_move)):
             self._release_or_raise(failure, number)
             return
         if doubts.needs_other_process(failure.fault):
@@ -221,18 +220,19 @@ class _HalvingWriter:
 
     def _release_or_raise(self, failure: UserCodeFailure, number: int) -> None:
         """Leave the records from ``number`` on to a new task if that can help, or else fail."""
-        is_declared = HEALTH.is_declared(failure.original)
-        is_local = is_declared or failure.fault is Fault.NODE or not failure.affects_whole_job
-        if not (is_local and self._window.can_release_from(number)):
-            failure.record_number = number
-            # A retry could only blame the record for an error that affects every record.
-            failure.is_final = not is_local and failure.fault is Fault.RECORD
-            raise failure
-        if is_declared:
-            self._release(number, HEALTH.describe_handover(number))
-            HEALTH.retire()
-        else:
-            self._release(number)
+        can_move = self._window.can_release_from(number)
+        is_fatal = failure.affects_whole_job and failure.fault is not Fault.NODE
+        match HEALTH.judge(failure.original, counts=False, is_fatal=is_fatal):
+            case Verdict.HAND_OVER if can_move:
+                self._release(number, HEALTH.describe_handover(number))
+                HEALTH.retire()
+            case Verdict.BLAME_RECORD | Verdict.REPEAT_ELSEWHERE if can_move:
+                self._release(number)
+            case verdict:
+                failure.record_number = number
+                # A retry could only blame the record for an error that affects every record.
+                failure.is_final = verdict is Verdict.FAIL and failure.fault is Fault.RECORD
+                raise failure
 
     def _release(self, number: int, handover: Handover | None = None) -> None:
         self._released = number, handover
