@@ -70,6 +70,25 @@ class RepeatedImports(Response, frozen=True):
     fraction: float = 0.0
 
 
+class CleanUpWorkers(ClientRequest, frozen=True):
+    """Retire a finished job's workers, and ask how their clean-up went. Response: CleanUpStatus.
+
+    Only the nodes that have reported ``values_ids`` get this request, so older nodes never do.
+    See ``workers/clean_up_log.py``.
+    """
+
+    job_id: str
+    values_ids: tuple[str, ...]
+
+
+class CleanUpStatus(Response, frozen=True):
+    """The numbers of pending and lost clean-ups, and the error of one that has failed, or ""."""
+
+    pending: Count = 0
+    lost: Count = 0
+    failure: str = ""
+
+
 class GetPackages(ClientRequest, frozen=True):
     """Ask which of these top-level modules the node's workers can import. Response: NodePackages.
 

@@ -75,6 +75,13 @@ class ProcessState:
         """Descriptions of the worker's file limits, by the ``errno`` that each limit causes."""
         self.holds_values = False
         """Whether a ``per_worker`` function has been called in this process."""
+        self.get_values_id: Callable[[], str] = lambda: ""
+        """Callback that returns the id of the ``per_worker`` values, or "" if none needs it.
+
+        They need it while a clean-up is outstanding, or after a clean-up has failed.
+        """
+        self.per_worker_values: Mapping[Any, object] = {}
+        """The objects that hold the ``per_worker`` values (``diagnostics/kept_objects.py``)."""
         self.defers_imports = False
         """Whether an initializer can run before the script's imports (``script_imports.py``)."""
         self.warning_filters: tuple[tuple[Any, ...], ...] = ()

@@ -50,6 +50,8 @@ from map_reduce.messages import (
     AcceptNodes,
     BuildBlocks,
     CheckFiles,
+    CleanUpStatus,
+    CleanUpWorkers,
     Cluster,
     Done,
     FileStamp,
@@ -401,10 +403,21 @@ class Node:
             CheckFiles: lambda m: self._check_files(m.files),
             GetPackages: self._describe_packages,
             GetRepeatedImports: lambda m: IMPORT_COSTS.find_repeated(m.job_id, time.monotonic()),
+            CleanUpWorkers: self._clean_up_workers,
             GetNode: lambda m: self._status(with_job_bytes=m.with_job_bytes),
             AcceptNodes: lambda m: self._accept_nodes(),
             StopNode: lambda m: self._request_stop(),
         }
+
+    def _clean_up_workers(self, request: CleanUpWorkers) -> CleanUpStatus:
+        # Imported lazily, because few jobs have values to clean up.
+        from map_reduce.workers.clean_up_log import CLEAN_UPS
+
+        status = CLEAN_UPS.summarize(request.values_ids)
+        # The master's EndJob has the same effect, but it can be late or lost.
+        if status.pending:
+            self._parts.local.pool.stop(request.job_id)
+        return status
 
     def _check_files(self, files: Sequence[FileStamp]) -> FileVisibility:
         from map_reduce.server.shared_files import check_files

@@ -217,6 +217,7 @@ class SetUpEnded(_Frame, frozen=True):
 
     number: int
     needs_clean_up: bool  # whether any value in this worker has clean-up code
+    values_id: str = ""  # see clean_up_log.py; only set with ``needs_clean_up``
 
 
 class SetUpFailed(_Frame, frozen=True):
@@ -224,6 +225,14 @@ class SetUpFailed(_Frame, frozen=True):
 
     text: str
     is_local: bool = False  # whether a retry on another node might succeed
+
+
+class CleanUpStarted(_Frame, frozen=True):
+    """Reports that the worker has stopped user code, and is cleaning up its values."""
+
+
+class CleanUpEnded(_Frame, frozen=True):
+    """Reports that the clean-up code of all values has returned or raised an exception."""
 
 
 class CleanUpFailed(_Frame, frozen=True):
@@ -272,7 +281,9 @@ ToWorker = (
     | SecondTryReply
     | CleanUp
 )
-_AboutValues = SetUpStarted | SetUpEnded | SetUpFailed | CleanUpFailed
+_AboutValues = (
+    SetUpStarted | SetUpEnded | SetUpFailed | CleanUpStarted | CleanUpEnded | CleanUpFailed
+)
 _AboutAttempt = (
     Report
     | ReturnRecords

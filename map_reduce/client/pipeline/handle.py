@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain, islice, takewhile
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Literal, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.inputs.shared_parts import join_shared_parts
@@ -59,6 +59,9 @@ class PipelineHandle(JobControl, Generic[T]):
 
     _find_metadata: Callable[[], SourceMetadata | None] = staticmethod(lambda: None)
     """A function that returns the input's metadata for Parquet files. It may read file footers."""
+
+    _load_next: Callable[[BinaryIO], Any] = staticmethod(unpickle_next)
+    """The function that unpickles each chunk of the items."""
 
     _seed_path_basis: SeedPathBasis = "position"
     """What identifies the items on any cluster, if this job has run for a ``persist``."""
@@ -359,7 +362,7 @@ class PipelineHandle(JobControl, Generic[T]):
 
     def _read_batches(self, parts: Iterable[OutputPart]) -> Iterator[Iterable[Any]]:
         for part in parts:
-            for keys, values in read_part_lists(part, self._session, self.id):
+            for keys, values in read_part_lists(part, self._session, self.id, self._load_next):
                 # If a part has keys, as after a reduce, its items are pairs.
                 yield zip(keys, values, strict=True) if keys else values
 

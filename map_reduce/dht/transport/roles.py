@@ -22,6 +22,7 @@ from map_reduce.messages import (
     BuildBlocks,
     CancelJob,
     CheckFunctions,
+    CleanUpWorkers,
     ClientRequest,
     GetJob,
     GetLoopData,
@@ -43,7 +44,7 @@ WARN_DAYS = 14
 """Nodes warn this many days before a certificate expires."""
 
 _JOB_REQUESTS = (
-    *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob, MarkFetched),
+    *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob, MarkFetched, CleanUpWorkers),
     *(
         SendLoopOrders,
         UseCachedLoopData,

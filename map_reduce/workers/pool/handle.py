@@ -16,8 +16,11 @@ from map_reduce.system.machine import count_oom_kills
 from map_reduce.workers.capture import stdout_path
 from map_reduce.workers.exit_status import describe_exit, describe_oom_kill
 from map_reduce.workers.frames import (
+    CLEAN_UP_S_MAX,
     CleanUp,
+    CleanUpEnded,
     CleanUpFailed,
+    CleanUpStarted,
     FromWorker,
     Imported,
     Ready,
@@ -75,6 +78,9 @@ class WorkerHandle:
         """The ``per_worker`` set-ups in progress, each with its deadline."""
         self.set_up_ended_s = 0.0
         self._needs_clean_up = False
+        self._values_id = ""
+        self._clean_up_progress: CleanUpStarted | CleanUpEnded | None = None
+        self._clean_up_failure = ""
         self.forward_remaining_output: Callable[[], None] = lambda: None
         """Callback that forwards an exited worker's last output before its files are closed."""
         self.idle_since_s = 0.0
@@ -219,8 +225,13 @@ class WorkerHandle:
                 self.set_ups.pop(message.number, None)
                 self.set_up_ended_s = processes.awake_s()
                 self._needs_clean_up |= message.needs_clean_up
+                if message.values_id:
+                    self._expect_clean_up(message.values_id)
+            elif isinstance(message, CleanUpStarted | CleanUpEnded):
+                self._clean_up_progress = message
             elif isinstance(message, CleanUpFailed):
                 log.warning("%s", message.text)
+                self._clean_up_failure = self._clean_up_failure or message.text
             else:
                 self.inbox.append(message)
         return True
@@ -271,6 +282,8 @@ class WorkerHandle:
         status = process.reap(REAP_WAIT_S)
         if status is None and process.pid:
             self._await_hangup()
+        if self._values_id:
+            self._record_clean_up()
         self._spawner.release_process(process)
         self.socket.close()
         try:
@@ -290,6 +303,26 @@ class WorkerHandle:
         if self.closed and status is None:
             return UNKNOWN_EXIT
         return self._disconnect_reason or "stopped by its node"
+
+    def _expect_clean_up(self, values_id: str) -> None:
+        # Imported lazily, because few jobs have values to clean up.
+        from map_reduce.workers.clean_up_log import CLEAN_UPS
+
+        self._values_id = values_id
+        CLEAN_UPS.add_pending(values_id)
+
+    def _record_clean_up(self) -> None:
+        """Record the outcome of the clean-up of a worker that has been killed."""
+        from map_reduce.workers.clean_up_log import CLEAN_UPS
+
+        failure = self._clean_up_failure
+        if isinstance(self._clean_up_progress, CleanUpStarted) and not failure:
+            cause = "terminated the worker" if self.closed else f"exceeded {CLEAN_UP_S_MAX:g} s"
+            failure = f"the clean-up of a per_worker function {cause}"
+        if failure or self._clean_up_progress is not None:
+            CLEAN_UPS.add_ended(self._values_id, failure)
+        else:
+            CLEAN_UPS.add_lost(self._values_id)
 
     def _await_hangup(self) -> None:
         """Wait for the worker's socket to close, as a substitute for its missing exit status."""

@@ -110,6 +110,7 @@ class PlanWithSources(NamedTuple):
     call_columns: CallColumns = ()
     planning_s: float = 0.0
     choose_basis: steps.ChooseBasis | None = None
+    signs_receipts: bool = False
 
 
 def plan_pipeline(
