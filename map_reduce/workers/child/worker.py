@@ -146,6 +146,8 @@ class NodeConnection:
         self._number = sock.fileno()
         self._identity = processes.socket_identity(self._number)
         self._lock = threading.Lock()
+        self.after_send: Callable[[], None] = lambda: None
+        """Callback that runs after each message, once :attr:`is_sending` is false again."""
         # If user code forks, the child must not keep the connection open after this worker has
         # died.
         processes.at_fork(after_in_child=sock.close)
@@ -166,6 +168,11 @@ class NodeConnection:
             except OSError:
                 # The node has exited.
                 processes.kill_own_group()
+        self.after_send()
+
+    @property
+    def is_sending(self) -> bool:
+        return self._lock.locked()
 
     def disconnect(self) -> None:
         """Shut down the connection, and wait for the node to kill this process.
@@ -218,6 +225,7 @@ class WorkerProcess:
 
     def serve(self) -> NoReturn:
         """Run attempts until the process is killed."""
+        self._connection.after_send = self._interrupt_for_clean_up
         PROCESS.node = self._node
         PROCESS.notify_node = self._connection.send
         PROCESS.restart_timeout = lambda delay_s: self._connection.send(RestartTimeout(delay_s))
@@ -357,6 +365,10 @@ class WorkerProcess:
         return recycle
 
     def _handle_interrupt(self, *_: object) -> None:
+        # The clean-up sends messages, so it would deadlock inside an interrupted send. That send
+        # repeats the signal when it has finished.
+        if self._must_clean_up and self._connection.is_sending:
+            return
         # Block the task's code while the watcher is cleaning up.
         with self._cleaning:
             self._clean_up()
@@ -375,9 +387,13 @@ class WorkerProcess:
         finally:
             self._connection.disconnect()
 
+    def _interrupt_for_clean_up(self) -> None:
+        if self._must_clean_up:
+            signals.interrupt_main(self._main)
+
     def _start_clean_up(self) -> None:
         self._must_clean_up = self._tracker.is_stopped = True
-        signals.interrupt_main(self._main)
+        self._interrupt_for_clean_up()
         # A signal does not interrupt a wait that the main thread is only about to enter.
         self._inbox.put([])
         if not signals.INTERRUPTS_WAITS:
