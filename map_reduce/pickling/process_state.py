@@ -80,8 +80,6 @@ class ProcessState:
 
         They need it while a clean-up is outstanding, or after a clean-up has failed.
         """
-        self.per_worker_values: Mapping[Any, object] = {}
-        """The objects that hold the ``per_worker`` values (``diagnostics/kept_objects.py``)."""
         self.defers_imports = False
         """Whether an initializer can run before the script's imports (``script_imports.py``)."""
         self.warning_filters: tuple[tuple[Any, ...], ...] = ()
