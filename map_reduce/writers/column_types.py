@@ -140,7 +140,15 @@ def type_for_null_column(kind: Any) -> Any:
 def widen_decimals(array: Any) -> Any:
     """Widen the decimals in a column with an inferred type, for saving to a file."""
     kind = widen_decimal_type(array.type)
-    return array if kind == array.type else array.cast(kind)
+    if kind == array.type:
+        return array
+    widened = array.cast(kind)
+    try:
+        widened.validate()
+    except pa.ArrowInvalid:
+        # pyarrow can return a corrupt array if a list contains a field of the null type.
+        return array_of_type(array.to_pylist(), kind)
+    return widened
 
 
 def widen_decimal_type(kind: Any) -> Any:

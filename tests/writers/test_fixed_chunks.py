@@ -77,6 +77,38 @@ def test_chunked_and_joined_files_equal_a_file_written_at_once(
     assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
 
 
+def at_offset(hours):
+    return datetime.datetime(2026, 1, 1, tzinfo=datetime.timezone(datetime.timedelta(hours=hours)))
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        [{"language": "en"}, {"author": "a", "language": "en"}, {"editor": "b"}],
+        [[{"z": {"y": 1}}], [], [{"a": 2, "z": {"x": 1.5}}]],
+        [None, [{}], [None]],
+        [{"z": Decimal("1.5")}, {"a": Decimal("10.25"), "b": [None, None]}, None],
+        [0, Decimal("0.001"), 70],
+        [Decimal("1.5"), 2.25, None],
+        [Decimal(10**15), Decimal("1e-20"), Decimal(1)],
+        [at_offset(5.5), at_offset(1), at_offset(0)],
+        [{"z": at_offset(2)}, {"a": at_offset(1), "z": at_offset(3)}, {"a": at_offset(0)}],
+    ],
+)
+def test_parquet_types_do_not_depend_on_where_tables_and_tasks_end(values, tmp_path):
+    rows = [{"value": value} for value in values]
+    with fixed_chunks():
+        whole = write(tmp_path / "whole", "parquet", rows, len(rows))
+        chunked = write(tmp_path / "chunked", "parquet", rows, 1)
+        parts = [write(tmp_path / str(at), "parquet", [row], 1) for at, row in enumerate(rows)]
+        parquet_files.align_schemas(parts)
+        join_files([parts], tmp_path / "joined", "parquet", has_header=False)
+    assert chunked.read_bytes() == whole.read_bytes()
+    assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
+    earlier = write(tmp_path / "earlier", "parquet", rows, len(rows))
+    assert parquet.read_schema(whole) == parquet.read_schema(earlier)
+
+
 @pytest.mark.parametrize(
     ("kind", "value"),
     [

@@ -212,7 +212,8 @@ class NewFiles:
             # Imported lazily, because the module imports csv.
             from map_reduce.client.results.alignment import align_parts
 
-            align_parts(parts, self.format, header, rule, self.outlines, self._columns)
+            folders = {path: name.rpartition("/")[0] for name, path in self.paths.items()}
+            align_parts(parts, self.format, header, rule, self.outlines, self._columns, folders)
         if parts:
             self.on_aligned(next(iter(parts)))
         by_default = self._kind == "csv" and (rule.has_header or has_names)

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import signal
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 
@@ -51,6 +52,15 @@ def crash_once(flag, function, row):
         flag.touch()
         os.kill(os.getpid(), signal.SIGKILL)
     return function(row)
+
+
+def add_late_columns(row):
+    """Give later rows more columns, more nested fields and other types."""
+    quarter = 4 * row["n"] // ROWS
+    late = {f"column {row['k']}": 1} if quarter > 2 - row["k"] else {}
+    details = {"z": 1, f"field {9 - quarter}": [None, "a"][quarter % 2]}
+    price = [None, 0, Decimal("0.25"), 7][quarter]
+    return {**row, **late, "details": details, "price": price}
 
 
 def is_new(seen, key):
@@ -118,6 +128,27 @@ SAVES = {
 def test_shared_save_writes_the_files_of_an_undivided_run(name, server, numbers, slow, pids):
     rows = server.read(numbers)
     check_same_files(SAVES[name], rows.map(describe), rows.map(slow), pids)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("format", "options"),
+    [
+        ("parquet", {}),
+        ("parquet", {"single_file": True}),
+        ("parquet", {"partition_by": "k"}),
+        ("parquet", {"partition_by": "k", "rows_per_file": 1500}),
+        ("csv.gz", {"partition_by": "k"}),
+    ],
+)
+def test_shared_save_of_varying_rows_writes_the_same_files(
+    format, options, server, numbers, slow, pids
+):
+    def save(rows, out):
+        return rows.map(add_late_columns).save(out, format, **options)
+
+    rows = server.read(numbers)
+    check_same_files(save, rows.map(describe), rows.map(slow), pids)
 
 
 @pytest.mark.long
