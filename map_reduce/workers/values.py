@@ -100,6 +100,8 @@ class _Value:
         The block must call :meth:`keep`. Its errors are stored, and raised later by :meth:`result`.
         """
         PROCESS.holds_values = True
+        if PROCESS.is_worker:
+            HEALTH.per_worker_values = self._store.values
         PROCESS.notify_node(SetUpStarted(self.number, self.name, self.maker.timeout_s))
         timer = threading.Timer(self.maker.timeout_s, self._report_timeout, (get_stack,))
         timer.daemon = True

@@ -161,3 +161,24 @@ def test_remote_error_anywhere_in_chain_refutes_text(make_remote, depth, attribu
     wrappers = [sqlite3.OperationalError(f"{CLOSED}; {CUDA}") for _ in range(depth)]
     error = chain(*wrappers, make_remote(), attribute=attribute)
     assert diagnose(error) == Diagnosis(Symptom.NONE)
+
+
+def make_web_error(text="the lookup failed"):
+    return type("WebError", (Exception,), {"status_code": 500})(text)
+
+
+@pytest.mark.parametrize("attribute", ["__cause__", "__context__"])
+@pytest.mark.parametrize(
+    ("links", "expected"),
+    [
+        (lambda: [make_web_error(), DatabaseError(ABORTED)], Symptom.UNUSABLE),
+        (lambda: [ServiceError(), make_web_error(), DatabaseError(CLOSED)], Symptom.UNUSABLE),
+        (lambda: [make_web_error(ABORTED), sqlite3.IntegrityError()], Symptom.NONE),
+        (lambda: [make_web_error(ABORTED), ServiceError(ABORTED)], Symptom.NONE),
+        (lambda: [make_web_error(), DatabaseError(CLOSED), make_web_error()], Symptom.NONE),
+        (lambda: [make_web_error(), RemoteDisconnected(), DatabaseError(CLOSED)], Symptom.NONE),
+    ],
+)
+def test_status_of_wrapper_does_not_refute_drivers_error(links, expected, attribute):
+    error = chain(*links(), attribute=attribute)
+    assert symptoms.diagnose_wrapped(error).symptom is expected

@@ -4,6 +4,9 @@ Any error can quote a log line or a remote server, so its text alone proves noth
 counts only with evidence that this process has something that can break: a database driver's error
 in the chain, a GPU library, or a ``per_worker`` value. An error of a remote service refutes it.
 
+A function's own error can hide that evidence. Before a record is skipped, :func:`diagnose_wrapped`
+therefore also inspects the wrapped error, and the connections that the function keeps.
+
 The patterns are frozen. For any other error, users raise ``WorkerBrokenError``.
 """
 
@@ -47,16 +50,23 @@ class Diagnosis(NamedTuple):
     is_weak: bool = False
 
 
+_ABORTED = (
+    r"transaction (is|was|has been) (aborted|rolled back)|aborted transaction"
+    r"|InFailedSqlTransaction|TransactionManagementError|PendingRollbackError"
+)
+
+_CLOSED = (
+    r"(connection|cursor) (is |already )+closed|the connection is lost"
+    r"|connection not available|closed (database|connection|cursor)"
+    r"|database has been invalidated|Bad file descriptor|no connection to the server"
+    r"|server has gone away|Communication link failure"
+    r"|DP[IY]-\d+: not connected|^InterfaceError\s*\Z"
+)
+
+_DUCKDB_ABORTED = "TransactionContext Error: Current transaction is aborted"
+
 _PATTERNS = {
-    Symptom.UNUSABLE: (
-        r"transaction (is|was|has been) (aborted|rolled back)|aborted transaction"
-        r"|InFailedSqlTransaction|TransactionManagementError|PendingRollbackError"
-        r"|(connection|cursor) (is |already )+closed|the connection is lost"
-        r"|connection not available|closed (database|connection|cursor)"
-        r"|database has been invalidated|Bad file descriptor|no connection to the server"
-        r"|server has gone away|Communication link failure"
-        r"|DP[IY]-\d+: not connected|^InterfaceError\s*\Z"
-    ),
+    Symptom.UNUSABLE: f"{_ABORTED}|{_CLOSED}",
     Symptom.GPU: (
         r"(?<![a-z])(CUDA|HIP|cuDNN|NCCL)[ _]?(runtime )?error"
         r"(?!.*(out.of.memory|alloc|invalid.(conf|arg|value)|not.supported|bad.param))"
@@ -131,6 +141,51 @@ def diagnose(error: BaseException | None) -> Diagnosis:
     return Diagnosis(Symptom.NONE)
 
 
+def diagnose_wrapped(error: BaseException | None, values: object = None) -> Diagnosis:
+    """Like :func:`diagnose`, but also find the evidence that a function's own error hides.
+
+    Args:
+        values: an object that references the worker's ``per_worker`` values.
+    """
+    diagnosis = diagnose(error)
+    if diagnosis.symptom is Symptom.NONE:
+        diagnosis = diagnose(_find_wrapped_driver_error(error))
+    is_unproven = diagnosis in (Diagnosis(Symptom.NONE), Diagnosis(Symptom.UNUSABLE, is_weak=True))
+    if is_unproven and _is_confirmed_by_connection(error, values):
+        return Diagnosis(Symptom.UNUSABLE)
+    return diagnosis
+
+
+def _find_wrapped_driver_error(error: BaseException | None) -> BaseException | None:
+    """Return the driver's error inside a wrapper with a status, like those of web applications."""
+    has_status = False
+    for link in _iter_related_errors(error):
+        if _is_from_remote_client(link):
+            return None
+        if _is_from_driver(link):
+            return link if has_status else None
+        has_status |= _has_http_status(link)
+    return None
+
+
+def _is_confirmed_by_connection(error: BaseException | None, values: object) -> bool:
+    """Return whether the function keeps a connection in the state that its error describes."""
+    texts = [*map(_read_text, _iter_original_errors(error))]
+    is_aborted = any(_contains(text, _ABORTED) for text in texts)
+    is_closed = any(_contains(text, _CLOSED) for text in texts)
+    if not (is_aborted or is_closed):
+        return False
+    # Imported lazily, because few errors have such a text.
+    from map_reduce.execution.diagnostics.connection_states import ConnectionState, iter_states
+
+    is_described = {
+        ConnectionState.ABORTED: is_aborted,
+        ConnectionState.CLOSED: is_closed,
+        ConnectionState.BUSY: any(_DUCKDB_ABORTED in text for text in texts),
+    }
+    return any(map(is_described.get, iter_states(error, values)))
+
+
 def is_rejected_statement(error: BaseException) -> bool:
     """Return whether a database has rejected a statement or its data, as it would in any worker."""
     return any(
@@ -169,6 +224,16 @@ def _iter_original_errors(error: BaseException | None) -> Iterator[BaseException
 
 
 def _match(error: BaseException) -> Symptom:
+    text = _read_text(error)
+    matches = (symptom for symptom, pattern in _PATTERNS.items() if _contains(text, pattern))
+    return next(matches, Symptom.NONE)
+
+
+def _contains(text: str, pattern: str) -> bool:
+    return re.search(pattern, text, re.IGNORECASE | re.MULTILINE) is not None
+
+
+def _read_text(error: BaseException) -> str:
     parts = [type(error).__name__]
     for argument in error.args:
         # pg8000 passes the fields of the server's message in a dict. "C" is the SQLSTATE.
@@ -176,11 +241,7 @@ def _match(error: BaseException) -> Symptom:
             parts.append(argument)
         elif not str(argument.get("C")).startswith(_DATA_SQLSTATES):
             parts += argument.values()
-    text = "\n".join(part for part in parts if type(part) is str)
-    for symptom, pattern in _PATTERNS.items():
-        if re.search(pattern, text, re.IGNORECASE | re.MULTILINE):
-            return symptom
-    return Symptom.NONE
+    return "\n".join(part for part in parts if type(part) is str)
 
 
 def _has_base(error: BaseException, names: set[str]) -> bool:
@@ -194,14 +255,20 @@ def _is_from_driver(error: BaseException) -> bool:
 
 def _is_remote(error: BaseException) -> bool:
     """Return whether an error comes from an HTTP client, or from a similar one."""
-    # Imported lazily, because that module imports ``email``.
-    from map_reduce.util.retry_after import read_http_status
+    return _is_from_remote_client(error) or _has_http_status(error)
 
+
+def _is_from_remote_client(error: BaseException) -> bool:
     modules = [base.__module__ for base in type(error).__mro__]
     # A client can also let a socket's built-in error escape.
     modules += (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
-    if any(re.match(_REMOTE_CLIENTS, str(module)) for module in modules):
-        return True
+    return any(re.match(_REMOTE_CLIENTS, str(module)) for module in modules)
+
+
+def _has_http_status(error: BaseException) -> bool:
+    # Imported lazily, because that module imports ``email``.
+    from map_reduce.util.retry_after import read_http_status
+
     try:
         return read_http_status(error) is not None
     except Exception:  # noqa: BLE001  a property of the user's class can raise anything

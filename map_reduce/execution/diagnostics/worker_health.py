@@ -28,7 +28,13 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
-from map_reduce.execution.diagnostics.symptoms import Diagnosis, Symptom, diagnose, find_declaration
+from map_reduce.execution.diagnostics.symptoms import (
+    Diagnosis,
+    Symptom,
+    diagnose,
+    diagnose_wrapped,
+    find_declaration,
+)
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
 from map_reduce.util.job_local import is_in_script
@@ -139,6 +145,7 @@ class WorkerHealth:
         handover: as in ``StartAttempt``.
         outgoing: the handover of a record that declares this worker broken, without its number.
         failures: the number of recorded failures.
+        per_worker_values: an object that references this worker's ``per_worker`` values.
     """
 
     def __init__(self) -> None:
@@ -146,6 +153,7 @@ class WorkerHealth:
         self.handover: Handover | None = None
         self.outgoing = Handover(-1, is_declared=True)
         self.failures = 0
+        self.per_worker_values: object = None
         self._state = WorkerState.HEALTHY
         self._is_replaceable = False
         self._has_call_budget = False
@@ -225,7 +233,7 @@ class WorkerHealth:
         # A function that raises WorkerBrokenError leaves nothing to guess.
         if not self.is_tracked or find_declaration(error):
             return Diagnosis(Symptom.NONE)
-        diagnosis = diagnose(error)
+        diagnosis = diagnose_wrapped(error, self.per_worker_values)
         # The repeated calls of a false alarm could exhaust calls_max, which fails the run.
         if diagnosis.is_weak and self._has_call_budget:
             return Diagnosis(Symptom.NONE)

@@ -251,6 +251,29 @@ def test_aborted_transaction_costs_only_its_row(servers, database, driver, holde
     assert results == [number for number in NUMBERS if number not in BAD]
 
 
+@pytest.mark.parametrize(
+    ("driver", "fault"),
+    [
+        *((driver, "1 / 0") for driver in DRIVERS),
+        # The text of pg8000's error, "network error", does not say that the connection is closed.
+        *((one, "pg_terminate_backend(pg_backend_pid())") for one in DRIVERS if one != "pg8000"),
+    ],
+)
+def test_own_retry_loop_hides_no_unusable_connection(servers, database, driver, fault):
+    query = database.make_query(driver, "module")
+
+    def select(number):
+        for _ in range(3):
+            try:
+                return query(f"select {fault if number in BAD else number}")
+            except Exception as error:  # noqa: BLE001  each driver has its own classes
+                message = repr(error)
+        raise RuntimeError(f"the query failed three times: {message}")
+
+    results = run_loop(servers["embedded"], select, SKIP)
+    assert results == [number for number in NUMBERS if number not in BAD]
+
+
 def check_retry(server, database, query, fault, run):
     with database.injecting(fault):
         assert run(server, database.make_look_up(query)) == [*NUMBERS]
