@@ -24,6 +24,10 @@ SEEN = {"old"}
 
 
 def remember(key, seen):
+    seen.update([key])
+
+
+def add_key(key, seen):
     seen.add(key)
 
 
@@ -151,9 +155,16 @@ def test_changed_data_counts_as_state(name, monkeypatch):
 
 @pytest.mark.parametrize(
     "function",
-    [with_default(set()), Filter(set()), defaultdict(int).__getitem__, itertools.count().__next__],
+    [
+        with_default(set()),
+        Filter(set()),
+        defaultdict(int).__getitem__,
+        itertools.count().__next__,
+        lambda item: add_key(item, SEEN),
+        defaultdict(itertools.count(1).__next__, old=0).__getitem__,
+    ],
 )
-def test_empty_container_or_iterator_counts_as_state_before_it_changes(function):
+def test_data_that_is_likely_to_change_counts_as_state_in_advance(function):
     assert watch(function).has_state()
 
 
@@ -161,6 +172,7 @@ def test_empty_container_or_iterator_counts_as_state_before_it_changes(function)
     "make_function",
     [
         Table,
+        lambda: lambda item: set().add(item in SEEN),
         lambda: functools.lru_cache(lambda item: re.compile(f"a{item}")),
         lambda: closure(set(), lambda excluded, item: item in excluded),
         lambda: closure([float("nan"), np.ones(3)], lambda data, item: data[item]),

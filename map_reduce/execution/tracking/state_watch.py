@@ -26,6 +26,7 @@ from functools import cache, cached_property, partial
 from itertools import islice
 from types import (
     BuiltinMethodType,
+    CodeType,
     FunctionType,
     GetSetDescriptorType,
     MemberDescriptorType,
@@ -37,7 +38,7 @@ from types import (
 from typing import Any
 
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
-from map_reduce.util.bytecode import find_imports, inner_code
+from map_reduce.util.bytecode import find_dotted_names, find_imports, inner_code
 
 CONTAINER_VALUES_MAX = 4096
 """Number of a container's first values that a snapshot records, in addition to its length."""
@@ -115,8 +116,9 @@ class _Snapshot:
     are inspected first, and regardless of the cost.
 
     Attributes:
-        implies_state: whether the steps have an iterator, or a named empty container that their
-            code can fill. These count as state even if the first records leave them unchanged.
+        implies_state: whether the steps have state even if the first records leave it unchanged.
+            That is an iterator, a named empty container that their code can fill, or a named set
+            together with a function that adds to its argument.
     """
 
     def __init__(self, steps: tuple[object, ...]) -> None:
@@ -132,12 +134,14 @@ class _Snapshot:
         self._names: set[str] = set()
         self._unnamed: defaultdict[str, list[Any]] = defaultdict(list)
         self._filling_names: set[str] = set()
+        self._has_named_set = False
+        self._adds_to_argument = False
         try:
             self._inspect_all()
         except RuntimeError:
             # Another thread has resized a container during its iteration.
             self.implies_state = True
-        if self._filling_names & self._names:
+        if self._filling_names & self._names or (self._has_named_set and self._adds_to_argument):
             self.implies_state = True
         self._contents.clear()
         self._named.clear()
@@ -197,6 +201,7 @@ class _Snapshot:
         codes = [*inner_code(function.__code__)]
         names = [name for code in codes for name in code.co_names]
         self._add_names(names)
+        self._adds_to_argument |= any(map(_adds_to_argument, codes))
         variables = [namespace[name] for name in names if name in namespace]
         # Unlike cell_contents, this does not raise if a cell is empty.
         variables += gc.get_referents(*(function.__closure__ or ()))
@@ -244,6 +249,9 @@ class _Snapshot:
             length, values = _read_container(value, base)
             if is_named and not length:
                 self._record_empty(base)
+            self._has_named_set |= is_named and base is set
+        if kind is defaultdict:
+            self._named.append(value.default_factory)
         if _is_user_class(kind) or _get_module_name(kind) in _PLAIN_MODULES:
             attributes = _read_attributes(value)
             values += attributes.values()
@@ -280,6 +288,15 @@ class _Snapshot:
         for name in names:
             self._names.add(name)
             self._named += self._unnamed.pop(name, ())
+
+
+def _adds_to_argument(code: CodeType) -> bool:
+    """Return whether the code uses the method ``add`` of one of its arguments, except ``self``."""
+    if "add" not in code.co_names:
+        return False
+    arguments = frozenset(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - {"self"}
+    paths = {path for path, _ in find_dotted_names(code, arguments)}
+    return any((argument, "add") in paths for argument in arguments)
 
 
 def _summarize(values: list[Any]) -> list[Any]:

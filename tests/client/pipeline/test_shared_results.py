@@ -65,7 +65,7 @@ def add_late_columns(row):
 
 def is_new(seen, key):
     count = len(seen)
-    seen.add(key)
+    seen.update([key])
     return len(seen) > count
 
 
