@@ -85,7 +85,9 @@ def _reconcile_decimals(fields: list[Any], tables: Tables) -> list[Any]:
     # Without a recorded original type, the decimal types are a data frame's own choice.
     if not any(map(has_original_type, fields)):
         return fields
-    if not (decimals or any(types.is_decimal(field.type) for field in fields)):
+    # Ints that a declared type has turned into decimals cannot be cast back.
+    saved = {path for field in fields for path in _find_leaves(field.type, types.is_decimal)}
+    if not decimals or saved - decimals:
         return fields
     others = {path for kind in originals for path in _find_leaves(kind, _is_int_or_float)}
     if decimals & others:

@@ -15,6 +15,7 @@ from pyarrow import parquet
 from map_reduce.client.results.file_merging import join_files
 from map_reduce.client.results.save import finish_file
 from map_reduce.execution.outputs.file_writers import open_file_writer
+from map_reduce.util.schema import UNKNOWN, Column, Schema
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.chunking import fixed_chunks
 from map_reduce.writers.columns import PIPELINE
@@ -38,8 +39,8 @@ def mixed_row(number):
     }
 
 
-def write(path, format, rows, size):
-    writer = open_file_writer(format, PIPELINE, path, digests=False)
+def write(path, format, rows, size, schema=UNKNOWN):
+    writer = open_file_writer(format, PIPELINE, path, digests=False, schema=schema)
     with closing(writer):
         for start in range(0, len(rows), size):
             writer.values += map(item_encoder(format), rows[start : start + size])
@@ -107,6 +108,13 @@ def test_parquet_types_do_not_depend_on_where_tables_and_tasks_end(values, tmp_p
     assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
     earlier = write(tmp_path / "earlier", "parquet", rows, len(rows))
     assert parquet.read_schema(whole) == parquet.read_schema(earlier)
+
+
+def test_column_declared_as_decimal_holds_tables_of_ints_and_floats(tmp_path):
+    rows = [{"value": 2.5}, {"value": 1}]
+    with fixed_chunks():
+        path = write(tmp_path / "file", "parquet", rows, 1, Schema((Column("value", "Decimal"),)))
+    assert parquet.read_table(path).to_pylist() == rows
 
 
 @pytest.mark.parametrize(
