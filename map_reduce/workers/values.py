@@ -15,6 +15,7 @@ import atexit
 import inspect
 import itertools
 import logging
+import os
 import sys
 import threading
 import traceback
@@ -46,7 +47,9 @@ from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.record_clock import task_setup
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
+    CleanUpEnded,
     CleanUpFailed,
+    CleanUpStarted,
     SetUpEnded,
     SetUpFailed,
     SetUpStarted,
@@ -123,14 +126,19 @@ class _Value:
             if not self.future.done():
                 if self.failure is None or not PROCESS.is_worker:
                     self.forget()
-                PROCESS.notify_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
+                self._report_end_of_set_up()
                 self.future.set_result(_NONE)
 
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
         if clean_up is not None:
             self._store.clean_ups[self] = clean_up
-        PROCESS.notify_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
+        self._report_end_of_set_up()
         self.future.set_result(result)
+
+    def _report_end_of_set_up(self) -> None:
+        needs_clean_up = bool(self._store.clean_ups)
+        values_id = self._store.id if needs_clean_up else ""
+        PROCESS.notify_node(SetUpEnded(self.number, needs_clean_up, values_id))
 
     def forget(self) -> None:
         self._store.values.pop((self.maker, self.loop), None)
@@ -143,6 +151,7 @@ class _Value:
             yield
         except Exception as error:  # noqa: BLE001  user code can raise anything
             text = _describe(f"{self.name} failed to clean up", error)
+            self._store.failure = self._store.failure or text
             if PROCESS.is_worker:
                 PROCESS.notify_node(CleanUpFailed(text))
             else:
@@ -155,6 +164,11 @@ class _Value:
         PROCESS.notify_node(SetUpFailed(sanitize_text(text.rstrip())))
 
 
+def _new_values_id() -> str:
+    """Return a values id (``clean_up_log.py``) that is unique in the cluster."""
+    return os.urandom(8).hex()
+
+
 class _Store:
     """The ``per_worker`` values of a process, or of a job that runs inside the script."""
 
@@ -162,15 +176,30 @@ class _Store:
         self.values: dict[tuple[PerWorkerFunction, asyncio.AbstractEventLoop | None], _Value] = {}
         # Clean-up functions, in the order in which their set-ups finished.
         self.clean_ups: dict[_Value, Callable[[], None]] = {}
+        # The error of the first clean-up that has failed.
+        self.failure = ""
+        self.id = _new_values_id()
+
+    def get_id_if_needed(self) -> str:
+        """Return the values id if a clean-up is outstanding or has failed, and otherwise ""."""
+        return self.id if self.clean_ups or self.failure else ""
 
     def clean_up(self) -> None:
         while self.clean_ups:
             self.clean_ups.popitem()[1]()
 
+    def end_inline_job(self) -> None:
+        """Clean up, and record the outcome as a node does for a worker."""
+        # Imported lazily, because workers do not need it.
+        from map_reduce.workers.clean_up_log import CLEAN_UPS
+
+        self.clean_up()
+        CLEAN_UPS.add_ended(self.id, self.failure)
+
 
 _NONE = object()
 _numbers = itertools.count()
-_stores = JobLocal(_Store, _Store.clean_up)
+_stores = JobLocal(_Store, _Store.end_inline_job)
 # A forked child holds on to its parent's values, so that the garbage collector does not run their
 # clean-up code.
 _inherited: list[object] = []
@@ -198,7 +227,9 @@ def get(maker: PerWorkerFunction) -> Any:
 
 def clean_up() -> None:
     """Run the code after the ``yield`` of each ``per_worker`` generator, newest value first."""
+    PROCESS.notify_node(CleanUpStarted())
     _stores.get().clean_up()
+    PROCESS.notify_node(CleanUpEnded())
 
 
 def _is_async(function: Callable[[], Any]) -> bool:
@@ -306,11 +337,13 @@ def _cancel(value: _Value, ended: threading.Event) -> None:
         # This thread can neither run the loop nor wait for it.
         return
     loop.call_soon_threadsafe(task.cancel)
-    if loop.is_running():
-        ended.wait(CLEAN_UP_S_MAX)
-    else:
-        with value.cleaning_up():
+    with value.cleaning_up():
+        if loop.is_running():
+            ended.wait(CLEAN_UP_S_MAX)
+        else:
             loop.run_until_complete(asyncio.wait([task], timeout=CLEAN_UP_S_MAX))
+        if not ended.is_set():
+            raise TimeoutError(f"it did not finish within {CLEAN_UP_S_MAX:g} s")
 
 
 def _extract_coroutine_stack(awaitable: Any) -> traceback.StackSummary:
@@ -347,8 +380,11 @@ def _reset_after_fork() -> None:
     _inherited.append((dict(store.values), dict(store.clean_ups)))
     store.values.clear()
     store.clean_ups.clear()
+    store.failure = ""
+    store.id = _new_values_id()
     PROCESS.notify_node = lambda message: None
 
 
+PROCESS.get_values_id = lambda: _stores.get().get_id_if_needed()
 processes.at_fork(after_in_child=_reset_after_fork)
 atexit.register(clean_up)
