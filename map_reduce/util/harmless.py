@@ -154,11 +154,17 @@ def is_stateless(function: Any) -> bool:
 
     The function can open files, because their contents do not belong to one process.
     """
-    analysis = HarmlessValues(lambda value: () if value is open else None, None)
-    reachable = analysis.find_reachable(function)
+    return find_stateless_codes(function, lambda value: () if value is open else None) is not None
+
+
+def find_stateless_codes(
+    root: Any, open_value: Callable[[Any], Iterable[Any] | None]
+) -> list[CodeType] | None:
+    """Return the code that is reachable from a harmless value, or None if it might keep state."""
+    reachable = HarmlessValues(open_value, None).find_reachable(root)
     if reachable is None or reachable.classes & (_CONTAINERS - _IMMUTABLE_CONTAINERS):
-        return False
-    return not any(map(bytecode.find_rebound_names, reachable.codes))
+        return None
+    return None if any(map(bytecode.find_rebound_names, reachable.codes)) else reachable.codes
 
 
 def list_referenced_values(

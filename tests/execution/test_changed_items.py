@@ -6,15 +6,15 @@ from collections import deque
 from dataclasses import dataclass
 from itertools import groupby
 
+import pytest
+
 from map_reduce.execution.operations.changed_items import (
     ITEMS_PER_SAMPLE,
-    LEVELS_MAX,
-    GeneratorHook,
-    HeldItemWatch,
     read_and_watch,
-    watch_completion,
     watch_generator,
 )
+from map_reduce.execution.operations.item_window import ItemWindow, Verdict
+from map_reduce.execution.operations.outlines import OBJECTS_MAX
 
 
 @dataclass
@@ -59,18 +59,18 @@ def test_reused_object_causes_a_warning_only_if_its_visible_content_changes():
         (Plain(), lambda item, n: setattr(item, "value", n), 1),
         (Slotted(), lambda item, n: setattr(item, "value", n), 1),
         (Plain(), lambda item, n: setattr(item, "_private", n), 0),
-        (Plain(), lambda item, n: setattr(item, "cached", 1), 0),
-        (Plain([]), lambda item, n: item.value.append(n), 0),
+        (Plain(), lambda item, n: setattr(item, "added", n), 1),
+        (Plain([]), lambda item, n: item.value.append(n), 1),
     ]
     counts = [count_for_generator(reuse(item, change)) for item, change, _ in cases]
     assert counts == [expected for _, _, expected in cases]
 
 
-def test_only_the_first_levels_of_an_item_are_inspected():
+def test_only_the_first_objects_of_an_item_are_inspected():
     item = inner = []
-    for depth in range(LEVELS_MAX + 1):
+    for depth in range(OBJECTS_MAX + 1):
         items = reuse(item, lambda _, number: inner.append(number))
-        assert count_for_generator(items) == (depth < LEVELS_MAX)
+        assert count_for_generator(items) == (depth < OBJECTS_MAX)
         item = (item,) if depth % 2 else {"a": item}
 
 
@@ -88,44 +88,43 @@ def test_watch_reads_exactly_the_requested_items():
         assert (read_and_watch(items, count, "step"), next(items)) == ([*range(count)], count)
 
 
-def test_change_by_a_later_step_is_not_blamed_on_the_generator():
-    def run(hook, by_generator, by_step):
-        row = {}
-        for number in range(3):
-            row["generator"] = number * by_generator
-            hook.on_yield()
-            row["step"] = number * by_step
-            yield row
-
-    for by_generator, by_step in (0, 1), (1, 0), (1, 1):
-        hook = GeneratorHook()
-        items = run(hook, by_generator, by_step)
-        assert count_warnings(read_and_watch, items, 3, "step", hook) == by_generator
-        assert hook.on_yield is None
-
-
-def test_held_items_are_inspected_at_growing_intervals():
-    watch = HeldItemWatch()
-    counts = [count_warnings(list, watch(reuse([], list.append))) for _ in range(8)]
-    assert counts == [1, 1, 0, 1, 0, 0, 0, 1]
-
-
-def test_late_change_of_a_record_is_reported_only_if_an_item_has_held_a_part_of_it():
-    record = {"tags": ["a"]}
-    for items, expected in ([(1, record["tags"]), ["a"]], 1), ([["a"]], 0):
-        watch = HeldItemWatch()
-        watch.get_record = lambda: record
-        assert [*watch(items)] == items
-        assert count_warnings(watch.report_late_change, record) == expected
+@pytest.mark.parametrize(
+    ("statement", "verdict"),
+    [
+        ("row['text'] = 'ab'.lower()", Verdict.UNCHANGED),
+        ("row['text'] += 'c'", Verdict.COMPLETED),
+        ("row['n'] += 1", Verdict.COMPLETED),
+        ("row['new'] = 1", Verdict.COMPLETED),
+        ("row['lines'] = [*row['lines'], 2]", Verdict.COMPLETED),
+        ("row['lines'].append(2); row['n'] = 7", Verdict.COMPLETED),
+        ("row['plain'].value.add(2)", Verdict.COMPLETED),
+        ("row.clear()", Verdict.RECYCLED),
+        ("row['text'] = None", Verdict.RECYCLED),
+        ("row['lines'].pop()", Verdict.RECYCLED),
+        ("row['n'] = 7", Verdict.UNCLEAR),
+        ("row['lines'][:] = [2, 3]", Verdict.UNCLEAR),
+        ("row['new'] = 1; row['text'] = 'x'", Verdict.UNCLEAR),
+        ("row['new'] = 1; row['lines'].clear()", Verdict.UNCLEAR),
+    ],
+)
+def test_verdict_names_the_kind_of_change(statement, verdict):
+    row = {"text": "ab", "n": 1, "lines": [1], "plain": Plain({1})}
+    window = ItemWindow()
+    window.open_item(row)
+    window.close_item()
+    exec(statement)
+    assert window.judge(accumulates="+=" in statement) is verdict
 
 
-def test_item_that_grows_after_its_yield_causes_a_warning_unless_it_is_shared():
-    def fill(wrap, count):
-        for _ in range(count):
-            yield wrap(values := [])
-            values.append(1)
-
-    for wrap in lambda values: values, lambda values: (1, {"a": values}), Plain:
-        for count in 1, 2:
-            assert count_warnings(list, watch_completion(fill(wrap, count), "step")) == count
-    assert count_warnings(list, watch_completion(reuse([], list.append), "step")) == 0
+@pytest.mark.parametrize("by_step", [False, True])
+@pytest.mark.parametrize("by_generator", [False, True])
+def test_change_by_a_later_step_is_not_blamed_on_the_generator(by_generator, by_step):
+    row = {"generator": 0, "step": 0}
+    window = ItemWindow()
+    for number in range(3):
+        row["generator"] = number * by_generator
+        window.open_item(row)
+        row["step"] = number * by_step
+        window.close_item()
+    is_recycled = window.judge(accumulates=False) is Verdict.RECYCLED
+    assert (is_recycled, window.is_edited) == (by_generator, by_step)

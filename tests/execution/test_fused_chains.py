@@ -83,6 +83,18 @@ def test_items_that_a_generator_still_changes_are_held_back(rest):
     assert [*results] == [(number, "late") for number in range(1, 300)]
 
 
+@pytest.mark.parametrize("sizes", [[40], [3] * 20], ids=["long generator", "short generators"])
+def test_large_results_of_later_steps_do_not_accumulate(sizes):
+    def render(page):
+        rendered.append(page)
+        return bytes(chunk_size.LIST_BYTES_MAX)
+
+    rendered = []
+    pages = fusion.transform(render, TWO, END)
+    results = fusion.expand(lambda size: ([n] for n in range(size)), ONE, pages).many(sizes)
+    assert max(len(rendered) - taken for taken, _ in enumerate(results)) <= 3
+
+
 def test_chunk_length_is_limited_by_growth_time_and_size(monkeypatch):
     monkeypatch.setattr(chunk_size, "time", SimpleNamespace(perf_counter=float))
     large = ({"cell": bytes(chunk_size.LIST_BYTES_MAX // 4)},)

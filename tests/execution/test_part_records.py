@@ -15,7 +15,6 @@ from map_reduce.execution.sources import history
 from map_reduce.execution.sources.live_records import LiveRecords, RecordStream
 from map_reduce.execution.sources.part_reader import PartReader
 from map_reduce.execution.sources.reading import PartRecords
-from map_reduce.execution.sources.reuse import WATCHED_RECORDS, copy_reused_records
 from map_reduce.execution.tracking.progress import READ_PHASE, ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.splits import SourcePart
@@ -143,26 +142,6 @@ def test_history_replays_the_latest_pass_from_any_record(tmp_path, monkeypatch):
             for start in 0, stop // 2, stop - 1:
                 assert [*islice(records.replay(start), stop - start)] == expected[start:]
     records.close()
-
-
-def test_reader_that_starts_to_reuse_a_record_late_is_reported_once():
-    def read(changed_at, count):
-        first = [0]
-        for number in range(count):
-            if number == changed_at:
-                first[0] = "changed"
-            yield [number] if number else first
-
-    for changed_at, count, is_late in [
-        (WATCHED_RECORDS, 50, False),
-        (WATCHED_RECORDS + 1, 50, True),
-        (WATCHED_RECORDS + 1, WATCHED_RECORDS + 2, True),
-        (None, 50, False),
-    ]:
-        reports = []
-        records = [*copy_reused_records(read(changed_at, count), reports.append)]
-        assert records == [[number] for number in range(count)]
-        assert reports == [["changed"]] * is_late
 
 
 def open_reader(folder, read, known=None, *, careful=False, worker=None, last=None):

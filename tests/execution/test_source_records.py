@@ -6,20 +6,24 @@ import datetime
 import decimal
 import enum
 import math
+import os
 import pickle
 import threading
 import types
+import weakref
 import xml.etree.ElementTree as ET
 
+import numpy
 import pytest
 from msgspec.structs import replace
 
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.batches import record_origin
 from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.operations.changed_items import ITEMS_PER_SAMPLE, HeldItemWatch
 from map_reduce.execution.sources import history, spool
-from map_reduce.execution.sources.copies import RecordPickler
-from map_reduce.execution.sources.reuse import copy_reused_records
+from map_reduce.execution.sources.copies import RecordPickler, copy_held_item
+from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages import BlockRef
@@ -67,18 +71,110 @@ def test_record_that_a_copy_could_change_is_rejected(make):
     assert pickle.loads(pickler.dump(["next"])) == ["next"]
 
 
+def hold(records, step=lambda record: record):
+    """Return what the holder gets, after a step has run for each record."""
+    watch = HeldItemWatch()
+    watch.copy = copy_held_item
+
+    def run_step():
+        for record in watch.watch_records(records):
+            watch.get_record = lambda record=record: record
+            yield step(record)
+
+    return watch(run_step())
+
+
+class Station:
+    def __init__(self, number=0):
+        self._number = number
+
+
+def test_step_gets_the_original_and_its_additions_are_not_copied():
+    def read():
+        for row["n"] in range(20):
+            yield row
+
+    row = {}
+    station = Station()
+    items = [*hold(read(), lambda record: (record is row, record, station))]
+    assert items == [(True, {"n": number}, station) for number in range(20)]
+
+
+def test_record_whose_private_state_is_reused_is_copied():
+    def read():
+        station = Station()
+        for station._number in range(20):
+            yield station
+
+    assert [station._number for station in [*hold(read())]] == [*range(20)]
+
+
+@pytest.mark.parametrize("dtype", ["int64", "datetime64[D]"])
+def test_view_of_a_reused_array_is_copied(dtype):
+    def read():
+        array = numpy.zeros(100_000, dtype)
+        for array[-1] in range(20):
+            yield array
+
+    views = [*hold(read(), lambda array: array[-1:])]
+    assert [int(view.view("int64")[0]) for view in views] == [*range(20)]
+
+
+@pytest.mark.parametrize("make", [lambda: memoryview(b"a"), lambda: Station(iter("a"))])
+def test_only_a_held_record_with_a_stream_or_a_view_warns(make):
+    with logged_warnings(raises=False) as log:
+        assert [*hold(iter([make()]), bool)] == [True]
+    assert not log.as_tuple()
+    with pytest.warns(MapReduceWarning, match="a stream or a view"):
+        [*hold(iter([make()]))]
+
+
+@pytest.mark.parametrize("completed", [0, 70, 99])
+def test_reader_that_completes_a_record_warns(completed):
+    def read():
+        for number in range(100):
+            yield (entry := {"text": "a"})
+            if number == completed:
+                entry["text"] += "b"
+
+    with pytest.warns(MapReduceWarning, match="adds to an item after yielding it"):
+        [*hold(read(), str)]
+
+
+@pytest.mark.parametrize("changed_at", [ITEMS_PER_SAMPLE, ITEMS_PER_SAMPLE + 1, 49])
+def test_reader_that_starts_to_reuse_an_object_late_warns(changed_at):
+    def read():
+        header = [0]
+        for number in range(50):
+            header[0] = int(number >= changed_at)
+            yield [number, header]
+
+    with logged_warnings(raises=False) as log:
+        [*hold(read())]
+    assert len(log.as_tuple()) == (changed_at > ITEMS_PER_SAMPLE)
+
+
+def test_records_that_cannot_be_copied_are_not_kept():
+    def read():
+        for _ in range(20):
+            alive.add(record := Lossy())
+            yield record
+
+    alive = weakref.WeakSet()
+    assert max(hold(read(), lambda _: len(alive))) <= 4
+
+
 def test_records_of_an_ordinary_reader_are_not_copied_after_the_first():
     records = [[number] for number in range(100)]
-    passed = [*copy_reused_records(iter(records))]
+    passed = [*hold(iter(records))]
     assert passed == records
     assert all(own is record for own, record in zip(passed[8:], records[8:], strict=True))
 
 
 def test_changes_of_a_step_do_not_count_as_reuse():
     records = [ET.Element("page", id=str(number)) for number in range(20)]
-    for passed in copy_reused_records(iter(records)):
-        passed.clear()
-    assert passed is records[-1]
+    passed = [*hold(iter(records), lambda record: record.clear() or record)]
+    assert passed[-1] is records[-1]
 
 
 def test_reader_that_alternates_between_buffers_is_detected():
@@ -88,7 +184,7 @@ def test_reader_that_alternates_between_buffers_is_detected():
             buffers[number % 3][0] = number
             yield buffers[number % 3]
 
-    assert [*copy_reused_records(read())] == [[number] for number in range(100)]
+    assert [*hold(read())] == [[number] for number in range(100)]
 
 
 def test_reused_buffer_of_a_video_frame_is_copied():
@@ -98,13 +194,13 @@ def test_reused_buffer_of_a_video_frame_is_copied():
             frame[0] = number
             yield {"frame": frame}
 
-    records = [*copy_reused_records(read())]
+    records = [*hold(read())]
     assert [record["frame"][0] for record in records] == [*range(12)]
 
 
 def test_record_that_refers_to_a_large_document_is_not_copied():
     document = [f"{number:100}" for number in range(50_000)]
-    [record] = copy_reused_records(iter([{"document": document}]))
+    [record] = hold(iter([{"document": document}]))
     assert record["document"] is document
 
 
@@ -137,7 +233,7 @@ class SpoolingAttempt:
         self.tracker.has_idle_slots = True
         self.tracker.on_entry = lambda name, path: None
 
-    def run(self, records, step_s, *, read_s=0.0, is_urgent=False, first=0):
+    def run(self, records, step_s, *, read_s=0.0, is_urgent=False, first=0, **options):
         """Return the records that the attempt maps, and the origins and records in its spool."""
 
         def read():
@@ -145,7 +241,9 @@ class SpoolingAttempt:
                 self.now_s += read_s
                 yield record
 
-        self.spooler = spool.Spooler("part", self.path, self.tracker, is_urgent=is_urgent)
+        self.spooler = spool.Spooler(
+            "part", self.path, self.tracker, is_urgent=is_urgent, **options
+        )
         mapped = []
         for record in self.spooler.watch(read(), first):
             self.now_s += step_s(len(mapped))
@@ -231,6 +329,26 @@ def test_uncopyable_record_keeps_the_whole_part_in_the_attempt(attempt):
     records = [*ROWS, Lossy(), *ROWS]
     with pytest.warns(MapReduceWarning, match="one worker runs the slow steps.*'Lossy'"):
         assert attempt.run(records, lambda _: 0.01) == (records, [])
+
+
+@pytest.mark.parametrize(
+    "describe", [str, lambda path: ("name", path), lambda path: {"folder": path.parent}]
+)
+def test_record_that_names_a_file_of_its_reader_is_not_spooled(attempt, tmp_path, describe):
+    obstacles = SpoolObstacles(list)
+    (scratch := tmp_path / "scratch").write_text("a")
+    records = [describe(scratch)] * 100
+    with pytest.warns(MapReduceWarning, match="read.. has written"):
+        assert attempt.run(records, lambda _: 0.01, find_obstacle=obstacles.find) == (records, [])
+
+
+def test_older_or_missing_file_is_no_obstacle():
+    assert not SpoolObstacles(list).find([os.__file__, "no such file", "\0\0"])
+
+
+def test_shared_object_that_compares_by_identity_is_an_obstacle():
+    assert "'Station'" in SpoolObstacles(lambda: [Station()]).find([])
+    assert not SpoolObstacles(lambda: [Point(1), ["header"]]).find([])
 
 
 def test_large_records_are_not_spooled_for_short_steps(attempt):

@@ -1,327 +1,76 @@
-"""Warns if a generator changes an item after ``yield``, so that a later step misses its content.
+"""Protects held items from a generator that changes them after ``yield``, or else warns.
 
-A file, a batch or a shuffle receives an item some time after its generator has continued. That is
-harmless if the generator only completes the item, as by appending to a list that it has yielded.
-But the item's content is lost in three cases:
+A file, a batch or a shuffle receives an item some time after its generator has continued. The
+item's content is lost by then in three cases:
 
 - The generator yields the same object again, with other content.
 - The generator empties the object, as in ``element.clear()``.
 - The object is a group of ``itertools.groupby``, which ends when the next group starts.
 
 A step that does not hold its items, such as ``map``, has the opposite problem. It is not affected
-by these changes, but it misses anything that the generator adds later.
-
-A later step can change a shared object too, such as a cache that it adds to each item. This is not
-reported, because the step would do the same without a generator.
-
-Only a sample of the items is inspected, because that takes longer than most steps.
+by these changes, but it misses anything that the generator adds later (``step_runner.py``).
 """
 
 from __future__ import annotations
 
-import gc
-import inspect
-import zlib
-from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from dataclasses import is_dataclass
-from functools import partial
+import io
+import mmap
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, groupby, islice
 from types import GeneratorType
-from typing import Any, NamedTuple
+from typing import Any
 
-from map_reduce.execution.shuffle.serialization import SCALARS
-from map_reduce.execution.shuffle.values_in_use import has_mutable_values
+from map_reduce.execution.operations.generator_code import GeneratorFacts
+from map_reduce.execution.operations.item_window import ItemWindow, Verdict
+from map_reduce.execution.operations.outlines import (
+    DEEP_OBJECTS_MAX,
+    GROUP,
+    Parts,
+    iter_changes,
+    outline_parts,
+)
 from map_reduce.util.user_warnings import warn
 
 ITEMS_PER_SAMPLE = 8
 
-CHUNKS_BETWEEN_SAMPLES_MAX = 1 << 12
-"""Maximum number of chunks between two samples. The interval grows with the number of chunks."""
 
-PARTS_MAX = 32
-"""Maximum number of objects that are inspected on each level of an item."""
-
-LEVELS_MAX = 4
-
-VALUES_MAX = 256
-"""Maximum number of an object's values, or of kibibytes of its buffer, that are compared."""
-
-_GROUP = type(next(groupby([0]))[1])
-
-
-class _Content(NamedTuple):
-    """A shallow snapshot of an object.
-
-    Attributes:
-        values: the objects that it contains, which are compared by identity.
-        summary: a length or a checksum, which is compared by value.
-        can_grow: whether additional values are ignored. An object can cache new attributes.
-    """
-
-    values: list[Any]
-    summary: int = 0
-    can_grow: bool = False
-
-    def differs_from(self, later: _Content) -> bool:
-        if self.summary != later.summary:
-            return True
-        if len(self.values) != len(later.values) and not self.can_grow:
-            return True
-        return not all(map(_are_same, self.values, later.values))
-
-
-def _are_same(first: Any, second: Any) -> bool:
-    is_scalar = type(first) is type(second) and type(first) in (str, bytes, int, float)
-    return first is second or (is_scalar and first == second)
-
-
-def _take_snapshot(part: Any) -> _Content:
-    if isinstance(part, dict):
-        return _Content([*islice(dict.values(part), VALUES_MAX)], dict.__len__(part))
-    if type(part) in (list, set, deque):
-        return _Content([*islice(part, VALUES_MAX)], len(part))
-    kind = type(part)
-    # This matches the XML elements of both ElementTree and lxml.
-    if hasattr(kind, "attrib") and hasattr(kind, "findtext"):
-        text = [part.text] if part.text else []
-        return _Content([*text, *part.attrib.values()], len(part))
-    try:
-        with memoryview(part) as view:
-            rows = max(1, (VALUES_MAX << 10) * len(view) // max(1, view.nbytes))
-            return _Content([], zlib.crc32(view[:rows].tobytes()))
-    except (TypeError, ValueError, BufferError, NotImplementedError):
-        pass  # The object has no buffer, so its attributes are compared.
-    if hasattr(kind, "__slots__"):
-        return _Content(gc.get_referents(part)[:VALUES_MAX], can_grow=True)
-    attributes = vars(part) if kind.__dictoffset__ else {}
-    public = (value for name, value in attributes.items() if not name.startswith("_"))
-    return _Content([*islice(public, VALUES_MAX)], can_grow=True)
-
-
-class GeneratorHook:
-    """Lets a sample observe the moment between a generator's ``yield`` and the later steps.
-
-    Attributes:
-        on_yield: the reader of the generator calls this function at that moment, if it is set.
-    """
-
-    def __init__(self) -> None:
-        self.on_yield: Callable[[], object] | None = None
-
-
-class _Sample:
-    """The snapshots of the mutable objects in a few consecutive items.
-
-    Args:
-        has_steps: whether the items have passed through later steps, which can also change them.
-    """
-
-    def __init__(self, has_steps: bool) -> None:
-        self._has_steps = has_steps
-        self._seen: dict[int, tuple[Any, _Content]] = {}
-        # The snapshots from just before the generator was resumed.
-        self._latest: dict[int, tuple[Any, _Content]] = {}
-        self._changed_by_generator: set[int] = set()
-        self._changed_by_steps: dict[int, Any] = {}
-
-    def add(self, item: Any) -> Any:
-        """Inspect the next item. Return an object that the generator has overwritten, or None."""
-        self._latest = {}
-        for part, content in _iter_snapshots(item):
-            self._latest[id(part)] = (part, content)
-            _, earlier = self._seen.setdefault(id(part), (part, content))
-            if earlier is content or not earlier.differs_from(content):
-                continue
-            if not self._has_steps or id(part) in self._changed_by_generator:
-                return part
-            self._changed_by_steps[id(part)] = part
-        # Keep watching these objects, because a generator can alternate between several buffers.
-        for key, part in self._changed_by_steps.items():
-            if key not in self._latest:
-                self._latest[key] = (part, _take_snapshot(part))
-        return None
-
-    def record_generator_changes(self) -> None:
-        """Record the objects that the generator has changed since the last item was added."""
-        for key, (part, content) in self._latest.items():
-            if content.differs_from(_take_snapshot(part)):
-                self._changed_by_generator.add(key)
-        # The steps run next. If they drop the item, these snapshots are out of date.
-        self._latest = {}
-
-    def find_emptied(self) -> Any:
-        """Return an object that has lost all of its content since it was yielded, or None."""
-        for key, (part, earlier) in self._seen.items():
-            if type(part) is _GROUP:
-                return part
-            if key in self._changed_by_steps:
-                continue
-            if (earlier.values or earlier.summary) and not earlier.can_grow:
-                content = _take_snapshot(part)
-                if not (content.values or content.summary):
-                    return part
-        return None
-
-
-def _iter_snapshots(item: Any) -> Iterator[tuple[Any, _Content]]:
-    """Yield each mutable object on an item's first levels, with its snapshot."""
-    level = [item]
-    for _ in range(LEVELS_MAX):
-        values: list[Any] = []
-        for part in level[:PARTS_MAX]:
-            if type(part) in SCALARS:
-                continue
-            if isinstance(part, tuple):
-                values += part[:PARTS_MAX]
-            elif type(part) in (dict, list, _GROUP) or has_mutable_values([part]):
-                content = _take_snapshot(part)
-                yield part, content
-                # The objects behind an attribute can be private caches, which change freely.
-                values += () if content.can_grow else content.values
-        if not values:
-            return
-        level = values
-
-
-def read_and_watch(
-    items: Iterator[Any], count: int, step: str, hook: GeneratorHook | None = None
-) -> list[Any]:
-    """Return the next ``count`` items, and warn if their generator destroys the first ones.
-
-    Args:
-        hook: the generator's hook, if the items have passed through later steps.
-    """
-    sample = _Sample(has_steps=hook is not None)
-    hook = hook or GeneratorHook()
-    some = []
-    changed = None
-    hook.on_yield = partial(_inspect, sample.record_generator_changes)
-    try:
-        for item in islice(items, min(count, ITEMS_PER_SAMPLE)):
-            some.append(item)
-            if changed is None:
-                changed = _inspect(sample.add, item)
-    finally:
-        hook.on_yield = None
-    some += islice(items, count - len(some))
-    if changed is None:
-        changed = _inspect(sample.find_emptied)
-    if changed is not None:
-        is_group = type(changed) is _GROUP
-        warn(
-            f"{step} changes an object of type {type(changed).__name__} after yielding it. "
-            "A later step or the result has to hold the items, so it gets that object in its last "
-            f"state. Yield a copy, such as {'list(group)' if is_group else 'copy.deepcopy(item)'}",
-            subject=f"changed items of {step}",
-        )
-    return some
-
-
-class HeldItemWatch:
-    """Warns if an item of a ``Source`` changes while a step or the result holds it.
-
-    ``sources/reuse.py`` prevents that for most readers. The watch does not read ahead, because the
-    holder needs the origin of each item.
-
-    Attributes:
-        get_record: returns the record that the steps are processing.
-    """
-
-    def __init__(self) -> None:
-        self.get_record: Callable[[], Any] = lambda: None
-        self._streams = 0
-        # Whether a held item has contained a mutable object of its record.
-        self._holds_records = False
-
-    def __call__(self, items: Iterable[Any]) -> Iterator[Any]:
-        """Return the same items. The first ones are inspected, at growing intervals."""
-        remaining = iter(items)
-        self._streams += 1
-        is_due = self._streams.bit_count() == 1
-        return chain(self._inspect_first(remaining), remaining) if is_due else remaining
-
-    def report_late_change(self, record: Any) -> None:
-        """Warn of a change that was noticed too late, unless the steps convert the records."""
-        if self._holds_records:
-            _warn_of_held_object(record)
-
-    def _inspect_first(self, items: Iterator[Any]) -> Iterator[Any]:
-        sample = _Sample(has_steps=False)
-        changed = None
-        for item in islice(items, ITEMS_PER_SAMPLE):
-            if not self._holds_records:
-                self._holds_records = bool(_inspect(_share_objects, item, self.get_record()))
-            if changed is None:
-                changed = _inspect(sample.add, item)
-            if changed is None:
-                changed = _inspect(sample.find_emptied)
-            yield item
-        if changed is not None:
-            _warn_of_held_object(changed)
-
-
-def _share_objects(item: Any, record: Any) -> bool:
-    """Return whether an item and a record have a mutable object in common on their first levels."""
-    parts = {id(part): part for part, _ in _iter_snapshots(record)}
-    return any(id(part) in parts for part, _ in _iter_snapshots(item))
-
-
-def _warn_of_held_object(changed: Any) -> None:
+def warn_of_lost_object(step: str, lost: Any) -> None:
+    """Warn that the holder has an object which the generator has reused or emptied."""
+    remedy = "list(group)" if type(lost) is GROUP else "copy.deepcopy(item)"
     warn(
-        f"an object of type {type(changed).__name__} changes while a later step or the "
-        "result holds it, which then gets its last state. If the Source's read() reuses or "
-        "clears its records, yield copies, or convert them in the first map",
-        subject="changed items of a Source",
+        f"{step} changes an object of type {type(lost).__name__} after yielding it. "
+        "A later step or the result has to hold the items, so it gets that object in its last "
+        f"state. Yield a copy, such as {remedy}",
+        subject=f"changed items of {step}",
     )
 
 
-def watch_completion(items: Generator[Any, None, None], step: str) -> Iterator[Any]:
-    """Yield the first few items, and warn if one is filled after the later steps have read it."""
-    lengths: list[tuple[Any, int]] = []
-    for item in islice(items, ITEMS_PER_SAMPLE):
-        containers = _list_containers(item)
-        # A container that recurs is reused or shared on purpose.
-        if {*map(id, containers)} & {id(container) for container, _ in lengths}:
-            yield item
-            return
-        _warn_if_grown(lengths, step)
-        yield item
-        lengths = [(container, len(container)) for container in containers]
-    if inspect.getgeneratorstate(items) == inspect.GEN_CLOSED:
-        _warn_if_grown(lengths, step)
+def warn_of_missed_change(step: str, verdict: Verdict) -> None:
+    """Warn that the steps have read an item before the generator changed it."""
+    action = "adds to" if verdict is Verdict.COMPLETED else "changes"
+    warn(
+        f"{step} {action} an item after yielding it. The following steps have already read the "
+        "item by then, as in a nested loop. If they need the change, yield each item when it is "
+        "complete, or return a list of the items",
+        subject=f"changed items of {step}",
+    )
 
 
-def _list_containers(item: Any) -> list[Any]:
-    """Return the built-in mutable containers on an item's first levels."""
-    containers: list[Any] = []
-    level = [item]
-    for _ in range(LEVELS_MAX):
-        level = [part for part in level if type(part) not in SCALARS]
-        if not level:
-            break
-        containers += (part for part in level if type(part) in (dict, list, set))
-        parents = (
-            part for part in level if type(part) in (dict, list, tuple) or is_dataclass(type(part))
-        )
-        level = [*islice(chain.from_iterable(map(_iter_values, parents)), PARTS_MAX)]
-    return containers
-
-
-def _iter_values(part: Any) -> Iterable[Any]:
-    if isinstance(part, list | tuple):
-        return part
-    return (part if type(part) is dict else getattr(part, "__dict__", {})).values()
-
-
-def _warn_if_grown(lengths: list[tuple[Any, int]], step: str) -> None:
-    if any(len(container) > length for container, length in lengths):
-        warn(
-            f"{step} adds to an item after yielding it. The following steps have already read the "
-            "item by then, as in a nested loop. Yield each item when it is complete, or return a "
-            "list of the items",
-            subject=f"changed items of {step}",
-        )
+def read_and_watch(items: Iterator[Any], count: int, step: str) -> list[Any]:
+    """Return the next ``count`` items, and warn if their generator destroys the first ones."""
+    window = ItemWindow()
+    some = []
+    for item in islice(items, min(count, ITEMS_PER_SAMPLE)):
+        some.append(item)
+        window.open_item(item)
+        window.close_item()
+    some += islice(items, count - len(some))
+    # A shared object that changes only after the sample is not known to be reused.
+    window.shared.clear()
+    window.judge(accumulates=False)
+    if window.lost:
+        warn_of_lost_object(step, next(iter(window.lost.values())))
+    return some
 
 
 def watch_generator(result: Any, step: str) -> Any:
@@ -334,8 +83,180 @@ def watch_generator(result: Any, step: str) -> Any:
     return chain(read_and_watch(result, ITEMS_PER_SAMPLE, step), result)
 
 
-def _inspect(find: Callable[..., Any], *arguments: Any) -> Any:
-    try:
-        return find(*arguments)
-    except Exception:  # noqa: BLE001  a user's class can raise anything, but the item is valid
-        return None
+class HeldItemWatch:
+    """Gives the holder copies of its items, for as long as a ``Source`` might change its records.
+
+    The reader is never read ahead, because the holder needs the origin of each item. So the first
+    items are copied before the watch can know whether that is necessary::
+
+        reader ─▶ watch_records ─▶ steps ─▶ __call__ ─▶ holder
+
+    Attributes:
+        get_record: returns the record that the steps are processing.
+        copy: takes an item and its record, and returns a copy, or the item if that is impossible.
+        constants: the objects that several of the first records contain, and that have not changed.
+    """
+
+    def __init__(self) -> None:
+        self.get_record: Callable[[], Any] = lambda: None
+        self.copy: Callable[[Any, Any], Any] = lambda item, _: item
+        self.constants: list[Any] = []
+        self._sample = ItemWindow()
+        self._is_sampling = False
+        self._is_copying = False
+        self._items_to_inspect = ITEMS_PER_SAMPLE
+        self._record_parts: Parts | None = None
+        # Whether the holder has received a copy of a record's object, or such an object itself.
+        self._has_copies = False
+        self._has_originals = False
+
+    def __call__(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Yield the items for the holder."""
+        for item in items:
+            if self._is_copying or self._items_to_inspect:
+                yield self.protect(item, self.get_record())
+            else:
+                yield item
+
+    def protect(self, item: Any, record: Any) -> Any:
+        """Return an item that the reader cannot change, if that is necessary and possible."""
+        if not (self._is_sampling or self._items_to_inspect):
+            return self.copy(item, record) if self._is_copying else item
+        self._items_to_inspect = max(0, self._items_to_inspect - 1)
+        if not (held := self._list_common_objects(item, record)):
+            return item
+        if self._is_copying and (copy := self.copy(item, record)) is not item:
+            self._has_copies = True
+            return copy
+        self._has_originals = True
+        if (stream := next(filter(_is_stream, held), None)) is not None:
+            _warn_of_held_stream(stream)
+        self._warn_of_lost(self._sample)
+        return item
+
+    def _list_common_objects(self, item: Any, record: Any) -> list[Any]:
+        """Return the mutable objects of an item that can belong to a record."""
+        own = outline_parts(item, is_deep=True)
+        if item is record or not own:
+            return [part for part, _ in own.values()]
+        # A step can turn one record into very many items.
+        if self._record_parts is None or not self._is_sampling:
+            self._record_parts = outline_parts(record, is_deep=True)
+        parts = self._record_parts
+        is_partial = max(len(own), len(parts)) > DEEP_OBJECTS_MAX // 2
+        return [part for key, (part, _) in own.items() if is_partial or key in parts]
+
+    def watch_records(self, records: Iterator[Any]) -> Iterator[Any]:
+        """Return the same records. The steps must finish each one before they take the next."""
+        return chain.from_iterable(self._iter_runs(records))
+
+    def _iter_runs(self, records: Iterator[Any]) -> Iterator[Iterable[Any]]:
+        self._is_sampling = True
+        self._is_copying = True
+        self._sample = ItemWindow()
+        # A copy is also needed if only private state changes, although that is no cause to warn.
+        hidden: Parts = {}
+        latest: Parts = {}
+        facts = GeneratorFacts()
+        has_changed = False
+        for record in islice(records, ITEMS_PER_SAMPLE):
+            self._sample.open_item(record)
+            if not latest:
+                facts = facts.extend(records)
+                # A record that cannot be copied can be large or a resource, so it is not kept.
+                has_changed |= self._check(self._sample, facts)
+                self._sample = self._sample if has_changed else self._sample.start_next()
+            has_changed = has_changed or any(iter_changes(latest, is_deep=True))
+            self._record_parts = None
+            yield (record,)
+            self._sample.close_item()
+            is_copyable = self.copy(record, record) is not record
+            latest = outline_parts(record, is_deep=True) if is_copyable else {}
+            hidden = latest | hidden
+            shared = self._sample.shared.items()
+            self.constants = [part for key, part in shared if key not in self._sample.lost]
+        sample = self._sample
+        following = [*islice(records, 1)]
+        for record in following:
+            sample.open_item(record)
+        has_changed |= self._check(sample, facts) or any(iter_changes(hidden, is_deep=True))
+        if not (hidden or has_changed):
+            sample = self._sample = sample.start_next()
+        self._is_sampling = False
+        self._is_copying = has_changed and (self._has_copies or not self._has_originals)
+        # From here on, the holder gets the originals unless a change is known.
+        self._has_originals |= self._has_copies and not has_changed
+        records = chain(following, records)
+        if facts.can_change and not (sample.lost or sample.grown):
+            records = self._check_each(records, sample.start_next(), facts)
+        # The checks become rarer, because a reader that reuses a buffer usually does so early.
+        length = ITEMS_PER_SAMPLE
+        while not has_changed and (following := [*islice(records, 1)]):
+            yield chain(following, islice(records, length))
+            length *= 2
+            has_changed = self._check_late(sample, hidden, facts)
+        if not has_changed:
+            self._check_late(sample, hidden, facts)
+        yield records
+
+    def _check_late(self, sample: ItemWindow, hidden: Parts, facts: GeneratorFacts) -> bool:
+        """Return whether the first records have changed by now. If so, start to copy."""
+        if not any(iter_changes(hidden, is_deep=True)):
+            return False
+        self._check(sample, facts)
+        self._is_copying |= self._has_copies or not self._has_originals
+        return True
+
+    def _check_each(
+        self, records: Iterator[Any], window: ItemWindow, facts: GeneratorFacts
+    ) -> Iterator[Any]:
+        """Yield the records, and check each one as soon as the reader has continued."""
+        for record in records:
+            window.open_item(record)
+            if self._check(window, facts):
+                self._is_copying |= bool(window.lost)
+                yield record
+                yield from records
+                return
+            window = window.start_next()
+            yield record
+            window.close_item()
+        self._check(window, facts)
+
+    def _check(self, window: ItemWindow, facts: GeneratorFacts) -> bool:
+        """Return whether the reader has changed the window's records, and warn if that matters."""
+        verdict = window.judge(facts.accumulates)
+        self._warn_of_lost(window)
+        if verdict in (Verdict.COMPLETED, Verdict.UNCLEAR):
+            warn_of_missed_change("the read() of a Source", verdict)
+        return verdict is not Verdict.UNCHANGED
+
+    def _warn_of_lost(self, window: ItemWindow) -> None:
+        if window.lost and self._has_originals:
+            _warn_of_held_object(next(iter(window.lost.values())))
+
+
+def _is_stream(part: Any) -> bool:
+    """Return whether an object gives access to data that its reader owns."""
+    kind = type(part)
+    if issubclass(kind, io.BytesIO | io.StringIO):
+        return False
+    return issubclass(kind, memoryview | mmap.mmap) or hasattr(kind, "__next__")
+
+
+def _warn_of_held_stream(stream: Any) -> None:
+    warn(
+        f"a later step or the result holds a record with a stream or a view, of type "
+        f"{type(stream).__name__}. The Source's read() continues meanwhile, so that content can be "
+        "gone. Read the content in read(), or in the first map",
+        subject="changed items of a Source",
+    )
+
+
+def _warn_of_held_object(changed: Any) -> None:
+    warn(
+        f"an object of type {type(changed).__name__} changes while a later step or the "
+        "result holds it, which then gets its last state. If the Source's read() reuses or "
+        "clears its records, yield copies, or convert them in the first map",
+        subject="changed items of a Source",
+    )

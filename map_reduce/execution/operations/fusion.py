@@ -32,6 +32,7 @@ from map_reduce.execution.operations.result_reader import (
     ResultReader,
     to_arrow_rows,
 )
+from map_reduce.execution.operations.step_runner import LaterSteps
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.util.running_task import running_task
 
@@ -51,6 +52,8 @@ class ItemChain(NamedTuple):
         join_at: the index of that join among the steps.
         batcher: the batcher of the first step, if :func:`prepend_batch_step` created that step.
         steps, holder: the two parts of ``many``. Both are None if the whole chain is a holder.
+        steps_hold: whether ``steps`` includes an operation that keeps items, because frames bypass
+            the holder.
         drops_items: whether the holder only counts its items.
         limit: the limit of the task. It must be set on each chain that :func:`expand` extends.
         gate: the gate of a later ``map_batches``. It must be set in the same way as ``limit``.
@@ -68,6 +71,7 @@ class ItemChain(NamedTuple):
     drops_items: bool = False
     limit: PairLimit | None = None
     gate: ItemGate | None = None
+    steps_hold: bool = False
 
     def get_holder(self) -> ItemStream:
         """Return the part of the chain that follows its steps."""
@@ -75,12 +79,14 @@ class ItemChain(NamedTuple):
 
     def as_holder(self) -> ItemChain:
         """Return the same chain, marked as one whose first operation keeps its items."""
-        return self._replace(steps=None, holder=None, drops_items=False)
+        return self._replace(steps=None, holder=None, drops_items=False, steps_hold=False)
 
     def with_watch(self, watch: ItemStream) -> ItemStream:
         """Return a variant of ``many`` that passes the holder's items through ``watch``."""
         if self.drops_items:
             return self.many
+        if self.steps_hold:
+            return lambda items: self.many(watch(items))
         steps = self.steps or iter
         holder = self.get_holder()
         return lambda items: holder(watch(steps(items)))
@@ -126,6 +132,7 @@ def _prepend_step(
         steps=own if later is None else lambda items: later(own(items)),
         holder=rest.get_holder(),
         drops_items=rest.drops_items,
+        steps_hold=rest.steps_hold,
     )
 
 
@@ -233,18 +240,26 @@ def _narrow_rows(
 
 
 def expand(
-    function: ItemFunction, label: StepLabel, rest: ItemChain, skips: bool = False
+    function: ItemFunction,
+    label: StepLabel,
+    rest: ItemChain,
+    skips: bool = False,
+    can_repeat: Callable[[Iterable[Any]], bool] | None = None,
 ) -> ItemChain:
     """Prepend a step that replaces each item with all the items that the function returns.
 
     Args:
         skips: whether the task continues after a bad record.
+        can_repeat: as in ``LaterSteps``, for the steps of ``rest``.
     """
     count = StepCount(label)
     counts = (count, *rest.counts)
+    later_steps = None if rest.steps is None else LaterSteps(rest.steps, rest.counts)
+    if later_steps is not None and can_repeat is not None and not rest.steps_hold:
+        later_steps = later_steps._replace(can_repeat=can_repeat)
     reader = ResultReader(
         count,
-        steps=rest.steps,
+        steps=later_steps,
         is_held=not rest.drops_items,
         limit=rest.limit,
         skips=skips,
@@ -269,7 +284,8 @@ def expand(
             return chain.from_iterable(run_with_frames(items))
 
         # Frames bypass the holder, so an earlier generator has to run this whole chain.
-        return ItemChain(many, rest.end, None, counts, steps=many, holder=iter)
+        holds = not rest.drops_items
+        return ItemChain(many, rest.end, None, counts, steps=many, holder=iter, steps_hold=holds)
 
     later = rest.steps
     holder = rest.get_holder()
@@ -296,6 +312,7 @@ def expand(
         steps=steps,
         holder=holder,
         drops_items=rest.drops_items,
+        steps_hold=rest.steps_hold,
     )
 
 

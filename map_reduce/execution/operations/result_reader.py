@@ -5,6 +5,33 @@ nested ``for`` loop. Immutable items are read ahead, which is faster. The holder
 steps' results in chunks. ``fusion.py`` defines these two parts of a chain::
 
     generator ── one item ──▶ steps ── chunks ──▶ holder
+
+A generator can change an item after its ``yield``. Two detectors notice that. Reference counts show
+which items it can still change (``shuffle/values_in_use.py``), and outlines show what it has done
+to them (``item_window.py``). This table says which path runs when:
+
+=======================================  ===================  ====================================
+if                                       path                 what happens
+=======================================  ===================  ====================================
+the function returns a list              fusion._expand       The list is passed on.
+there are no steps                       read                 Items in use wait for the holder.
+the items so far are immutable           read                 Items are read ahead.
+otherwise, for the rest of the stream    read_through_steps   The steps run at each ``yield``.
+... and the task has a limit             _read_with_limit     They run only for needed results.
+... and a bad item is being searched     _read_singly         They run for one item at a time.
+the generator is the reader of a Source  HeldItemWatch        It is never read ahead.
+=======================================  ===================  ====================================
+
+Outlines are taken of the first items. They are taken of all items if the generator's code can
+change an object after a ``yield`` (``generator_code.py``), until the first verdict:
+
+=========  ====================================================  =================================
+verdict    ``flat_map`` (``step_runner.py``)                     ``Source`` (``changed_items.py``)
+=========  ====================================================  =================================
+recycled   a warning, if the holder gets such an object          the holder gets copies
+completed  items wait for the steps from then on, or a warning   a warning
+unclear    a warning                                             a warning
+=========  ====================================================  =================================
 """
 
 from __future__ import annotations
@@ -18,21 +45,17 @@ from types import FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.errors import shown, with_article
-from map_reduce.execution.operations.changed_items import (
-    CHUNKS_BETWEEN_SAMPLES_MAX,
-    ITEMS_PER_SAMPLE,
-    GeneratorHook,
-    read_and_watch,
-    watch_completion,
-)
+from map_reduce.execution.operations.changed_items import read_and_watch
 from map_reduce.execution.operations.chunk_size import (
     ITEMS_AT_FIRST,
     LIST_BYTES_MAX,
+    LIST_S_MAX,
     choose_length,
     estimate_bytes,
 )
 from map_reduce.execution.operations.current_step import with_step_label
-from map_reduce.execution.operations.record_steps import ItemGate, ItemStream, StepCount
+from map_reduce.execution.operations.record_steps import ItemGate, StepCount
+from map_reduce.execution.operations.step_runner import LaterSteps, StepRunner
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
@@ -41,6 +64,14 @@ from map_reduce.execution.shuffle.values_in_use import (
 )
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.util.native import compiled
+
+CHUNKS_BETWEEN_SAMPLES_MAX = 1 << 12
+"""Maximum number of chunks between two samples. The interval grows with the number of chunks."""
+
+_END = object()
+
+_RESULT_S_MAX = LIST_S_MAX / ITEMS_AT_FIRST
+"""Maximum time for a call's first result, if a whole first chunk is to be read."""
 
 
 class PairLimit(NamedTuple):
@@ -108,7 +139,7 @@ class ResultReader:
         self,
         count: StepCount,
         *,
-        steps: ItemStream | None = None,
+        steps: LaterSteps | None = None,
         is_held: bool = True,
         limit: PairLimit | None = None,
         skips: bool = False,
@@ -118,17 +149,18 @@ class ResultReader:
         # fail without ending the task, because later steps are then not called for its items.
         self._checks_tuples = skips
         self._count = count
-        self._steps = steps
+        self._steps = None if steps is None else steps.run
+        self._runner = StepRunner(count, steps or LaterSteps(iter), is_held=is_held)
         self._is_held = is_held
         self._gate = gate
         self._pull = with_step_label(count.label, _pull)
         # The number of results that the task still needs. Later steps must not run for any others.
         self._needed = None if limit is None else limit.pairs
         self._limit = limit
-        self._hook = GeneratorHook()
-        self._calls_to_watch = ITEMS_PER_SAMPLE
+        # The steps' results can be far larger than their items, so these chunks start small.
+        self._has_small_results = False
         self._chunks = 0
-        self._next_sample = 0 if self._is_held else sys.maxsize
+        self._next_sample = 0 if is_held and steps is None else sys.maxsize
 
     def read(
         self, results: Any, item: Any, interrupted: list[InterruptedCall]
@@ -188,29 +220,33 @@ class ResultReader:
         """
         # Call through local variables, because Python 3.11 does not optimize calls of attributes.
         steps = self._steps
+        runner = self._runner
         pull = self._pull
         assert steps is not None
-        generator = pull(self._count, self._hook, results, item)
+        generator = pull(self._count, results, item)
         if self._gate is not None and self._gate.wants_single_items:
-            return chain.from_iterable(self._read_singly(steps(generator), results))
-        # Watching keeps references to items, which would delay the end of a task with a limit.
+            return chain.from_iterable(
+                self._read_singly(runner.run(generator, is_exact=True), results)
+            )
         if self._limit is not None:
             return self._read_with_limit(generator, results, self._limit)
-        if self._calls_to_watch:
-            self._calls_to_watch -= 1
-            stream = steps(chain(watch_completion(generator, self._count.label.text), generator))
-        else:
+        if runner.calls_to_skip:
+            runner.calls_to_skip -= 1
             stream = steps(generator)
+        else:
+            stream = runner.run(generator)
         if not self._is_held:
             return stream
-        # This repeats the usual case of ``_take``, because most generators are short.
-        if self._chunks < self._next_sample:
-            self._chunks += 1
-            held = [*islice(stream, ITEMS_AT_FIRST)]
-        else:
-            held = self._take(stream, ITEMS_AT_FIRST)
-        if len(held) < ITEMS_AT_FIRST:
-            return held
+        # This avoids ``_hold_back`` in the usual case, because most generators are short.
+        start_s = time.perf_counter()
+        held = [next(stream, _END)]
+        if held[0] is _END:
+            return ()
+        if self._has_small_results and time.perf_counter() - start_s < _RESULT_S_MAX:
+            held += islice(stream, ITEMS_AT_FIRST - 1)
+            if len(held) < ITEMS_AT_FIRST:
+                return held
+        self._has_small_results = ITEMS_AT_FIRST * estimate_bytes(held[-1]) <= LIST_BYTES_MAX
         return chain.from_iterable(self._read_rest(held, stream, results))
 
     def _read_singly(self, stream: Iterator[Any], source: Any) -> Iterator[list[Any]]:
@@ -237,13 +273,15 @@ class ResultReader:
         self, generator: Iterator[Any], results: Any, limit: PairLimit
     ) -> Iterable[Any]:
         """Return the later steps' results for one item, but run no step for unneeded results."""
-        assert self._steps is not None
+        steps = self._runner.run
         if limit.is_direct:
             if limit.skips:
                 self._needed = limit.pairs
             ahead = _ReadAhead(generator, results, self._count)
-            return chain.from_iterable(self._read_rest([], self._steps(ahead), results, ahead))
-        stream = self._steps(generator)
+            return chain.from_iterable(
+                self._read_rest([], steps(iter(ahead), is_exact=True), results, ahead)
+            )
+        stream = steps(generator, is_exact=True)
         if not self._is_held:
             return stream
         return chain.from_iterable(self._read_rest([], stream, results))
@@ -265,7 +303,7 @@ class ResultReader:
             source: the function's results, if the stream has passed through later steps.
             ahead: the input of these steps, if their results are the task's pairs.
         """
-        length = ITEMS_AT_FIRST
+        length = ITEMS_AT_FIRST if source is None else len(held) + 1
         has_limit = source is not None and self._needed is not None
         while True:
             if held:
@@ -303,8 +341,7 @@ class ResultReader:
         if self._chunks <= self._next_sample:
             return [*islice(stream, length)]
         self._next_sample = self._chunks + min(self._chunks, CHUNKS_BETWEEN_SAMPLES_MAX)
-        hook = None if self._steps is None else self._hook
-        return read_and_watch(stream, length, self._count.label.text, hook)
+        return read_and_watch(stream, length, self._count.label.text)
 
 
 class _ReadAhead:
@@ -333,16 +370,12 @@ class _ReadAhead:
                 return
 
 
-def _pull(
-    count: StepCount, hook: GeneratorHook, results: Any, item: Any
-) -> Generator[Any, None, None]:
+def _pull(count: StepCount, results: Any, item: Any) -> Generator[Any, None, None]:
     """Yield a function's results one at a time, and count them."""
     before = count.latest
     try:
         for result in results if type(results) is GeneratorType else iterate_results(results):
             count.latest += 1
-            if hook.on_yield is not None:
-                hook.on_yield()
             yield result
     except GeneratorExit:
         raise

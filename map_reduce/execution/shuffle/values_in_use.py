@@ -49,7 +49,7 @@ Objects = dict[int, Any]
 
 def has_mutable_values(values: Collection[Any]) -> bool:
     """Return whether any of the values is mutable, or contains something mutable."""
-    while kinds := {kind for kind in kinds_of(values) if not _is_constant(kind)}:
+    while kinds := {kind for kind in kinds_of(values) if not is_constant(kind)}:
         if not all(map(_is_immutable_container, kinds)):
             return True
         values = gc.get_referents(*_without_constants(values))
@@ -62,7 +62,11 @@ def objects_in_use(values: Iterable[Any]) -> Objects:
     Args:
         values: must yield each value once for every reference that the caller holds to it.
     """
-    roots = find_externally_referenced(values)
+    return find_mutable_objects(find_externally_referenced(values))
+
+
+def find_mutable_objects(roots: list[Any]) -> Objects:
+    """Return all mutable objects within some values."""
     return {
         id(item): item
         for level in _iter_graph_levels(roots)
@@ -153,14 +157,14 @@ def _iter_graph_levels(level: list[Any]) -> Iterator[list[Any]]:
 
 def _without_constants(values: Collection[Any]) -> list[Any]:
     kinds = kinds_of(values)
-    wanted = {kind for kind in kinds if not _is_constant(kind)}
+    wanted = {kind for kind in kinds if not is_constant(kind)}
     if len(wanted) in (0, len(kinds)):
         return list(values) if wanted else []
     return list(compress(values, map(wanted.__contains__, map(type, values))))
 
 
 @lru_cache(maxsize=1024)
-def _is_constant(kind: Any) -> bool:
+def is_constant(kind: Any) -> bool:
     """Return whether the type's instances are immutable, like numbers, or are pickled by name."""
     is_scalar = not kind.__flags__ & _HAS_REFERENCES and kind.__hash__ is not None
     # In newer Python versions, a Decimal references its class, so it does not count as a scalar.

@@ -12,11 +12,25 @@ import io
 import pickle
 import sys
 from enum import Enum
-from functools import cache
+from functools import cache, cached_property
 from types import FunctionType
 from typing import Any
 
+from map_reduce.execution.shuffle.values_in_use import (
+    Objects,
+    find_indices_containing,
+    find_mutable_objects,
+    has_mutable_values,
+)
 from map_reduce.pickling.markers import get_token
+
+RECORD_BYTES_MAX = 4 << 20
+"""Maximum size of a copied record of many objects. A larger one probably refers to its document."""
+
+BUFFER_BYTES_MAX = 32 << 20
+"""Maximum size of a copied record of few objects, such as a video frame."""
+
+BUFFER_OBJECTS_MAX = 1000
 
 _KNOWN_PACKAGES = sys.stdlib_module_names | {
     *("numpy", "pandas", "polars", "pyarrow"),
@@ -63,11 +77,26 @@ class RecordPickler:
             self._buffer.truncate()
 
 
-def count_objects(record: Any) -> int:
-    """Return the number of objects in a record that can be copied. Numbers are not counted."""
-    pickler = _FaithfulPickler(io.BytesIO(), pickle.HIGHEST_PROTOCOL)
-    pickler.dump(record)
-    return len(pickler.memo.copy())
+def copy_held_item(item: Any, record: Any) -> Any:
+    """Return a copy of an item that was made from a record, or the item if it cannot be copied."""
+    if type(item) is not dict and not has_mutable_values([item]):
+        return item
+    buffer = io.BytesIO()
+    pickler = _ItemPickler(buffer, item, record)
+    try:
+        pickler.dump(item)
+        size_bytes = buffer.tell()
+        is_document = size_bytes > RECORD_BYTES_MAX and pickler.has_many_objects()
+        if is_document or size_bytes > BUFFER_BYTES_MAX:
+            return item
+        return pickle.loads(buffer.getvalue())
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  pickling raises many kinds of errors
+        return item
+    finally:
+        for key in pickler.borrowed:
+            del _shared_objects[key]
 
 
 class _FaithfulPickler(pickle.Pickler):
@@ -83,6 +112,41 @@ class _FaithfulPickler(pickle.Pickler):
                 f"a copy of {kind.__name__!r} could differ from the original"
             )
         return NotImplemented
+
+
+class _ItemPickler(_FaithfulPickler):
+    """Keeps the identity of the objects that the steps have added to a record, such as a model.
+
+    Attributes:
+        borrowed: the ids that the pickle needs in ``_shared_objects`` until it has been loaded.
+    """
+
+    def __init__(self, file: io.BytesIO, item: Any, record: Any) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self.borrowed: list[int] = []
+        self._record = record
+        self._has_additions = item is not record
+
+    @cached_property
+    def _record_objects(self) -> Objects:
+        return find_mutable_objects([self._record])
+
+    def has_many_objects(self) -> bool:
+        return len(self.memo.copy()) > BUFFER_OBJECTS_MAX
+
+    def reducer_override(self, value: Any) -> Any:
+        if not (self._has_additions and self._is_addition(value)):
+            return super().reducer_override(value)
+        if id(value) not in _shared_objects:
+            _shared_objects[id(value)] = value
+            self.borrowed.append(id(value))
+        return _find_shared_object, (id(value),)
+
+    def _is_addition(self, value: Any) -> bool:
+        kind: Any = type(value)
+        if _is_shared(value) or (kind.__eq__ is not object.__eq__ and _is_copyable(kind)):
+            return False
+        return not find_indices_containing(self._record_objects, [value])
 
 
 def _is_shared(value: Any) -> bool:

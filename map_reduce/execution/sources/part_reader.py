@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.execution.batches import Batch
+from map_reduce.execution.operations.changed_items import HeldItemWatch
 from map_reduce.execution.skipping.policy import BadRecordFilter
+from map_reduce.execution.sources.copies import copy_held_item
 from map_reduce.execution.sources.history import RecordHistory
 from map_reduce.execution.sources.live_records import RecordStream
 from map_reduce.execution.sources.reading import PartRecords
-from map_reduce.execution.sources.reuse import copy_reused_records
 from map_reduce.execution.sources.spool import Spooler
+from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.local_files import SPOOL_FILE
@@ -41,8 +43,11 @@ class PartReader:
     ) -> None:
         self.split = split
         self._tracker = tracker
-        self._held_items = functions.held_items
         self._stream = RecordStream(self._open_at)
+        self._has_steps = functions.held_items is not None
+        self._watch = functions.held_items or HeldItemWatch()
+        self._watch.get_record = lambda: self._stream.current
+        self._watch.copy = copy_held_item
         self._records = PartRecords(split, block, functions, tracker)
         self._second_read = PartRecords(split, block, functions, tracker)
         self._second_read.is_bad = lambda failure: True
@@ -62,7 +67,10 @@ class PartReader:
         is_searching = order.skipping is not None and order.careful
         is_urgent = is_searching or order.worker is WorkerChoice.NEW
         path = output.with_name(f"{output.name}.{SPOOL_FILE}")
-        self._spooler = Spooler(split.name, path, tracker, is_urgent=is_urgent)
+        obstacles = SpoolObstacles(lambda: self._watch.constants)
+        self._spooler = Spooler(
+            split.name, path, tracker, is_urgent=is_urgent, find_obstacle=obstacles.find
+        )
         self._can_spool = getattr(order.work, "last", None) is None
 
     def start_pass(self, bad_records: BadRecordFilter | None) -> Iterator[Batch]:
@@ -91,12 +99,10 @@ class PartReader:
             self._history.close()
 
     def _open_at(self, first: int) -> Iterator[Any]:
-        records = self._records.open_at(first)
-        if (watch := self._held_items) is None:
-            records = copy_reused_records(records)
-        else:
-            watch.get_record = lambda: self._stream.current
-            records = copy_reused_records(records, watch.report_late_change)
+        records = self._watch.watch_records(self._records.open_at(first))
+        # A job's map function can emit any part of its record, so it counts as a holder.
+        if not self._has_steps:
+            records = (self._watch.protect(record, record) for record in records)
         if self._can_spool:
             records = self._spooler.watch(records, first)
         return records if self._history is None else self._history.record(records, first)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import pickle
 import time
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -46,6 +46,9 @@ BYTE_S = 10e-9
 
 CHUNK_BYTES = 256 << 10
 
+CHECKED_RECORD_S_MIN = 1e-3
+"""Minimum time of the steps per record for which every record is checked for obstacles."""
+
 
 class Spooler:
     """Decides whether an attempt spools the rest of its part, and writes the spool.
@@ -53,9 +56,19 @@ class Spooler:
     Args:
         name: the part's name.
         is_urgent: whether to spool as soon as possible, however fast the steps are.
+        find_obstacle: returns why the reader must wait for a record's steps, or "" if it need not.
     """
 
-    def __init__(self, name: str, path: Path, tracker: ProgressTracker, *, is_urgent: bool) -> None:
+    def __init__(
+        self,
+        name: str,
+        path: Path,
+        tracker: ProgressTracker,
+        *,
+        is_urgent: bool,
+        find_obstacle: Callable[[Any], str] = lambda _: "",
+    ) -> None:
+        self._find_obstacle = find_obstacle
         self._name = name
         self._path = path
         self._tracker = tracker
@@ -151,9 +164,11 @@ class Spooler:
         kept = []
         for record in records:
             self._tracker.is_alive = True
-            data = pickler.dump(record)
+            is_checked = writer.count < RUN_RECORDS or record_s >= CHECKED_RECORD_S_MIN
+            obstacle = self._find_obstacle(record) if is_checked else ""
+            data = None if obstacle else pickler.dump(record)
             if data is None:
-                self._warn_of_idle_slots(pickler.problem)
+                self._warn_of_idle_slots(obstacle or pickler.problem)
             if data is None or not writer.add(data):
                 kept.append(record)
                 break

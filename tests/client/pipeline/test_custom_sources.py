@@ -175,6 +175,27 @@ def test_steps_that_hold_records_get_them_as_they_were_yielded(read, options):
     assert numbers.collect() == [*range(300)]
 
 
+class Station:
+    """A record that compares by identity."""
+
+    def __init__(self):
+        self.opened = range(2001, 2026)
+
+
+@never_warns
+@pytest.mark.parametrize("options", [None, SKIP], ids=["plain", "skipping"])
+def test_step_that_does_not_hold_a_record_gets_the_original(read, options):
+    station = Station()
+    source = Source([20], lambda count: ((station, number) for number in range(count)))
+    assert read(source, options=options).filter(lambda pair: pair[0] is station).count() == 20
+
+
+@never_warns
+def test_batch_of_frames_after_flat_map_gets_copies_of_a_reused_record(read):
+    rows = read(Source([30], reuse_row)).flat_map(lambda row: [row])
+    assert rows.map_batches(lambda table: table, format="arrow").collect() == [*count_up(30)]
+
+
 class Handle:
     """A record that cannot be copied."""
 

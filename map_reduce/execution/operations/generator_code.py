@@ -1,0 +1,275 @@
+"""Reads from a generator's bytecode whether it can change an item after its ``yield``.
+
+Comparing every item with its earlier state takes longer than most steps. These facts select the
+generators that are worth it. They never prove a change, which always has to be observed.
+"""
+
+from __future__ import annotations
+
+import dis
+import gc
+import inspect
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import accumulate, islice, pairwise
+from types import CellType, CodeType, FrameType, FunctionType, GeneratorType
+from typing import Any, NamedTuple
+
+from map_reduce.util.environment import PACKAGE_FOLDER
+
+OBJECTS_MAX = 64
+"""Maximum number of iterators and their wrappers that are searched for generators."""
+
+_STORES = ("STORE_SUBSCR", "STORE_ATTR", "STORE_SLICE", "DELETE_SUBSCR", "DELETE_ATTR")
+_COPYING_FUNCTIONS = ("dict", "join", "len", "list", "set", "sorted", "sum", "tuple")
+_PATH_ENDS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "RETURN_V", "RAISE_", "RERAISE")
+_CREATIONS = ("BUILD_", "LIST_", "DICT_", "SET_", "MAP_ADD", "END_FOR", "LOAD_CONST")
+_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+
+
+class GeneratorFacts(NamedTuple):
+    """What a generator can do after a ``yield``.
+
+    Attributes:
+        can_change: it can change the object of a variable that was assigned before that ``yield``,
+            and that is connected with the item. Any call without a result counts as a change.
+        accumulates: it applies an operator such as ``+=`` to an entry or an attribute.
+        can_reuse: it can yield an object again after changing it, because it does not create a new
+            one for each ``yield``.
+    """
+
+    can_change: bool = False
+    accumulates: bool = False
+    can_reuse: bool = False
+
+    def extend(self, iterator: Any) -> GeneratorFacts:
+        """Return these facts together with those of the user's generators in a started iterator."""
+        facts = map(_analyze, _iter_codes(iterator))
+        return GeneratorFacts(*map(any, zip(self, *facts, strict=True)))
+
+
+def _iter_codes(iterator: Any) -> Iterator[CodeType]:
+    found = [iterator]
+    # This is a breadth-first search, so the list grows during the loop.
+    for value in islice(found, OBJECTS_MAX):
+        if type(value) is GeneratorType and _is_users(value.gi_code):
+            yield value.gi_code
+            yield from _iter_named_generators(value)
+        if type(value) is FunctionType:
+            found += value.__closure__ or ()
+        elif type(value) is not tuple or len(value) <= OBJECTS_MAX:
+            found += filter(_can_wrap_generator, gc.get_referents(value))
+
+
+def _iter_named_generators(generator: GeneratorType[Any, Any, Any]) -> Iterator[CodeType]:
+    """Yield the code of the global generator functions to which a generator can delegate later."""
+    namespace = getattr(generator.gi_frame, "f_globals", {})
+    for value in map(namespace.get, generator.gi_code.co_names):
+        if type(value) is FunctionType and value.__code__.co_flags & inspect.CO_GENERATOR:
+            yield value.__code__
+
+
+def _is_users(code: CodeType) -> bool:
+    return not code.co_filename.startswith(PACKAGE_FOLDER)
+
+
+def _can_wrap_generator(value: Any) -> bool:
+    kind = type(value)
+    return kind in (tuple, CellType, FrameType, FunctionType) or hasattr(kind, "__next__")
+
+
+@lru_cache(maxsize=256)
+def _analyze(code: CodeType) -> GeneratorFacts:
+    steps = [*_decode(code)]
+    # Only a sub-generator's own code shows what ``yield from`` produces.
+    pauses = [at for at, step in enumerate(steps) if step.opname in ("YIELD_VALUE", "YIELD_FROM")]
+    yields = {at: _find_operands(steps, at) for at in pauses if not _is_delegation(steps, at)}
+    effects = {at: _find_targets(steps, at) for at in range(1, len(steps)) if _is_effect(steps, at)}
+    if not effects:
+        return GeneratorFacts()
+    successors = _list_successors(code, steps)
+    # This maps each variable to the instructions that can see its value from before a yield.
+    reached = {
+        name: _find_reached(steps, successors, pauses, name)
+        for name in set().union(*yields.values(), *effects.values())
+    }
+    yielded = set().union(*yields.values())
+    connected = _find_connected(steps, yielded, effects)
+    changed = {name for at in effects for name in effects[at] & connected if at in reached[name]}
+    repeats = any(
+        at in reached[name] for at, names in yields.items() for name in (names & changed) or names
+    )
+    return GeneratorFacts(
+        can_change=bool(changed),
+        accumulates=any(_is_accumulation(steps, at) for at in effects),
+        can_reuse=repeats or not _are_always_new(steps, (changed & yielded) or changed),
+    )
+
+
+def _decode(code: CodeType) -> Iterator[dis.Instruction]:
+    for step in dis.get_instructions(code):
+        if "_FAST" not in step.opname or type(step.argval) is not tuple:
+            yield step
+            continue
+        # Since Python 3.13, one instruction can access two variables.
+        accesses = [word for word in step.opname.split("_") if word in ("LOAD", "STORE")]
+        for access, name in zip(accesses, step.argval, strict=True):
+            opname = f"{access}_FAST"
+            yield step._replace(opname=opname, opcode=dis.opmap[opname], argval=name)
+
+
+def _find_connected(
+    steps: list[dis.Instruction], yielded: set[str], effects: dict[int, set[str]]
+) -> set[str]:
+    """Return the yielded variables, and those that share a statement's object with one of them."""
+    connected = {*yielded}
+    for at, step in enumerate(steps):
+        if assigned := {*_list_variables(step, "STORE")}:
+            # This finds ``current = entry`` and ``lines = entry["lines"]``.
+            connected |= assigned if yielded & _find_operands(steps, at) else set()
+        elif at in effects and all(one.argval != "add" for one in _list_statement(steps, at)):
+            # This finds ``sessions[user] = session``. A set cannot contain a mutable item.
+            assigned = effects[at]
+            connected |= assigned if yielded & _find_whole_operands(steps, at) else set()
+        # This finds ``entry = {"lines": lines}`` and ``entry["lines"] = lines``.
+        if assigned & yielded:
+            connected |= _find_whole_operands(steps, at)
+    return connected
+
+
+def _is_delegation(steps: list[dis.Instruction], at: int) -> bool:
+    return steps[at].opname == "YIELD_FROM" or steps[at - 1].opname == "SEND"
+
+
+def _are_always_new(steps: list[dis.Instruction], names: set[str]) -> bool:
+    """Return whether the variables get only literals, and results of calls other than lookups."""
+    for at, step in enumerate(steps):
+        if names.isdisjoint(_list_variables(step, "STORE")):
+            continue
+        # The operator ``:=`` duplicates its value before it stores it.
+        end = at - 1 if steps[at - 1].opname in ("COPY", "DUP_TOP") else at
+        source = steps[end - 1].opname
+        statement = _list_statement([*steps[:end], step], end)
+        is_lookup = any(one.argval in ("get", "setdefault") for one in statement)
+        if not (source.startswith(_CREATIONS) or (source.startswith("CALL") and not is_lookup)):
+            return False
+    return True
+
+
+def _list_successors(code: CodeType, steps: list[dis.Instruction]) -> list[list[int]]:
+    """Return the indices of the instructions that can follow each instruction."""
+    indices = {step.offset: at for at, step in reversed([*enumerate(steps)])}
+    # Before Python 3.11, a jump instruction leads to each exception handler.
+    handlers = getattr(dis.Bytecode(code), "exception_entries", ())
+    successors = []
+    for at, step in enumerate(steps):
+        offsets = [entry.target for entry in handlers if entry.start <= step.offset < entry.end]
+        if step.opcode in _JUMPS:
+            offsets.append(step.argval)
+        following = [indices[offset] for offset in offsets]
+        if not step.opname.startswith(_PATH_ENDS) and at + 1 < len(steps):
+            following.append(at + 1)
+        successors.append(following)
+    return successors
+
+
+def _find_reached(
+    steps: list[dis.Instruction], successors: list[list[int]], yields: list[int], name: str
+) -> set[int]:
+    """Return the instructions that can run after a ``yield``, before a variable is assigned."""
+    reached: set[int] = set()
+    pending = [following for at in yields for following in successors[at]]
+    while pending:
+        at = pending.pop()
+        if at not in reached and name not in _list_variables(steps[at], "STORE"):
+            reached.add(at)
+            pending += successors[at]
+    return reached
+
+
+def _list_variables(step: dis.Instruction, access: str) -> list[str]:
+    """Return the local variable, if any, that an instruction accesses by LOAD or STORE."""
+    is_local = step.opname.startswith((f"{access}_FAST", f"{access}_DEREF"))
+    return [step.argval] if is_local else []
+
+
+def _list_statement(steps: list[dis.Instruction], end: int) -> list[dis.Instruction]:
+    """Return the instructions that compute the values which the instruction at ``end`` takes."""
+    missing = 1 if "YIELD" in steps[end].opname else -_count_pushed(steps[end])
+    missing += _is_in_place(steps[end])
+    start = end
+    while start and missing > 0:
+        start -= 1
+        missing -= _count_pushed(steps[start])
+    return steps[start:end]
+
+
+def _count_pushed(step: dis.Instruction) -> int:
+    # A conditional expression has two branches, but only one of them pushes its value.
+    if step.opname == "JUMP_FORWARD":
+        return -1
+    return dis.stack_effect(step.opcode, step.arg, jump=False)
+
+
+def _find_operands(steps: list[dis.Instruction], end: int) -> set[str]:
+    """Return the variables that a statement uses, unless it only copies or measures them."""
+    statement = _list_statement(steps, end)
+    return {
+        name
+        for earlier, step in pairwise([steps[end], *statement])
+        if earlier.argval not in _COPYING_FUNCTIONS
+        for name in _list_variables(step, "LOAD") + _list_variables(step, "STORE")
+    }
+
+
+def _find_whole_operands(steps: list[dis.Instruction], end: int) -> set[str]:
+    """Return the variables that a statement uses, other than for an entry or an attribute."""
+    statement = [*_list_statement(steps, end), steps[end], steps[end]]
+    return {
+        name
+        for step, second, third in zip(statement, statement[1:], statement[2:], strict=False)
+        if second.opname not in ("LOAD_ATTR", "LOAD_METHOD") and not _is_subscript(third)
+        for name in _list_variables(step, "LOAD")
+    }
+
+
+def _find_targets(steps: list[dis.Instruction], end: int) -> set[str]:
+    """Return the variables whose objects a statement can change."""
+    statement = _list_statement(steps, end)
+    loads = [_list_variables(step, "LOAD") for step in statement]
+    if steps[end].opname in _STORES and not _is_accumulation(steps, end):
+        # The value is computed first, and the container's variable is the next one on the stack.
+        depths = accumulate(map(_count_pushed, statement))
+        start = max((at for at, depth in enumerate(depths) if depth == 1), default=-1)
+        loads = loads[start + 1 :]
+    # A method changes its own object, but a function can change any of its arguments.
+    if loads and loads[0]:
+        return {*loads[0]}
+    return {name for names in loads for name in names}
+
+
+def _is_subscript(step: dis.Instruction) -> bool:
+    return step.opname == "BINARY_SUBSCR" or step.argrepr == "[]"
+
+
+def _is_effect(steps: list[dis.Instruction], at: int) -> bool:
+    """Return whether an instruction ends a statement whose purpose can be to change an object."""
+    step = steps[at]
+    if step.opname == "POP_TOP":
+        return steps[at - 1].opname.startswith("CALL")
+    # Adding a constant to a variable changes a number or a string, and so no shared object.
+    if _is_in_place(step):
+        return steps[at - 1].opname not in ("LOAD_CONST", "LOAD_SMALL_INT")
+    return step.opname in _STORES
+
+
+def _is_accumulation(steps: list[dis.Instruction], at: int) -> bool:
+    # At most two instructions reorder the stack between the operator and the store.
+    earlier = steps[max(0, at - 3) : at]
+    is_reordered = earlier[-1].opname.startswith(("SWAP", "ROT_"))
+    return steps[at].opname in _STORES and is_reordered and any(map(_is_in_place, earlier))
+
+
+def _is_in_place(step: dis.Instruction) -> bool:
+    is_augmented = step.opname == "BINARY_OP" and step.argrepr.endswith("=")
+    return is_augmented or step.opname.startswith("INPLACE_")

@@ -1,0 +1,179 @@
+"""Records the content of an item's mutable objects, to find out later whether they have changed.
+
+This is the only comparison of an item with its earlier state. It does not use the item's methods.
+By default, it ignores private attributes and cached properties, because reading an object can
+change them.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import io
+import sys
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import chain, groupby, islice
+from operator import is_
+from types import MemberDescriptorType, SimpleNamespace
+from typing import Any
+
+from map_reduce.execution.shuffle.serialization import SCALARS
+from map_reduce.execution.shuffle.values_in_use import is_constant
+from map_reduce.pickling.introspection import get_static_attribute
+from map_reduce.pickling.objects import attributes_and_slots
+from map_reduce.pickling.ownership import is_user_class
+
+OBJECTS_MAX = 32
+"""Maximum number of an item's containers and instances that are compared."""
+
+DEEP_OBJECTS_MAX = 1 << 12
+
+VALUES_MAX = 256
+"""Maximum number of an object's entries, or of kibibytes of its buffer, that are compared."""
+
+GROUP = type(next(groupby([0]))[1])
+"""The type of a group of ``itertools.groupby``, which ends when the next group starts."""
+
+COLLECTIONS: tuple[Any, ...] = (list, tuple, set, deque)
+
+_BUFFERS = frozenset((("builtins", "bytearray"), ("array", "array"), ("numpy", "ndarray")))
+
+Content = list[Any]
+"""An object's size, followed by its first values. Keys alternate with their values."""
+
+Parts = dict[int, tuple[Any, Content]]
+"""Mutable objects with their content, by id."""
+
+
+def outline_parts(item: Any, *, is_deep: bool = False) -> Parts:
+    """Return the first mutable objects in an item, with their content.
+
+    Args:
+        is_deep: whether to include private state, and all values of each object.
+    """
+    parts: Parts = {}
+    found = [item]
+    # This is a breadth-first search, so the list grows during the loop.
+    for part in islice(found, DEEP_OBJECTS_MAX if is_deep else OBJECTS_MAX):
+        kind: Any = type(part)
+        if id(part) in parts or is_constant(kind):
+            continue
+        content = read_content(part, is_deep=is_deep)
+        if kind is not tuple:
+            parts[id(part)] = (part, content)
+        # The objects behind a library's attributes can be caches, which change freely.
+        if not SCALARS.issuperset(map(type, content)) and (is_deep or is_plain(kind)):
+            found += [value for value in content if type(value) not in SCALARS]
+    return parts
+
+
+def iter_changes(parts: Parts, *, is_deep: bool = False) -> Iterator[tuple[Any, Content, Content]]:
+    """Yield each object that has changed, with its earlier and its current content."""
+    for part, before in parts.values():
+        if differ(before, after := read_content(part, is_deep=is_deep)):
+            yield part, before, after
+
+
+def iter_values(content: Content) -> Iterator[Any]:
+    """Yield an object's first values, with the values of its tuples, which have no outline."""
+    values = [*content]
+    # The list grows during the loop.
+    for value in values:
+        if type(value) is tuple:
+            values += value[:VALUES_MAX]
+        else:
+            yield value
+
+
+def differ(before: Content, after: Content) -> bool:
+    """Return whether two contents have different lengths or values."""
+    if len(before) != len(after):
+        return True
+    return not (all(map(is_, before, after)) or all(map(are_same, before, after)))
+
+
+def are_same(first: Any, second: Any) -> bool:
+    """Return whether two values are the same object, or equal scalars of the same type."""
+    kind = type(first)
+    return first is second or (kind in SCALARS and kind is type(second) and first == second)
+
+
+def read_content(part: Any, *, is_deep: bool = False) -> Content:
+    """Return an object's size and first values, or [] if its state cannot be compared."""
+    kind: Any = type(part)
+    length = sys.maxsize if is_deep else VALUES_MAX
+    try:
+        if issubclass(kind, dict):
+            return _list_entries(dict.__len__(part), dict.items(part), length)
+        for base in COLLECTIONS:
+            if issubclass(kind, base):
+                return [base.__len__(part), *islice(base.__iter__(part), length)]
+        if is_deep:
+            return [*_read_buffer(part, length), *_list_referents(part)]
+        return _read_buffer(part, length) or _read_attributes(part)
+    except Exception:  # noqa: BLE001  a proxy's __dict__ can raise anything, but the item is valid
+        return []
+
+
+@functools.lru_cache(maxsize=1024)
+def is_plain(kind: Any) -> bool:
+    """Return whether a type is a container, a buffer, or a class of the user."""
+    is_buffer = (kind.__module__, kind.__name__) in _BUFFERS
+    return is_buffer or issubclass(kind, (dict, *COLLECTIONS)) or has_plain_attributes(kind)
+
+
+@functools.lru_cache(maxsize=1024)
+def has_plain_attributes(kind: type) -> bool:
+    return kind is SimpleNamespace or (is_user_class(kind) and not issubclass(kind, type))
+
+
+def _list_entries(count: int, entries: Iterable[tuple[Any, Any]], length: int) -> Content:
+    return [count, *chain.from_iterable(islice(entries, length))]
+
+
+def _read_attributes(part: Any) -> Content:
+    kind: Any = type(part)
+    # This matches the XML elements of both ElementTree and lxml.
+    if hasattr(kind, "attrib") and hasattr(kind, "findtext"):
+        values = [*filter(None, [part.text]), *part.attrib.values()]
+        return [len(part) + len(values), *values]
+    attributes, slots = attributes_and_slots(part)
+    public = [entry for entry in (attributes | slots).items() if _is_state(kind, entry[0])]
+    return _list_entries(len(public), public, VALUES_MAX) if public or is_plain(kind) else []
+
+
+def _read_buffer(part: Any, kibibytes: int) -> Content:
+    # Arrays of dates, and arrays without dimensions, have no buffer that can be sliced.
+    errors = (TypeError, ValueError, BufferError, NotImplementedError)
+    with suppress(*errors), memoryview(part) as view:
+        rows = max(1, (kibibytes << 10) * len(view) // max(1, view.nbytes))
+        return [view.nbytes, zlib.crc32(view[:rows].tobytes())]
+    return []
+
+
+def _list_referents(part: Any) -> list[Any]:
+    kind: Any = type(part)
+    if issubclass(kind, io.BytesIO | io.StringIO):
+        return [part.getvalue()]
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and issubclass(kind, numpy.ndarray):
+        has_buffer = part.ndim and part.dtype.kind not in "mM"
+        return [part.base, None if has_buffer else zlib.crc32(part.tobytes())]
+    # Once an instance's dict exists, the instance refers to that dict instead of its values.
+    if has_plain_attributes(kind) and kind.__dictoffset__:
+        vars(part)
+    # A frame or a generator refers to the whole reader.
+    return [] if hasattr(kind, "__next__") else gc.get_referents(part)
+
+
+@functools.lru_cache(maxsize=4096)
+def _is_state(kind: type, name: object) -> bool:
+    """Return whether an instance attribute is public, and not the memo of a cached property."""
+    if type(name) is not str or name.startswith("_"):
+        return False
+    descriptor = type(get_static_attribute(kind, name))
+    is_memo = hasattr(descriptor, "__get__") and descriptor is not MemberDescriptorType
+    return not is_memo

@@ -1,0 +1,352 @@
+"""Runs the later steps on a generator's items, and notices if the generator completes them later.
+
+The steps get each item at its ``yield``. Their results wait until the generator has continued::
+
+    items     │ 1  2  3 … n │ n+1          the window, and the item that starts the next window
+    results   │ waiting     │              passed on, or discarded if the items have been completed
+
+After a discard, items are held back until the generator has released them, for the rest of the
+task. The steps then run a second time for the window's items. So results are discarded only if
+nobody can notice that: the steps must have no side effects, counters or state, and must not have
+changed their items. In any other case, and if a change is unclear, the run warns instead.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import chain, islice
+from typing import Any, NamedTuple
+
+from map_reduce.execution.operations.changed_items import (
+    ITEMS_PER_SAMPLE,
+    read_and_watch,
+    warn_of_lost_object,
+    warn_of_missed_change,
+)
+from map_reduce.execution.operations.chunk_size import LIST_BYTES_MAX, choose_length, estimate_bytes
+from map_reduce.execution.operations.generator_code import GeneratorFacts
+from map_reduce.execution.operations.item_window import ItemWindow, Verdict
+from map_reduce.execution.operations.outlines import Parts
+from map_reduce.execution.operations.record_steps import ItemStream, StepCount
+from map_reduce.execution.shuffle.values_in_use import (
+    find_indices_containing,
+    find_mutable_objects,
+    objects_in_use,
+)
+from map_reduce.execution.step_failures import StepFailure
+
+FIRST_SAMPLES = 4
+"""Number of consecutive calls with items that are sampled at the start of a task."""
+
+WINDOW_ITEMS_MAX = 256
+
+WINDOW_S_MAX = 0.05
+"""Time after which a window ends. It limits the memory of objects that hide their size."""
+
+ITEM_S_MAX = 1.0
+"""Time after which the results of a single item stop waiting."""
+
+RETAINED_OBJECTS_MAX = 1 << 14
+"""Maximum number of objects that are checked when a generator that retains them has finished."""
+
+
+class LaterSteps(NamedTuple):
+    """The steps after a generator that finish each item before they take the next.
+
+    Attributes:
+        counts: the item counters of these steps and of the holder.
+        can_repeat: returns whether nobody can notice a second run of the steps on some objects.
+    """
+
+    run: ItemStream
+    counts: tuple[StepCount, ...] = ()
+    can_repeat: Callable[[Iterable[Any]], bool] = lambda _: False
+
+
+class _Attempt:
+    """One run of the later steps on the items of a window.
+
+    Attributes:
+        following: the item after the window, or nothing if the generator has finished.
+        failure: the error of the generator or of a step that has ended the window.
+        must_stand: whether the results cannot be discarded, as when the holder has some of them.
+    """
+
+    def __init__(self, window: ItemWindow, counts: tuple[StepCount, ...]) -> None:
+        self.window = window
+        self.items: list[Any] = []
+        self.results: list[Any] = []
+        self.passed_on: list[Any] = []
+        self.following: list[Any] = []
+        self.failure: StepFailure | None = None
+        self.is_full = False
+        self.must_stand = False
+        self.start_s = time.perf_counter()
+        self.items_out = [count.items_out for count in counts]
+
+
+class StepRunner:
+    """Passes the items of one step's generators through the later steps.
+
+    Args:
+        is_held: whether the holder keeps the steps' results.
+
+    Attributes:
+        calls_to_skip: the number of calls before the next sample. The caller can count them down
+            and run the steps itself, which is faster for short generators.
+    """
+
+    def __init__(self, count: StepCount, steps: LaterSteps, *, is_held: bool) -> None:
+        self._count = count
+        self._steps = steps
+        self._is_held = is_held
+        self._facts = GeneratorFacts()
+        # The first change decides how the task treats all later items.
+        self._verdict = Verdict.UNCHANGED
+        self._holds_back = False
+        self._watches_all = False
+        self._samples = 0
+        self._calls_to_sample = 0
+        self.calls_to_skip = 0
+
+    def run(self, items: Iterator[Any], is_exact: bool = False) -> Iterator[Any]:
+        """Return the steps' results for the items of one call.
+
+        Args:
+            is_exact: whether the steps must run only for the results that the holder takes.
+        """
+        if self.calls_to_skip:
+            self.calls_to_skip -= 1
+            return self._steps.run(items)
+        return chain.from_iterable(self._iter_runs(items, is_exact))
+
+    def _iter_runs(self, items: Iterator[Any], is_exact: bool) -> Iterator[Iterable[Any]]:
+        is_sampled = self._calls_to_sample <= 0
+        self._calls_to_sample -= 1
+        following = []
+        retained = ItemWindow()
+        if not self._holds_back:
+            following = yield from self._run_windows(items, retained.parts, is_exact, is_sampled)
+        elif is_sampled:
+            self._schedule_sample()
+        if not self._watches_all:
+            self.calls_to_skip = max(0, self._calls_to_sample)
+            self._calls_to_sample = 0
+        remaining = chain(_drain(following), items) if following else items
+        if self._holds_back:
+            if is_sampled and not is_exact:
+                sample = read_and_watch(remaining, ITEMS_PER_SAMPLE, self._count.label.text)
+                remaining = chain(_drain(sample), remaining)
+            remaining = _hold_back(remaining, self._count, is_exact)
+        yield self._steps.run(remaining)
+        if retained.parts:
+            self._report(retained.judge(self._facts.accumulates))
+
+    def _schedule_sample(self) -> None:
+        """Count a sample, and set the growing interval before the next one."""
+        self._samples += 1
+        is_early = self._samples < FIRST_SAMPLES
+        self._calls_to_sample = 0 if is_early else 8 ** (self._samples - FIRST_SAMPLES + 1)
+
+    def _run_windows(
+        self, items: Iterator[Any], retained: Parts, is_exact: bool, is_sampled: bool
+    ) -> Generator[Iterable[Any], None, list[Any]]:
+        """Yield the results of the watched items. Return the items that still need the steps.
+
+        Args:
+            retained: receives the outlines of items that the generator can change much later.
+        """
+        following = [*islice(items, 1)]
+        if is_sampled and following:
+            self._schedule_sample()
+            self._facts = self._facts.extend(items)
+            self._watches_all = self._facts.can_change and self._verdict is Verdict.UNCHANGED
+        window = ItemWindow()
+        for item in following:
+            window.open_item(item)
+            del item
+        total = 0
+        while following and (self._watches_all or total < ITEMS_PER_SAMPLE):
+            attempt = _Attempt(window, self._steps.counts)
+            attempt.following = following
+            yield self._fill(attempt, items, is_exact)
+            total += len(attempt.items)
+            if self._settle(attempt):
+                return attempt.items + attempt.following
+            if attempt.following and not is_exact:
+                _record_retained(attempt, retained, is_first=total == len(attempt.items))
+            following = attempt.following
+            failure = attempt.failure
+            results = _drain(attempt.results)
+            window = window.start_next()
+            # Drop these references, or it would look as if the generator still held the items.
+            del attempt
+            yield results
+            if failure is not None:
+                raise failure
+        return following
+
+    def _fill(self, attempt: _Attempt, items: Iterator[Any], is_exact: bool) -> Iterator[Any]:
+        """Run the steps for a window, and yield only the results that cannot wait."""
+        length = WINDOW_ITEMS_MAX if self._watches_all else ITEMS_PER_SAMPLE
+        can_wait = not is_exact or self._can_look_ahead(attempt)
+        stream = self._steps.run(self._feed(attempt, items, 1 if is_exact else length))
+        results = attempt.results
+        try:
+            while can_wait:
+                count = len(results)
+                results += islice(stream, count or 1)
+                if len(results) == count:
+                    break
+                size_bytes = len(results) * estimate_bytes(results[-1])
+                is_large = size_bytes > LIST_BYTES_MAX
+                is_slow = time.perf_counter() - attempt.start_s > ITEM_S_MAX
+                # A window ends after its current item, which can have any number of results.
+                can_wait = not (attempt.is_full and (is_large or is_slow))
+                attempt.is_full |= 2 * size_bytes > LIST_BYTES_MAX or is_slow
+        except StepFailure as failure:
+            attempt.failure = failure
+            self._look_past_failure(attempt, items)
+        if not can_wait:
+            attempt.must_stand = True
+            yield from _drain(results)
+            # The latest result is kept, to check whether the holder has a reused object.
+            for result in stream:
+                results[:] = [result]
+                yield result
+            attempt.passed_on = [*_drain(results)]
+
+    def _feed(self, attempt: _Attempt, items: Iterator[Any], length: int) -> Iterator[Any]:
+        """Yield the items of a window, and then read the following item."""
+        window = attempt.window
+        following = attempt.following
+        while following:
+            attempt.items.append(following.pop())
+            yield attempt.items[-1]
+            window.close_item()
+            _read_following(attempt, items)
+            count = len(attempt.items)
+            if count.bit_count() == 1:
+                attempt.is_full |= 2 * count * estimate_bytes(attempt.items[-1]) > LIST_BYTES_MAX
+            is_late = time.perf_counter() - attempt.start_s > WINDOW_S_MAX
+            if count == length or attempt.is_full or is_late:
+                return
+
+    def _can_look_ahead(self, attempt: _Attempt) -> bool:
+        """Return whether it pays to read an item that the task might not need."""
+        return self._watches_all and self._steps.can_repeat(attempt.following)
+
+    def _look_past_failure(self, attempt: _Attempt, items: Iterator[Any]) -> None:
+        """Let the generator continue, because a step can have failed for an incomplete item."""
+        assert attempt.failure is not None
+        is_later_step = attempt.failure.label != self._count.label
+        if is_later_step and self._watches_all and self._can_discard(attempt):
+            attempt.window.close_item()
+            try:
+                _read_following(attempt, items)
+            except StepFailure:
+                # The step's error came first, so it is the one that the task reports.
+                attempt.must_stand = True
+
+    def _can_discard(self, attempt: _Attempt) -> bool:
+        is_untouched = not (attempt.must_stand or attempt.window.is_edited)
+        is_first_change = self._verdict is Verdict.UNCHANGED
+        return is_untouched and is_first_change and self._steps.can_repeat(attempt.items)
+
+    def _settle(self, attempt: _Attempt) -> bool:
+        """Judge a window, and return whether its results are discarded."""
+        window = attempt.window
+        verdict = window.judge(self._facts.accumulates)
+        if verdict is Verdict.UNCHANGED:
+            return False
+        if verdict is Verdict.COMPLETED and self._can_discard(attempt):
+            self._holds_back = self._is_final(attempt)
+        self._verdict = verdict
+        self._watches_all = self._holds_back
+        if self._holds_back:
+            for count, items_out in zip(self._steps.counts, attempt.items_out, strict=True):
+                count.items_out = items_out
+            return True
+        lost = window.find_lost(attempt.results + attempt.passed_on) if self._is_held else None
+        if lost is not None:
+            warn_of_lost_object(self._count.label.text, lost)
+        self._report(verdict)
+        return False
+
+    def _is_final(self, attempt: _Attempt) -> bool:
+        """Return whether the objects that have grown are not of a kind that is yielded again."""
+        if attempt.failure is not None and attempt.failure.label == self._count.label:
+            return False
+        # Reference counts show nothing if the generator has finished, or if an error has the item.
+        if attempt.failure is not None or not attempt.following:
+            return not self._facts.can_reuse
+        return not attempt.window.grown.keys() <= _find_ids_in_use(attempt)
+
+    def _report(self, verdict: Verdict) -> None:
+        if verdict in (Verdict.COMPLETED, Verdict.UNCLEAR):
+            warn_of_missed_change(self._count.label.text, verdict)
+
+
+def _read_following(attempt: _Attempt, items: Iterator[Any]) -> None:
+    attempt.following += islice(items, 1)
+    for item in attempt.following:
+        attempt.window.open_item(item)
+
+
+def _find_ids_in_use(attempt: _Attempt) -> set[int]:
+    """Return the ids of the window's objects that user code can still reach."""
+    window = attempt.window
+    # The search needs each reference that the attempt holds to these objects.
+    outlined = (value for part, content in window.parts.values() for value in (part, *content))
+    references = chain(attempt.items, attempt.results, attempt.passed_on, window.grown.values())
+    return {*objects_in_use(chain(references, outlined))}
+
+
+def _record_retained(attempt: _Attempt, retained: Parts, is_first: bool) -> None:
+    """Keep a window's outlines, if its generator retains items and so can change them later."""
+    window = attempt.window
+    own = [key for key in window.parts if key not in window.shared]
+    is_retaining = bool(own) and own[0] in _find_ids_in_use(attempt) if is_first else bool(retained)
+    if is_retaining and len(retained) < RETAINED_OBJECTS_MAX:
+        retained |= {key: window.parts[key] for key in own}
+
+
+def _drain(items: list[Any]) -> Iterator[Any]:
+    """Yield a list's items, and remove them, so that they do not look as if they were in use."""
+    items.reverse()
+    while items:
+        yield items.pop()
+
+
+def _hold_back(items: Iterator[Any], count: StepCount, is_exact: bool) -> Iterator[Any]:
+    """Yield each item when its generator has released it."""
+    held: list[Any] = []
+    length = 2
+    while True:
+        # Reading twice as many items makes progress, even if none of them can be yielded yet.
+        wanted = max(length, 2 * len(held))
+        start_s = time.perf_counter()
+        count.has_moved = True
+        try:
+            held += islice(items, wanted - len(held))
+        except StepFailure:
+            # A task with a limit can finish before it reaches the error.
+            yield from _drain(held if is_exact else [])
+            raise
+        if len(held) < wanted:
+            break
+        length = 2 if is_exact else choose_length(held, start_s)
+        finished = held[: _count_released(held)]
+        del held[: len(finished)]
+        yield from _drain(finished)
+    yield from _drain(held)
+
+
+def _count_released(items: list[Any]) -> int:
+    """Return the number of items before the first one that the generator can still change."""
+    in_use = objects_in_use(items)
+    # An object that all items share, such as a header, would hold them back forever.
+    for key in find_mutable_objects(items[:1]).keys() & find_mutable_objects(items[-1:]).keys():
+        in_use.pop(key, None)
+    return next(iter(find_indices_containing(in_use, items)), len(items))
