@@ -20,7 +20,6 @@ from itertools import chain, groupby, islice
 from types import GeneratorType
 from typing import Any
 
-from map_reduce.execution.operations.generator_code import GeneratorFacts
 from map_reduce.execution.operations.item_window import ItemWindow, Verdict
 from map_reduce.execution.operations.outlines import (
     DEEP_OBJECTS_MAX,
@@ -29,6 +28,7 @@ from map_reduce.execution.operations.outlines import (
     iter_changes,
     outline_parts,
 )
+from map_reduce.util.generator_code import GeneratorFacts
 from map_reduce.util.user_warnings import warn
 
 ITEMS_PER_SAMPLE = 8

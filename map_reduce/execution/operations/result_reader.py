@@ -23,7 +23,7 @@ the generator is the reader of a Source  HeldItemWatch        It is never read a
 =======================================  ===================  ====================================
 
 Outlines are taken of the first items. They are taken of all items if the generator's code can
-change an object after a ``yield`` (``generator_code.py``), until the first verdict:
+change an object after a ``yield`` (``util/generator_code.py``), until the first verdict:
 
 =========  ====================================================  =================================
 verdict    ``flat_map`` (``step_runner.py``)                     ``Source`` (``changed_items.py``)

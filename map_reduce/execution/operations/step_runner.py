@@ -25,7 +25,6 @@ from map_reduce.execution.operations.changed_items import (
     warn_of_missed_change,
 )
 from map_reduce.execution.operations.chunk_size import LIST_BYTES_MAX, choose_length, estimate_bytes
-from map_reduce.execution.operations.generator_code import GeneratorFacts
 from map_reduce.execution.operations.item_window import ItemWindow, Verdict
 from map_reduce.execution.operations.outlines import Parts
 from map_reduce.execution.operations.record_steps import ItemStream, StepCount
@@ -35,6 +34,7 @@ from map_reduce.execution.shuffle.values_in_use import (
     objects_in_use,
 )
 from map_reduce.execution.step_failures import StepFailure
+from map_reduce.util.generator_code import GeneratorFacts
 
 FIRST_SAMPLES = 4
 """Number of consecutive calls with items that are sampled at the start of a task."""

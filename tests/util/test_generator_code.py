@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.execution.operations.generator_code import GeneratorFacts
+from map_reduce.util.generator_code import GeneratorFacts
 
 
 def find_facts(body):
