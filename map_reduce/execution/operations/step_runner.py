@@ -233,15 +233,20 @@ class StepRunner:
             if count == length or attempt.is_full or is_late:
                 return
 
+    def _expects_completion(self) -> bool:
+        return self._watches_all and not self._facts.can_reuse
+
     def _can_look_ahead(self, attempt: _Attempt) -> bool:
         """Return whether it pays to read an item that the task might not need."""
-        return self._watches_all and self._steps.can_repeat(attempt.following)
+        return self._expects_completion() and self._steps.can_repeat(attempt.following)
 
     def _look_past_failure(self, attempt: _Attempt, items: Iterator[Any]) -> None:
         """Let the generator continue, because a step can have failed for an incomplete item."""
         assert attempt.failure is not None
         is_later_step = attempt.failure.label != self._count.label
-        if is_later_step and self._watches_all and self._can_discard(attempt):
+        if not (is_later_step and self._expects_completion() and self._can_discard(attempt)):
+            return
+        if attempt.window.judge(self._facts.accumulates) in (Verdict.UNCHANGED, Verdict.COMPLETED):
             attempt.window.close_item()
             try:
                 _read_following(attempt, items)

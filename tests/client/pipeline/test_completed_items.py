@@ -90,6 +90,17 @@ def test_take_gets_completed_items(read, count):
     )
 
 
+def test_take_does_not_advance_a_generator_that_reuses_its_row(read, tmp_path):
+    def generate(count):
+        row = {}
+        for row["value"] in range(count):
+            (tmp_path / "last").write_text(str(row["value"]))
+            yield row
+
+    assert read([5]).flat_map(generate).map(look).take(1) == ["0"]
+    assert (tmp_path / "last").read_text() == "0"
+
+
 def test_discarded_results_are_not_counted(read):
     entries = read([50]).flat_map(add_clicks).filter(lambda entry: entry["value"] < 10)
     assert entries.count() == 10
