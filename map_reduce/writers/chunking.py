@@ -10,11 +10,9 @@ file during a task or a save.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from pathlib import Path
 
 _has_fixed_chunks = ContextVar("has_fixed_chunks", default=False)
 
@@ -32,11 +30,3 @@ def fixed_chunks(is_enabled: bool = True) -> Iterator[None]:
         yield
     finally:
         _has_fixed_chunks.reset(token)
-
-
-def group_by_folder(paths: Iterable[Path], folders: Mapping[Path, str]) -> list[list[Path]]:
-    """Group files by partition folder, so that their rows have the order of a single task."""
-    groups = defaultdict(list)
-    for path in paths:
-        groups[folders.get(path)].append(path)
-    return [*groups.values()]

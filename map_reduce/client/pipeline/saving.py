@@ -181,11 +181,11 @@ def _open_files(
     from map_reduce.client.results.small_files import JoinRule
 
     limits = partitions.get_file_size_limits(filled)
-    joining = FileLayoutDestination.for_divided_tasks(
-        destination, format, limits, JoinRule.of(parts)
-    )
+    join_rule = JoinRule.of(parts)
+    joining = FileLayoutDestination.for_divided_tasks(destination, format, limits, join_rule)
     files = NewFiles(joining, format, header, rule)
     files.on_add = joining.record_part
+    files.shared_splits = join_rule.shared_splits
     return files
 
 

@@ -18,7 +18,6 @@ from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
 from map_reduce.execution.pipeline.staging import to_custom_header
 from map_reduce.messages import OutputPart
 from map_reduce.util.user_warnings import warning_scope
-from map_reduce.writers.chunking import group_by_folder, has_fixed_chunks
 from map_reduce.writers.columns import (
     ColumnRule,
     ResultColumn,
@@ -37,13 +36,11 @@ def align_parts(
     rule: ColumnRule,
     outlines: Outlines | None = None,
     known: Mapping[Path, FileColumns] | None = None,
-    folders: Mapping[Path, str] | None = None,
 ) -> None:
     """Rewrite the files to have all columns, and a CSV header unless ``header`` is False.
 
     Args:
         known: the columns of the CSV files that this process has written.
-        folders: the partition folder of each file.
 
     Raises:
         ConfigError: ``header`` has the wrong number of names.
@@ -51,12 +48,8 @@ def align_parts(
         OSError: a file cannot be written.
     """
     outlines = outlines or Outlines()
-    if folders and has_fixed_chunks():
-        # Columns are ordered by first appearance, which must not depend on where tasks end.
-        groups = group_by_folder(files, folders)
-        files = {path: files[path] for path in chain.from_iterable(groups)}
     if look_up_format(format).kind == "parquet":
-        _align_parquet(files, rule, outlines, folders)
+        _align_parquet(files, rule, outlines)
     else:
         columns = known or {path: _read_columns(path, part, rule) for path, part in files.items()}
         _align_csv(columns, format, header, rule, outlines)
@@ -106,12 +99,7 @@ def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns
     return FileColumns([columns], [0, part.records])
 
 
-def _align_parquet(
-    files: Mapping[Path, OutputPart],
-    rule: ColumnRule,
-    outlines: Outlines,
-    folders: Mapping[Path, str] | None,
-) -> None:
+def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines: Outlines) -> None:
     # Imported lazily, because few runs save Parquet.
     from pyarrow import parquet
 
@@ -127,4 +115,4 @@ def _align_parquet(
     }
     names = _name_all_columns(layouts.values(), rule)
     new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
-    align_schemas([*files], new_names, [*names.values()], outlines.fetch, folders)
+    align_schemas([*files], new_names, [*names.values()], outlines.fetch)

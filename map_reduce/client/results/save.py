@@ -128,6 +128,7 @@ class NewFiles:
         outlines: the local files that are only outlines of staged files.
         on_add: called with the name and output part of each added file.
         on_aligned: called with a CSV or Parquet file that has the final columns, before publishing.
+        shared_splits: as in ``JoinRule``.
     """
 
     def __init__(
@@ -138,6 +139,7 @@ class NewFiles:
         self.outlines: Outlines | None = None
         self.on_add: Callable[[str, OutputPart], None] = lambda name, part: None
         self.on_aligned: Callable[[Path], None] = lambda path: None
+        self.shared_splits: frozenset[int] = frozenset()
         self._destination = destination
         self._header = header
         self._rule = rule
@@ -198,7 +200,7 @@ class NewFiles:
 
     def publish(self) -> list[Any]:
         """Align the columns and headers of all files, and then publish them."""
-        parts = {self.paths[name]: part for name, part in self._waiting.items()}
+        parts = {self.paths[name]: self._waiting[name] for name in self._list_in_undivided_order()}
         has_names = any(part.ends_with_columns for part in parts.values())
         header = self._header
         rule = self._rule
@@ -212,14 +214,25 @@ class NewFiles:
             # Imported lazily, because the module imports csv.
             from map_reduce.client.results.alignment import align_parts
 
-            folders = {path: name.rpartition("/")[0] for name, path in self.paths.items()}
-            align_parts(parts, self.format, header, rule, self.outlines, self._columns, folders)
+            align_parts(parts, self.format, header, rule, self.outlines, self._columns)
         if parts:
             self.on_aligned(next(iter(parts)))
         by_default = self._kind == "csv" and (rule.has_header or has_names)
         for name in self._waiting:
             self._complete(name, has_header=by_default if header is None else bool(header))
         return self._destination.publish()
+
+    def _list_in_undivided_order(self) -> list[str]:
+        """Return the waiting files, with those of each shared split grouped by partition folder.
+
+        Columns are ordered by their first appearance, which must not depend on where tasks end.
+        """
+        groups: dict[object, list[str]] = {}
+        for name, part in self._waiting.items():
+            split = part.span.split if part.span else None
+            source = (split, name.rpartition("/")[0]) if split in self.shared_splits else name
+            groups.setdefault(source, []).append(name)
+        return [name for names in groups.values() for name in names]
 
     def _complete(self, name: str, *, has_header: bool) -> None:
         staged = self.outlines.get(self.paths[name]) if self.outlines else None

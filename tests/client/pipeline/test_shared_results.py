@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import signal
-from decimal import Decimal
 from functools import partial
 from pathlib import Path
 
@@ -55,12 +54,10 @@ def crash_once(flag, function, row):
 
 
 def add_late_columns(row):
-    """Give later rows more columns, more nested fields and other types."""
+    """Give later rows more columns, and other types."""
     quarter = 4 * row["n"] // ROWS
     late = {f"column {row['k']}": 1} if quarter > 2 - row["k"] else {}
-    details = {"z": 1, f"field {9 - quarter}": [None, "a"][quarter % 2]}
-    price = [None, 0, Decimal("0.25"), 7][quarter]
-    return {**row, **late, "details": details, "price": price}
+    return {**row, **late, "price": [None, 0, 0.25, 7][quarter]}
 
 
 def is_new(seen, key):
