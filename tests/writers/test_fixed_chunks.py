@@ -20,6 +20,7 @@ from map_reduce.writers.chunking import fixed_chunks
 from map_reduce.writers.columns import PIPELINE
 from map_reduce.writers.formats import item_encoder
 from map_reduce.writers.row_groups import FixedRowGroups
+from map_reduce.writers.varying_types import types_depend_on_chunks
 
 ZONE = datetime.timezone(datetime.timedelta(hours=5, minutes=30))
 
@@ -85,6 +86,22 @@ def test_fixed_chunks_keep_the_schema_of_varying_rows(tmp_path):
         schema = parquet.read_schema(write(tmp_path / "file", "parquet", rows, 1))
     assert [field.name for field in schema.field("tags").type] == ["a", "z"]
     assert schema.field("time").type.tz == "UTC"
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ([{"a": 1}], True),
+        (Decimal(1), True),
+        (datetime.datetime.fromisoformat("2026-01-01T00:00+01:00"), True),
+        (datetime.datetime.fromisoformat("2026-01-01T00:00+00:00"), False),
+        (datetime.datetime.fromisoformat("2026-01-01T00:00"), False),
+        ([[1.5], []], False),
+    ],
+)
+def test_dicts_decimals_and_local_times_depend_on_chunks(value, expected):
+    rows = [item_encoder("parquet")({"value": one}) for one in (None, value)]
+    assert types_depend_on_chunks(rows) is expected
 
 
 def test_decimal_next_to_a_list_of_nulls_is_saved(tmp_path):
