@@ -24,15 +24,20 @@ SEEN = {"old"}
 
 
 def remember(key, seen):
-    seen.update([key])
-
-
-def add_key(key, seen):
     seen.add(key)
 
 
 def increment(table, key):
     table[key] += 1
+
+
+def increment_last(table, item):
+    table[len(table) - 1] += 1
+
+
+def append_to_local(excluded, item):
+    kept = []
+    kept.append(item not in excluded)
 
 
 def closure(data, change):
@@ -140,6 +145,12 @@ STATEFUL = {
     "bytearray": lambda: closure(bytearray(8), increment),
     "array": lambda: closure(np.zeros(8), increment),
     "large set": lambda: closure({*range(2, 20_000)}, set.add),
+    "empty set": lambda: with_default(set()),
+    "large list": lambda: closure([0] * 20_000, increment_last),
+    "large dict": lambda: closure(dict.fromkeys(range(20_000), 0), increment_last),
+    "large bytearray": lambda: closure(bytearray(200_000), increment_last),
+    "large array": lambda: closure(np.zeros(200_000), increment_last),
+    "strided array": lambda: closure(np.zeros((100_000, 3))[:, 1:], increment_last),
 }
 
 
@@ -156,11 +167,8 @@ def test_changed_data_counts_as_state(name, monkeypatch):
 @pytest.mark.parametrize(
     "function",
     [
-        with_default(set()),
-        Filter(set()),
         defaultdict(int).__getitem__,
         itertools.count().__next__,
-        lambda item: add_key(item, SEEN),
         defaultdict(itertools.count(1).__next__, old=0).__getitem__,
     ],
 )
@@ -172,7 +180,11 @@ def test_data_that_is_likely_to_change_counts_as_state_in_advance(function):
     "make_function",
     [
         Table,
-        lambda: lambda item: set().add(item in SEEN),
+        lambda: lambda item: remember(item in SEEN, set()),
+        lambda: closure({}, dict.get),
+        lambda: closure([], append_to_local),
+        lambda: closure([*map(float, range(20_000))], list.__getitem__),
+        lambda: closure(np.zeros(200_000, "datetime64[s]"), lambda data, item: data[item]),
         lambda: functools.lru_cache(lambda item: re.compile(f"a{item}")),
         lambda: closure(set(), lambda excluded, item: item in excluded),
         lambda: closure([float("nan"), np.ones(3)], lambda data, item: data[item]),

@@ -19,6 +19,7 @@ from __future__ import annotations
 import gc
 import sys
 import time
+import zlib
 from array import array
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
@@ -26,7 +27,6 @@ from functools import cache, cached_property, partial
 from itertools import islice
 from types import (
     BuiltinMethodType,
-    CodeType,
     FunctionType,
     GetSetDescriptorType,
     MemberDescriptorType,
@@ -38,13 +38,19 @@ from types import (
 from typing import Any
 
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
-from map_reduce.util.bytecode import find_dotted_names, find_imports, inner_code
+from map_reduce.util.bytecode import find_imports, inner_code
 
 CONTAINER_VALUES_MAX = 4096
 """Number of a container's first values that a snapshot records, in addition to its length."""
 
-BUFFER_VALUES_MAX = 1 << 16
-"""Number of an array's first values that a snapshot records."""
+NAMED_VALUES_MAX = 1 << 22
+"""Number of a named container's first values that a checksum covers."""
+
+BUFFER_BYTES = 1 << 16
+"""Number of an array's bytes that are copied at a time, and that a checksum covers in any case."""
+
+NAMED_BYTES_MAX = 64 << 20
+"""Number of a named array's first bytes that a checksum covers."""
 
 COST_MAX = 30_000
 """Cost at which a snapshot stops following the contents of containers. A recorded value costs 1."""
@@ -57,13 +63,6 @@ PAUSE_FACTOR = 20
 
 _SCALAR_IDS = frozenset(map(id, (NoneType, bool, int, float, complex, str, bytes)))
 """The ids of the scalar types. Hashing a class could run the code of its metaclass."""
-
-_FILLING_NAMES: dict[type, tuple[str, ...]] = {
-    set: ("add", "update"),
-    list: ("append", "extend", "insert", "heappush", "insort"),
-    deque: ("append", "appendleft", "extend"),
-}
-"""The names through which code can fill a container. Code can fill a dict without any name."""
 
 _CONTAINERS = (dict, set, list, deque, tuple)
 
@@ -117,8 +116,7 @@ class _Snapshot:
 
     Attributes:
         implies_state: whether the steps have state even if the first records leave it unchanged.
-            That is an iterator, a named empty container that their code can fill, or a named set
-            together with a function that adds to its argument.
+            That is an iterator, or a named empty ``defaultdict``, which any lookup fills.
     """
 
     def __init__(self, steps: tuple[object, ...]) -> None:
@@ -133,15 +131,10 @@ class _Snapshot:
         # The names in the code so far, and the values of the attributes with other names.
         self._names: set[str] = set()
         self._unnamed: defaultdict[str, list[Any]] = defaultdict(list)
-        self._filling_names: set[str] = set()
-        self._has_named_set = False
-        self._adds_to_argument = False
         try:
             self._inspect_all()
         except RuntimeError:
             # Another thread has resized a container during its iteration.
-            self.implies_state = True
-        if self._filling_names & self._names or (self._has_named_set and self._adds_to_argument):
             self.implies_state = True
         self._contents.clear()
         self._named.clear()
@@ -186,9 +179,10 @@ class _Snapshot:
             self._named += (getattr(value, name) for name in _DELEGATES[kind])
         elif module in ("builtins", "itertools") and "__next__" in _get_class_variables(kind):
             self.implies_state = True
-        elif (data := _read_buffer(value)) is not None:
-            self._cost += len(data) // 64
-            self._data[id(value)] = hash(data)
+        elif kind is bytearray or kind is array or _is_mutable_numpy_array(value):
+            self._cost += min(sys.getsizeof(value), BUFFER_BYTES) // 64
+            bytes_max = NAMED_BYTES_MAX if is_named else BUFFER_BYTES
+            self._data[id(value)] = _summarize_array(value, bytes_max)
         else:
             self._inspect_data(value, is_named)
 
@@ -201,7 +195,6 @@ class _Snapshot:
         codes = [*inner_code(function.__code__)]
         names = [name for code in codes for name in code.co_names]
         self._add_names(names)
-        self._adds_to_argument |= any(map(_adds_to_argument, codes))
         variables = [namespace[name] for name in names if name in namespace]
         # Unlike cell_contents, this does not raise if a cell is empty.
         variables += gc.get_referents(*(function.__closure__ or ()))
@@ -242,15 +235,15 @@ class _Snapshot:
     def _inspect_data(self, value: Any, is_named: bool) -> None:
         """Record the contents of a container, and the attributes of an instance."""
         kind = type(value)
-        length = 0
+        length = checksum = 0
         values: list[Any] = []
         base: Any = next((one for one in _CONTAINERS if issubclass(kind, one)), None)
         if base is not None:
             length, values = _read_container(value, base)
-            if is_named and not length:
-                self._record_empty(base)
-            self._has_named_set |= is_named and base is set
+        if is_named and length > CONTAINER_VALUES_MAX and base is not tuple:
+            checksum = _sum_ids(value, base)
         if kind is defaultdict:
+            self.implies_state |= is_named and not length
             self._named.append(value.default_factory)
         if _is_user_class(kind) or _get_module_name(kind) in _PLAIN_MODULES:
             attributes = _read_attributes(value)
@@ -266,12 +259,7 @@ class _Snapshot:
             self._contents += values
         # A tuple cannot change, so one that an import has added is not state.
         records = self._definitions if kind is tuple else self._data
-        records[id(value)] = length, summary
-
-    def _record_empty(self, base: type) -> None:
-        if base is dict:
-            self.implies_state = True
-        self._filling_names.update(_FILLING_NAMES.get(base, ()))
+        records[id(value)] = length, summary, checksum
 
     def _follow_attributes(self, attributes: Mapping[str, Any]) -> None:
         """Follow each attribute as soon as some code names it, and special methods in any case."""
@@ -288,15 +276,6 @@ class _Snapshot:
         for name in names:
             self._names.add(name)
             self._named += self._unnamed.pop(name, ())
-
-
-def _adds_to_argument(code: CodeType) -> bool:
-    """Return whether the code uses the method ``add`` of one of its arguments, except ``self``."""
-    if "add" not in code.co_names:
-        return False
-    arguments = frozenset(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - {"self"}
-    paths = {path for path, _ in find_dotted_names(code, arguments)}
-    return any((argument, "add") in paths for argument in arguments)
 
 
 def _summarize(values: list[Any]) -> list[Any]:
@@ -316,20 +295,31 @@ def _read_container(container: Any, base: Any) -> tuple[int, list[Any]]:
     return length, [*values, *islice(dict.keys(container), 1)]
 
 
-def _read_buffer(value: Any) -> bytes | None:
-    """Return the length and the first values of an array, or None for any other object.
+def _sum_ids(container: Any, base: Any) -> int:
+    """Return a checksum that changes if a value of the container is replaced."""
+    values = dict.values(container) if base is dict else base.__iter__(container)
+    return sum(map(id, islice(values, NAMED_VALUES_MAX)))
 
-    The values are copied, because a view would prevent the steps from resizing the array.
-    """
-    kind = type(value)
-    if kind is bytearray or kind is array:
-        first = value[:BUFFER_VALUES_MAX]
-    elif kind is getattr(sys.modules.get("numpy"), "ndarray", None) and not value.dtype.hasobject:
-        first = value.flat[:BUFFER_VALUES_MAX].tobytes()
-        return b"%d %b" % (value.size, first)
-    else:
-        return None
-    return b"%d %b" % (len(value), first)
+
+def _is_mutable_numpy_array(value: Any) -> bool:
+    is_array = type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
+    return is_array and value.flags.writeable and not value.dtype.hasobject
+
+
+def _summarize_array(value: Any, bytes_max: int) -> tuple[int, int]:
+    """Return an array's length, and a checksum of its first bytes."""
+    item_bytes = getattr(value, "itemsize", 1) or 1
+    is_numpy = type(value) not in (bytearray, array)
+    if is_numpy:
+        value = value.ravel("K") if value.flags.forc else value.flat
+    length = len(value)
+    step = max(1, BUFFER_BYTES // item_bytes)
+    checksum = 0
+    for start in range(0, min(length, bytes_max // item_bytes), step):
+        # The values are copied, because a view would prevent the steps from resizing the array.
+        chunk = value[start : start + step]
+        checksum = zlib.crc32(chunk.tobytes() if is_numpy else chunk, checksum)
+    return length, checksum
 
 
 def _read_attributes(instance: object) -> dict[str, Any]:
