@@ -78,7 +78,7 @@ class ProcessState:
         self.get_values_id: Callable[[], str] = lambda: ""
         """Callback that returns the id of the ``per_worker`` values, or "" if none needs it.
 
-        They need it while a clean-up is outstanding, or after a clean-up has failed.
+        A value of a ``write`` needs it until its clean-up has succeeded.
         """
         self.defers_imports = False
         """Whether an initializer can run before the script's imports (``script_imports.py``)."""

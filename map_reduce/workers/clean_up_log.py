@@ -4,9 +4,9 @@ A worker whose values have clean-up code has a random *values id*. It reports th
 and stores it with the receipts of a ``write``. The script then queries the node for these ids
 (``client/pipeline/writer_clean_up.py``)::
 
-    pending ──▶ done      all clean-up code has returned
+    pending ──▶ done      the clean-up code of the write function's values has returned
             ──▶ failed    it raised an exception, timed out, or crashed the worker
-            ──▶ lost      it never ran, because the worker died or hung first
+            ──▶ lost      the worker died or hung first, or only another thread can close a value
 """
 
 from __future__ import annotations

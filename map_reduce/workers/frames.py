@@ -228,17 +228,22 @@ class SetUpFailed(_Frame, frozen=True):
 
 
 class CleanUpStarted(_Frame, frozen=True):
-    """Reports that the worker has stopped user code, and is cleaning up its values."""
+    """Reports that the worker starts the clean-up of a value."""
+
+    is_for_write: bool  # whether the function of a ``write`` uses the value
 
 
 class CleanUpEnded(_Frame, frozen=True):
-    """Reports that the clean-up code of all values has returned or raised an exception."""
+    """Reports that no value of a ``write`` is left to clean up. Other values can follow."""
+
+    is_complete: bool  # False if a value could not be closed outside the thread that created it
 
 
 class CleanUpFailed(_Frame, frozen=True):
     """Reports an error in the clean-up of a ``per_worker`` value. The node logs it as a warning."""
 
     text: str
+    fails_write: bool = False
 
 
 class Recalled(_Frame, frozen=True):

@@ -7,6 +7,9 @@ hide it by catching the exception.
 
 In a script, a failure is just an exception, and the next call retries the set-up. A job that runs
 inside the script has its own values, as it would in a worker.
+
+Values are cleaned up newest first. The exception are the values that the function of a ``write``
+has fetched, with their dependencies. The script waits for them, so they precede the other values.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import inspect
 import itertools
 import logging
 import os
+import re
 import sys
 import threading
 import traceback
@@ -45,6 +49,7 @@ from map_reduce.system import processes
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.record_clock import task_setup
+from map_reduce.util.write_calls import is_writing, writing
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
     CleanUpEnded,
@@ -59,6 +64,9 @@ if TYPE_CHECKING:
     import asyncio
 
 log = logging.getLogger(__name__)
+
+_WRONG_THREAD = r"(same|different|another|other) thread|different Context|un-acquired lock"
+"""Matches the errors of objects that only one thread can use, such as a SQLite connection."""
 
 
 class PerWorkerFunction(Protocol):
@@ -85,6 +93,32 @@ class _Value:
         # Mark the future as running, so that an awaiting task cannot cancel it.
         self.future.set_running_or_notify_cancel()
         self._cause: BaseException | None = None
+        self._thread = threading.current_thread()
+        # The values that the set-up has fetched.
+        self._dependencies: set[_Value] = set()
+        self.is_for_write = False
+        self.is_for_steps = False
+
+    def record_use(self) -> None:
+        """Record on whose behalf the caller fetches this value."""
+        if set_ups := _active_set_ups.get():
+            set_ups[-1]._dependencies.add(self)
+        if is_writing() or (set_ups and set_ups[-1].is_for_write):
+            self._assign_to_write()
+        else:
+            self._assign_to_steps()
+
+    def _assign_to_steps(self) -> None:
+        if not self.is_for_steps:
+            self.is_for_steps = True
+            for dependency in [*self._dependencies]:
+                dependency._assign_to_steps()
+
+    def _assign_to_write(self) -> None:
+        if not self.is_for_write:
+            self.is_for_write = True
+            for dependency in [*self._dependencies]:
+                dependency._assign_to_write()
 
     def result(self) -> Any:
         """Wait for the set-up and return its value, or _NONE if the set-up was interrupted."""
@@ -151,11 +185,20 @@ class _Value:
             yield
         except Exception as error:  # noqa: BLE001  user code can raise anything
             text = _describe(f"{self.name} failed to clean up", error)
-            self._store.failure = self._store.failure or text
+            fails_write = self.is_for_write and not self._is_in_wrong_thread(error)
+            if fails_write:
+                self._store.failure = self._store.failure or text
+            elif self.is_for_write:
+                self._store.is_complete = False
             if PROCESS.is_worker:
-                PROCESS.notify_node(CleanUpFailed(text))
+                PROCESS.notify_node(CleanUpFailed(text, fails_write))
             else:
                 log.warning("%s", text)
+
+    def _is_in_wrong_thread(self, error: Exception) -> bool:
+        """Return whether a clean-up has failed because another thread has run the set-up."""
+        is_other_thread = threading.current_thread() is not self._thread
+        return is_other_thread and re.search(_WRONG_THREAD, format_error(error)) is not None
 
     def _report_timeout(self, get_stack: Callable[[], traceback.StackSummary]) -> None:
         own = [frame for frame in get_stack() if not frame.filename.startswith(PACKAGE_FOLDER)]
@@ -176,15 +219,36 @@ class _Store:
         self.values: dict[tuple[PerWorkerFunction, asyncio.AbstractEventLoop | None], _Value] = {}
         # Clean-up functions, in the order in which their set-ups finished.
         self.clean_ups: dict[_Value, Callable[[], None]] = {}
-        # The error of the first clean-up that has failed.
+        # The first error in the clean-up of a write's values.
         self.failure = ""
+        # False if a write's value could not be closed outside the thread that created it.
+        self.is_complete = True
         self.id = _new_values_id()
 
     def get_id_if_needed(self) -> str:
-        """Return the values id if a clean-up is outstanding or has failed, and otherwise ""."""
-        return self.id if self.clean_ups or self.failure else ""
+        """Return the values id if a write's clean-up is outstanding or unsuccessful, or else ""."""
+        is_outstanding = any(value.is_for_write for value in [*self.clean_ups])
+        return self.id if is_outstanding or self.failure or not self.is_complete else ""
+
+    def _clean_up_for_write(self) -> None:
+        while (value := self._choose_next_for_write()) is not None:
+            PROCESS.notify_node(CleanUpStarted(value.is_for_write))
+            # An async value can have cleaned itself up in the meantime.
+            if (clean_up := self.clean_ups.pop(value, None)) is not None:
+                with writing() if value.is_for_write else nullcontext():
+                    clean_up()
+        PROCESS.notify_node(CleanUpEnded(self.is_complete))
+
+    def _choose_next_for_write(self) -> _Value | None:
+        values = [*self.clean_ups]
+        own = [value for value in values if value.is_for_write]
+        # If the steps share a value with the write, the clean-up of any newer value can need it.
+        if any(value.is_for_steps for value in own):
+            return values[-1]
+        return own[-1] if own else None
 
     def clean_up(self) -> None:
+        self._clean_up_for_write()
         while self.clean_ups:
             self.clean_ups.popitem()[1]()
 
@@ -194,7 +258,8 @@ class _Store:
         from map_reduce.workers.clean_up_log import CLEAN_UPS
 
         self.clean_up()
-        CLEAN_UPS.add_ended(self.id, self.failure)
+        if self.failure or self.is_complete:
+            CLEAN_UPS.add_ended(self.id, self.failure)
 
 
 _NONE = object()
@@ -215,9 +280,13 @@ def get(maker: PerWorkerFunction) -> Any:
     value = _stores.get().values.get((maker, None))
     if value is None and _is_async(maker.__wrapped__):
         return _get_async(maker)
-    result = value.result() if value is not None and value.future.done() else _NONE
+    result = _NONE
+    if value is not None and value.future.done():
+        value.record_use()
+        result = value.result()
     while result is _NONE:
         value, is_new = _claim(maker, None)
+        value.record_use()
         with task_setup():
             if is_new:
                 _set_up(value)
@@ -226,10 +295,8 @@ def get(maker: PerWorkerFunction) -> Any:
 
 
 def clean_up() -> None:
-    """Run the code after the ``yield`` of each ``per_worker`` generator, newest value first."""
-    PROCESS.notify_node(CleanUpStarted())
+    """Run the code after the ``yield`` of each ``per_worker`` generator."""
     _stores.get().clean_up()
-    PROCESS.notify_node(CleanUpEnded())
 
 
 def _is_async(function: Callable[[], Any]) -> bool:
@@ -281,6 +348,7 @@ async def _get_async(maker: PerWorkerFunction) -> Any:
     result = _NONE
     while result is _NONE:
         value, is_new = _claim(maker, loop)
+        value.record_use()
         if is_new:
             value.task = loop.create_task(_hold_async_value(value))
         if not value.future.done():
@@ -381,6 +449,7 @@ def _reset_after_fork() -> None:
     store.values.clear()
     store.clean_ups.clear()
     store.failure = ""
+    store.is_complete = True
     store.id = _new_values_id()
     PROCESS.notify_node = lambda message: None
 

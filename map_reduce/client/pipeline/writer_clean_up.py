@@ -1,6 +1,7 @@
 """Makes a ``write`` wait until the workers that wrote have cleaned up their ``per_worker`` values.
 
 A value can buffer what the function has written, so a receipt is final only after the clean-up.
+Values that only earlier steps use do not count (``workers/values.py``).
 Workers clean up once, when their job has finished. The receipts name their workers
 (``execution/pipeline/receipts.py``), and each node records the outcomes
 (``workers/clean_up_log.py``).
@@ -88,9 +89,9 @@ class _Writers:
         if lost := sum(status.lost + status.pending for status in statuses):
             warn(
                 f"{format_count(lost, 'worker')} of this write() died or stopped responding before "
-                "the clean-up of per_worker values. The earlier receipts still count, so the data "
-                f"that such a value buffered may be missing. {_FLUSH_HINT}. Otherwise, run the "
-                "write again"
+                "the clean-up of per_worker values, or could not close a value outside the thread "
+                "that created it. The receipts still count, so the data that such a value buffered "
+                f"may be missing. {_FLUSH_HINT}. Otherwise, run the write again"
             )
 
     def _await_node(self, node: str) -> CleanUpStatus:

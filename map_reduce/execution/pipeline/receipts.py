@@ -3,8 +3,8 @@
 Receipts are the ordinary output of the job's last stage. Exactly one attempt counts for each range
 of records, so the receipts cover each item once, whichever attempts have failed or were lost.
 
-A worker whose ``per_worker`` values still need a clean-up signs its receipts, so that the script
-can wait for that clean-up (``client/pipeline/writer_clean_up.py``).
+If the function's ``per_worker`` values still need a clean-up, the worker signs its receipts, so
+that the script can wait for that clean-up (``client/pipeline/writer_clean_up.py``).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.shuffle.serialization import dumps, pickling_error
 from map_reduce.pickling import PROCESS
+from map_reduce.util.write_calls import writing
 
 
 class KeepReceipt(plan.PlanFunction, frozen=True):
@@ -26,13 +27,14 @@ class KeepReceipt(plan.PlanFunction, frozen=True):
     function: Callable[[Any], Any]
 
     def __call__(self, batch: Any) -> list[Any]:
-        receipt = self.function(batch)
+        with writing():
+            receipt = self.function(batch)
         _check_receipt(receipt)
         return [receipt]
 
 
 class SigningWriter(ItemWriter):
-    """Writes receipts. If the worker has values to clean up, a signature precedes each chunk."""
+    """Writes receipts. If the function's values need a clean-up, each chunk has a signature."""
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         receipts = super()._encode(keys, values)

@@ -225,13 +225,17 @@ class WorkerHandle:
                 self.set_ups.pop(message.number, None)
                 self.set_up_ended_s = processes.awake_s()
                 self._needs_clean_up |= message.needs_clean_up
-                if message.values_id:
+                if message.values_id and not self._values_id:
                     self._expect_clean_up(message.values_id)
-            elif isinstance(message, CleanUpStarted | CleanUpEnded):
+            elif isinstance(message, CleanUpStarted):
                 self._clean_up_progress = message
+            elif isinstance(message, CleanUpEnded):
+                self._clean_up_progress = message
+                self._record_clean_up()
             elif isinstance(message, CleanUpFailed):
                 log.warning("%s", message.text)
-                self._clean_up_failure = self._clean_up_failure or message.text
+                if message.fails_write:
+                    self._clean_up_failure = self._clean_up_failure or message.text
             else:
                 self.inbox.append(message)
         return True
@@ -282,7 +286,7 @@ class WorkerHandle:
         status = process.reap(REAP_WAIT_S)
         if status is None and process.pid:
             self._await_hangup()
-        if self._values_id:
+        if not isinstance(self._clean_up_progress, CleanUpEnded):
             self._record_clean_up()
         self._spawner.release_process(process)
         self.socket.close()
@@ -312,14 +316,17 @@ class WorkerHandle:
         CLEAN_UPS.add_pending(values_id)
 
     def _record_clean_up(self) -> None:
-        """Record the outcome of the clean-up of a worker that has been killed."""
+        """Record the outcome of the clean-up, once it has ended or the worker has been killed."""
+        if not self._values_id:
+            return
         from map_reduce.workers.clean_up_log import CLEAN_UPS
 
         failure = self._clean_up_failure
-        if isinstance(self._clean_up_progress, CleanUpStarted) and not failure:
+        progress = self._clean_up_progress
+        if progress == CleanUpStarted(is_for_write=True) and not failure:
             cause = "terminated the worker" if self.closed else f"exceeded {CLEAN_UP_S_MAX:g} s"
             failure = f"the clean-up of a per_worker function {cause}"
-        if failure or self._clean_up_progress is not None:
+        if failure or progress == CleanUpEnded(is_complete=True):
             CLEAN_UPS.add_ended(self._values_id, failure)
         else:
             CLEAN_UPS.add_lost(self._values_id)

@@ -112,6 +112,85 @@ def test_unfinished_clean_up_fails_the_write(worker_server, tmp_path, before_clo
         worker_server.read(NUMBERS).write(make_appender(tmp_path, before_close))
 
 
+def make_model(before_close):
+    @per_worker
+    def model():
+        yield abs
+        before_close()
+
+    return model
+
+
+def test_failed_clean_up_of_an_earlier_step_does_not_fail_the_write(any_server, tmp_path):
+    model = make_model(fill_disk)
+    numbers = any_server.read(NUMBERS).map(lambda number: model()(number))
+    assert numbers.write(make_appender(tmp_path), size=10, commit=read_numbers) == [*NUMBERS]
+
+
+def test_step_that_fetches_its_value_during_a_write_call_does_not_fail_it(worker_server, tmp_path):
+    model = make_model(fill_disk)
+
+    def infer(number):
+        take_time(0.005)
+        return model()(number)
+
+    numbers = worker_server.read(range(1500)).map(infer, concurrency=8)
+    append = make_appender(tmp_path, before_append=lambda _: take_time(0.02))
+    assert numbers.write(append, size=20, commit=read_numbers) == [*range(1500)]
+
+
+def test_write_does_not_wait_for_a_newer_value_of_an_earlier_step(worker_server, tmp_path):
+    model = make_model(lambda: eventually((tmp_path / "committed").exists))
+    numbers = worker_server.read(NUMBERS).map(lambda n: model()(n) if n % 50 == 49 else n)
+    assert numbers.write(make_appender(tmp_path), size=10, commit=read_numbers) == [*NUMBERS]
+    (tmp_path / "committed").touch()
+
+
+def test_value_that_a_thread_of_the_function_fetches_fails_the_write(worker_server, tmp_path):
+    append = make_appender(tmp_path, fill_disk)
+
+    def append_in_thread(batch):
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(append, batch).result()
+
+    with pytest.raises(FunctionError, match="disk is full"):
+        worker_server.read(NUMBERS).write(append_in_thread)
+
+
+def test_dependency_that_an_earlier_step_has_created_fails_the_write(any_server):
+    model = make_model(fill_disk)
+    wrapper = per_worker(lambda: [model()])
+    numbers = any_server.read(NUMBERS).map(lambda _: len(wrapper()))
+    with pytest.raises(FunctionError, match="disk is full"):
+        numbers.write(lambda _: len(wrapper()))
+
+
+def test_value_of_a_step_is_closed_before_the_file_that_it_shares(any_server, tmp_path):
+    append = make_appender(tmp_path)
+    model = make_model(lambda: append([-1]))
+
+    def infer(number):
+        append([])
+        return model()(number)
+
+    assert any_server.read([7]).map(infer).write(append, commit=read_numbers) == [-1, 7]
+
+
+def test_connection_that_only_another_thread_can_close_causes_a_warning(worker_server):
+    @per_worker
+    def database():
+        with closing(sqlite3.connect(":memory:")) as connection:
+            yield connection
+
+    def insert(batch):
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(database).result()
+        return len(batch)
+
+    with pytest.warns(MapReduceWarning, match="outside the thread that created it"):
+        assert worker_server.read(NUMBERS).write(insert, commit=sum) == len(NUMBERS)
+
+
 def write_in_one_worker(server, append):
     """Write several tasks, one after the other."""
     options = Options(workers_per_node=1)
