@@ -4,6 +4,7 @@ import functools
 import sqlite3
 import sys
 import threading
+from contextlib import closing
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -121,6 +122,40 @@ def test_connection_of_a_single_call_confirms_nothing():
         fail_with(connection)
 
     assert diagnose_wrapped(catch(fail)) == ORDINARY
+
+
+def roll_back_first(connection):
+    connection.rollback()
+    raise RuntimeError(ABORTED)
+
+
+def roll_back_sometimes(connection):
+    if connection.in_transaction:
+        connection.rollback()
+    raise RuntimeError(ABORTED)
+
+
+def roll_back_after_success(connection):
+    try:
+        connection.execute("no statement")
+        connection.rollback()
+    except sqlite3.Error:
+        raise RuntimeError(ABORTED) from None
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (roll_back_first, ORDINARY),
+        (roll_back_sometimes, CONFIRMED),
+        (roll_back_after_success, CONFIRMED),
+    ],
+)
+def test_only_rollback_at_start_refutes_aborted_transaction(monkeypatch, function, expected):
+    aborted = connection_states.ConnectionState.ABORTED
+    monkeypatch.setitem(connection_states._CHECKS, ("sqlite3", "Connection"), lambda _: aborted)
+    with closing(sqlite3.connect(":memory:")) as connection:
+        assert diagnose_wrapped(catch(function, connection)) == expected
 
 
 def test_search_runs_no_code_of_the_users_objects():

@@ -179,6 +179,8 @@ def make_web_error(text="the lookup failed"):
         (lambda: [make_web_error(), RemoteDisconnected(), DatabaseError(CLOSED)], Symptom.NONE),
     ],
 )
-def test_status_of_wrapper_does_not_refute_drivers_error(links, expected, attribute):
+def test_drivers_error_in_wrapper_counts_only_with_kept_connection(links, expected, attribute):
     error = chain(*links(), attribute=attribute)
-    assert symptoms.diagnose_wrapped(error).symptom is expected
+    connection = type("Connection", (), {"cursor": None, "rollback": None})()
+    assert symptoms.diagnose_wrapped(error, connection).symptom is expected
+    assert symptoms.diagnose_wrapped(error).symptom is Symptom.NONE

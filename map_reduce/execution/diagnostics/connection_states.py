@@ -5,19 +5,28 @@ No check sends anything to a server, changes a transaction, or discards a pendin
 
 from __future__ import annotations
 
+import dis
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from traceback import walk_stack
+from types import CodeType
 from typing import Any
 
-from map_reduce.execution.diagnostics.kept_objects import get_package, iter_kept_objects
+from map_reduce.execution.diagnostics.kept_objects import (
+    get_package,
+    iter_kept_objects,
+    list_user_frames,
+)
 from map_reduce.pickling.ownership import DEPENDENCIES, THIS_LIBRARY
 
 _PQTRANS_INERROR = 3
 """The status of an aborted transaction in libpq."""
 
+_JUMPS = {*dis.hasjrel, *dis.hasjabs}
+
+_NAME_LOADS = "LOAD_ATTR", "LOAD_METHOD", "LOAD_CONST"
 
 _IDLE_PACKAGES = {THIS_LIBRARY, *DEPENDENCIES, *sys.stdlib_module_names}
 
@@ -33,7 +42,7 @@ class ConnectionState(Enum):
     """A DuckDB connection that cannot be checked, because another thread might be using it."""
 
     UNKNOWN = auto()
-    """The check has failed."""
+    """The driver has no check, or the check has failed."""
 
 
 _USABLE, _ABORTED, _CLOSED, _BUSY, _UNKNOWN = ConnectionState
@@ -111,19 +120,45 @@ _CHECKS: dict[tuple[str, str], Callable[[Any], ConnectionState]] = {
 
 
 def iter_states(error: BaseException | None, values: object) -> Iterator[ConnectionState]:
-    """Yield the state of each connection that :func:`iter_kept_objects` finds."""
+    """Yield the state of each connection that :func:`iter_kept_objects` finds.
+
+    An aborted transaction counts as usable if the next call starts by rolling it back.
+    """
     checks = {
         kind: check
         for (module, name), check in _CHECKS.items()
         if isinstance(kind := getattr(sys.modules.get(module), name, None), type)
     }
-    if not checks:
-        return
+    rolls_back = any(_starts_with_rollback(frame.f_code) for frame in list_user_frames(error))
     kinds = tuple(checks)
     for value in iter_kept_objects(error, values):
         if issubclass(type(value), kinds):
             kind = next(one for one in kinds if issubclass(type(value), one))
-            yield _run_check(checks[kind], value)
+            state = _run_check(checks[kind], value)
+        elif _is_connection_class(type(value)):
+            state = _UNKNOWN
+        else:
+            continue
+        yield _USABLE if rolls_back and state in (_ABORTED, _BUSY) else state
+
+
+def _is_connection_class(kind: type) -> bool:
+    """Return whether a class has the methods of a DB-API connection."""
+    return all(any(name in vars(base) for base in kind.__mro__) for name in ("cursor", "rollback"))
+
+
+def _starts_with_rollback(code: CodeType) -> bool:
+    """Return whether a function rolls back before its first branch, loop or ``try`` block."""
+    bytecode = dis.Bytecode(code)
+    # In Python 3.10, a try block starts with a jump instruction instead.
+    try_offsets = {entry.start for entry in getattr(bytecode, "exception_entries", ())}
+    for instruction in bytecode:
+        if instruction.offset in try_offsets or instruction.opcode in _JUMPS:
+            break
+        # The name is either a method or an SQL statement.
+        if instruction.opname in _NAME_LOADS and instruction.argval in ("rollback", "ROLLBACK"):
+            return True
+    return False
 
 
 def _run_check(check: Callable[[Any], ConnectionState], connection: Any) -> ConnectionState:

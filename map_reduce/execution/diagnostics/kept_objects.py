@@ -52,13 +52,18 @@ def iter_kept_objects(error: BaseException | None, values: object) -> Iterator[o
             queue += _list_references(value)
 
 
-def _iter_roots(error: BaseException | None) -> Iterator[object]:
-    frames = [
+def list_user_frames(error: BaseException | None) -> list[FrameType]:
+    """Return the frames of the failed function and of its callees, outermost first."""
+    return [
         frame
         for link in exception_chain(error)
         for frame, _ in walk_tb(link.__traceback__)
         if get_package(frame) not in _CALLERS
     ]
+
+
+def _iter_roots(error: BaseException | None) -> Iterator[object]:
+    frames = list_user_frames(error)
     # The outermost function's variables can include a connection that it has opened for this call,
     # and has passed to the inner functions.
     for frame in frames[:1]:

@@ -149,7 +149,9 @@ def diagnose_wrapped(error: BaseException | None, values: object = None) -> Diag
     """
     diagnosis = diagnose(error)
     if diagnosis.symptom is Symptom.NONE:
-        diagnosis = diagnose(_find_wrapped_driver_error(error))
+        wrapped = diagnose(_find_wrapped_driver_error(error))
+        if wrapped.symptom is not Symptom.NONE and _can_keep_unusable_connection(error, values):
+            return wrapped
     is_unproven = diagnosis in (Diagnosis(Symptom.NONE), Diagnosis(Symptom.UNUSABLE, is_weak=True))
     if is_unproven and _is_confirmed_by_connection(error, values):
         return Diagnosis(Symptom.UNUSABLE)
@@ -166,6 +168,14 @@ def _find_wrapped_driver_error(error: BaseException | None) -> BaseException | N
             return link if has_status else None
         has_status |= _has_http_status(link)
     return None
+
+
+def _can_keep_unusable_connection(error: BaseException | None, values: object) -> bool:
+    """Return whether the function keeps a connection that is not known to be usable."""
+    # Imported lazily, because few errors wrap a driver's error.
+    from map_reduce.execution.diagnostics.connection_states import ConnectionState, iter_states
+
+    return any(state is not ConnectionState.USABLE for state in iter_states(error, values))
 
 
 def _is_confirmed_by_connection(error: BaseException | None, values: object) -> bool:
