@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import gc
 import inspect
+import sys
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import accumulate, islice, pairwise
@@ -24,6 +25,8 @@ _STORES = ("STORE_SUBSCR", "STORE_ATTR", "STORE_SLICE", "DELETE_SUBSCR", "DELETE
 _COPYING_FUNCTIONS = ("dict", "join", "len", "list", "set", "sorted", "sum", "tuple")
 _PATH_ENDS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "RETURN_V", "RAISE_", "RERAISE")
 _CREATIONS = ("BUILD_", "LIST_", "DICT_", "SET_", "MAP_ADD", "END_FOR", "LOAD_CONST")
+_LOOKUPS = ("choice", "get", "heappop", "next", "pop", "popleft", "setdefault")
+_ADDING_METHODS = ("add", "append", "appendleft", "extend", "insert", "setdefault", "update")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 
 
@@ -34,27 +37,42 @@ class GeneratorFacts(NamedTuple):
         can_change: it can change the object of a variable that was assigned before that ``yield``,
             and that is connected with the item. Any call without a result counts as a change.
         accumulates: it applies an operator such as ``+=`` to an entry or an attribute.
-        can_reuse: it can yield an object again after changing it, because it does not create a new
-            one for each ``yield``.
+        can_reuse: it can yield a changed object again, copy it, or pass it to other code.
+        can_abandon: it can change an object that its next ``yield`` does not repeat.
+        is_opaque: code that is not analyzed can refill its items. It yields one variable again and
+            again, or it uses a class with ``__next__``.
     """
 
     can_change: bool = False
     accumulates: bool = False
     can_reuse: bool = False
+    can_abandon: bool = False
+    is_opaque: bool = False
 
-    def extend(self, iterator: Any) -> GeneratorFacts:
-        """Return these facts together with those of the user's generators in a started iterator."""
-        facts = map(_analyze, _iter_codes(iterator))
-        return GeneratorFacts(*map(any, zip(self, *facts, strict=True)))
+    @property
+    def can_complete(self) -> bool:
+        """Whether a change after a ``yield`` can have no other purpose than completing the item."""
+        return self.can_change and not self.can_reuse
+
+    @property
+    def recycles(self) -> bool:
+        """Whether each change after a ``yield`` prepares the same object for the next one."""
+        return self.can_change and not self.can_abandon
 
 
-def _iter_codes(iterator: Any) -> Iterator[CodeType]:
+def find_facts(iterator: Any) -> GeneratorFacts:
+    """Return the combined facts of the user's generators in a started iterator."""
+    return GeneratorFacts(*map(any, zip(*_iter_facts(iterator), strict=True)))
+
+
+def _iter_facts(iterator: Any) -> Iterator[GeneratorFacts]:
     found = [iterator]
     # This is a breadth-first search, so the list grows during the loop.
     for value in islice(found, OBJECTS_MAX):
         if type(value) is GeneratorType and _is_users(value.gi_code):
-            yield value.gi_code
-            yield from _iter_named_generators(value)
+            yield from map(_analyze, (value.gi_code, *_iter_named_generators(value)))
+        elif _is_opaque(value):
+            yield GeneratorFacts(is_opaque=True)
         if type(value) is FunctionType:
             found += value.__closure__ or ()
         elif type(value) is not tuple or len(value) <= OBJECTS_MAX:
@@ -73,6 +91,13 @@ def _is_users(code: CodeType) -> bool:
     return not code.co_filename.startswith(PACKAGE_FOLDER)
 
 
+def _is_opaque(value: Any) -> bool:
+    method = getattr(type(value), "__next__", None)
+    if type(method) is not FunctionType or not _is_users(method.__code__):
+        return False
+    return str(method.__module__).partition(".")[0] not in sys.stdlib_module_names
+
+
 def _can_wrap_generator(value: Any) -> bool:
     kind = type(value)
     return kind in (tuple, CellType, FrameType, FunctionType) or hasattr(kind, "__next__")
@@ -84,26 +109,89 @@ def _analyze(code: CodeType) -> GeneratorFacts:
     # Only a sub-generator's own code shows what ``yield from`` produces.
     pauses = [at for at, step in enumerate(steps) if step.opname in ("YIELD_VALUE", "YIELD_FROM")]
     yields = {at: _find_operands(steps, at) for at in pauses if not _is_delegation(steps, at)}
-    effects = {at: _find_targets(steps, at) for at in range(1, len(steps)) if _is_effect(steps, at)}
-    if not effects:
-        return GeneratorFacts()
+    scalars = _find_scalars(steps)
+    targets = {at: _find_targets(steps, at) for at in range(1, len(steps)) if _is_effect(steps, at)}
+    effects = {at: names - scalars for at, names in targets.items() if names - scalars}
     successors = _list_successors(code, steps)
     # This maps each variable to the instructions that can see its value from before a yield.
     reached = {
         name: _find_reached(steps, successors, pauses, name)
-        for name in set().union(*yields.values(), *effects.values())
+        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
     }
     yielded = set().union(*yields.values())
     connected = _find_connected(steps, yielded, effects)
     changed = {name for at in effects for name in effects[at] & connected if at in reached[name]}
-    repeats = any(
-        at in reached[name] for at, names in yields.items() for name in (names & changed) or names
+    repeated = {name for at in yields for name in _find_members(steps, at) if at in reached[name]}
+    aliases = _find_aliases(steps, changed, yielded, effects)
+    # The code of a nested function can read its variables at any time.
+    is_read = not aliases.isdisjoint((*code.co_cellvars, *code.co_freevars)) or any(
+        _find_reads(steps, effects, name) & reached[name] for name in aliases
     )
     return GeneratorFacts(
         can_change=bool(changed),
         accumulates=any(_is_accumulation(steps, at) for at in effects),
-        can_reuse=repeats or not _are_always_new(steps, (changed & yielded) or changed),
+        can_reuse=is_read or not _are_always_new(steps, (changed & yielded) or changed),
+        can_abandon=not changed <= repeated,
+        is_opaque=any(_repeats_item(steps, at, reached) for at in yields),
     )
+
+
+def _repeats_item(steps: list[dis.Instruction], at: int, reached: dict[str, set[int]]) -> bool:
+    """Return whether a ``yield`` takes a variable, or its attribute, that needs no assignment."""
+    first, *others = _list_statement(steps, at)
+    is_kept = any(at in reached[name] for name in _list_variables(first, "LOAD"))
+    is_attribute = all(step.opname == "LOAD_ATTR" for step in others)
+    return is_attribute and (is_kept or first.opname == "LOAD_GLOBAL")
+
+
+def _find_scalars(steps: list[dis.Instruction]) -> set[str]:
+    """Return the variables that start as a number or a string, so that ``+=`` changes no object."""
+    scalars: set[str] = set()
+    others: set[str] = set()
+    for source, step in pairwise(steps):
+        if source.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and source.argval is not None:
+            scalars.update(_list_variables(step, "STORE"))
+        elif not _is_in_place(source):
+            others.update(_list_variables(step, "STORE"))
+    return scalars - others
+
+
+def _find_aliases(
+    steps: list[dis.Instruction], changed: set[str], yielded: set[str], effects: dict[int, set[str]]
+) -> set[str]:
+    """Return the variables through which a generator can reach the objects that it changes."""
+    aliases = {*changed}
+    for at, step in enumerate(steps):
+        if assigned := {*_list_variables(step, "STORE")} or effects.get(at):
+            operands = _find_operands(steps, at)
+            # This finds ``previous`` in ``previous = entry`` and ``previous.append(entry)``.
+            if operands & changed:
+                aliases |= assigned
+            # This finds ``entry`` in ``lines = entry["lines"]``.
+            if assigned & changed and at not in effects:
+                aliases |= (operands & yielded) - _find_whole_operands(steps, at)
+    return aliases
+
+
+def _find_reads(steps: list[dis.Instruction], effects: dict[int, set[str]], name: str) -> set[int]:
+    """Return the loads of a variable, except in conditions and in additions to its own object."""
+    reads = {at for at, step in enumerate(steps) if name in _list_variables(step, "LOAD")}
+    for at, step in enumerate(steps):
+        is_addition = effects.get(at) == {name} and _can_only_add(steps, at)
+        if is_addition or step.opname.startswith("POP_JUMP"):
+            statement = _list_statement(steps, at)
+            if not any(_list_variables(one, "STORE") for one in statement):
+                reads -= {*range(at - len(statement), at)}
+    return reads
+
+
+def _can_only_add(steps: list[dis.Instruction], end: int) -> bool:
+    """Return whether an effect is an assignment, or a call of a method such as ``append``."""
+    if steps[end].opname != "POP_TOP":
+        return True
+    statement = _list_statement(steps, end)
+    is_method = bool(_list_variables(statement[0], "LOAD"))
+    return is_method and any(one.argval in _ADDING_METHODS for one in statement)
 
 
 def _decode(code: CodeType) -> Iterator[dis.Instruction]:
@@ -150,7 +238,7 @@ def _are_always_new(steps: list[dis.Instruction], names: set[str]) -> bool:
         end = at - 1 if steps[at - 1].opname in ("COPY", "DUP_TOP") else at
         source = steps[end - 1].opname
         statement = _list_statement([*steps[:end], step], end)
-        is_lookup = any(one.argval in ("get", "setdefault") for one in statement)
+        is_lookup = any(one.argval in _LOOKUPS for one in statement)
         if not (source.startswith(_CREATIONS) or (source.startswith("CALL") and not is_lookup)):
             return False
     return True
@@ -231,6 +319,20 @@ def _find_whole_operands(steps: list[dis.Instruction], end: int) -> set[str]:
         if second.opname not in ("LOAD_ATTR", "LOAD_METHOD") and not _is_subscript(third)
         for name in _list_variables(step, "LOAD")
     }
+
+
+def _find_members(steps: list[dis.Instruction], end: int) -> set[str]:
+    """Return the variables that a ``yield`` passes on, either alone or inside a literal."""
+    statement = _list_statement(steps, end)
+    members: set[str] = set()
+    for at, step in enumerate(statement):
+        later = statement[at + 1 :]
+        depths = accumulate(map(_count_pushed, later))
+        # The first instruction that leaves nothing above the variable's value has taken it.
+        user = next((one for one, depth in zip(later, depths, strict=True) if depth <= 0), None)
+        if user is None or user.opname.startswith("BUILD_"):
+            members.update(_list_variables(step, "LOAD"))
+    return members
 
 
 def _find_targets(steps: list[dis.Instruction], end: int) -> set[str]:

@@ -5,6 +5,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import io
 import math
 import os
 import pickle
@@ -21,6 +22,7 @@ from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.batches import record_origin
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.operations.changed_items import ITEMS_PER_SAMPLE, HeldItemWatch
+from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow
 from map_reduce.execution.sources import history, spool
 from map_reduce.execution.sources.copies import RecordPickler, copy_held_item
 from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
@@ -90,14 +92,81 @@ class Station:
 
 
 def test_step_gets_the_original_and_its_additions_are_not_copied():
-    def read():
-        for row["n"] in range(20):
-            yield row
-
-    row = {}
+    rows = [{"n": number} for number in range(20)]
     station = Station()
-    items = [*hold(read(), lambda record: (record is row, record, station))]
-    assert items == [(True, {"n": number}, station) for number in range(20)]
+    items = [*hold(iter(rows), lambda record: (record is rows[record["n"]], record, station))]
+    assert items == [(True, row, station) for row in rows]
+
+
+def fill(row, numbers):
+    row["n"] = next(numbers, None)
+    return row["n"] is not None
+
+
+def refill_row():
+    row = {"price": 10}
+    for row["n"] in range(20):
+        yield row
+
+
+def refill_row_in_helper():
+    row = {"price": 10}
+    numbers = iter(range(20))
+    while fill(row, numbers):
+        yield row
+
+
+class RowRefiller:
+    def __init__(self):
+        self.row = {"price": 10}
+        self.numbers = iter(range(20))
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        if not fill(self.row, self.numbers):
+            raise StopIteration
+        return self.row
+
+
+@pytest.mark.parametrize("read", [refill_row, refill_row_in_helper, RowRefiller])
+def test_step_can_edit_and_keep_a_reused_record(read):
+    def double(row):
+        row["price"] *= 2
+        return row.values()
+
+    values = [*hold(read(), double)]
+    assert [*map(list, values)] == [[20, number] for number in range(20)]
+
+
+def test_step_can_return_a_view_of_a_buffer_that_a_file_refills():
+    def read(file):
+        buffer = bytearray(1)
+        while size := file.readinto(buffer):
+            yield size, buffer
+
+    views = [*hold(read(io.BytesIO(bytes(range(20)))), lambda pair: memoryview(pair[1]))]
+    assert [view[0] for view in views] == [*range(20)]
+
+
+def test_reader_that_only_passes_its_records_to_a_function_is_not_watched_for_long(monkeypatch):
+    def read():
+        for number in range(1000):
+            yield (row := {"n": number})
+            repr(row)
+
+    opened = []
+    monkeypatch.setattr(ItemWindow, "open_item", lambda _, item: opened.append(item))
+    assert len([*hold(read())]) == 1000
+    assert len(opened) < 2 * WATCHED_ITEMS_MAX
+
+
+@pytest.mark.parametrize("make", [lambda: memoryview(b"a"), lambda: {"rest": iter([1])}])
+def test_held_view_of_bytes_or_iterator_of_a_list_does_not_warn(make):
+    with logged_warnings(raises=False) as log:
+        [*hold(iter([make()]))]
+    assert not log.as_tuple()
 
 
 def test_record_whose_private_state_is_reused_is_copied():
@@ -120,7 +189,7 @@ def test_view_of_a_reused_array_is_copied(dtype):
     assert [int(view.view("int64")[0]) for view in views] == [*range(20)]
 
 
-@pytest.mark.parametrize("make", [lambda: memoryview(b"a"), lambda: Station(iter("a"))])
+@pytest.mark.parametrize("make", [lambda: memoryview(bytearray(1)), lambda: Station(map(str, "a"))])
 def test_only_a_held_record_with_a_stream_or_a_view_warns(make):
     with logged_warnings(raises=False) as log:
         assert [*hold(iter([make()]), bool)] == [True]

@@ -2,13 +2,13 @@
 
 import pytest
 
-from map_reduce.util.generator_code import GeneratorFacts
+from map_reduce.util import generator_code
 
 
 def find_facts(body):
     namespace = {}
     exec(f"def generate(lines, kept):\n for line in lines:\n  {body}", namespace)
-    return GeneratorFacts().extend(namespace["generate"]([], []))
+    return generator_code.find_facts(namespace["generate"]([], []))
 
 
 @pytest.mark.parametrize(
@@ -18,14 +18,14 @@ def find_facts(body):
         "entry = {}; yield entry; entry[line] = kept",
         "yield (entry := {}); entry['n'] = 1",
         "entry = Entry(); yield entry; entry.text = line",
-        "entry = parse(line); yield entry; add_line(entry, line)",
+        "entry = {}; yield entry\n  if entry is not None and entry['id']: entry['n'] += 1",
+        "entry = {}; kept.append(entry); yield entry; kept[0]['lines'].append(line)",
         "pages = []; yield line, pages; pages.append(line if kept else None)",
         "pages = []; entry = {'pages': pages}; yield entry; pages.append(line)",
     ],
 )
 def test_change_of_a_new_item_is_found(body):
-    facts = find_facts(body)
-    assert (facts.can_change, facts.can_reuse) == (True, False)
+    assert find_facts(body).can_complete
 
 
 @pytest.mark.parametrize(
@@ -33,11 +33,18 @@ def test_change_of_a_new_item_is_found(body):
     [
         "kept['n'] = line; yield kept",
         "pages = kept.setdefault(line, []); yield pages; pages.append(line)",
-        "entry = {}; kept.append(entry); yield entry; kept[0]['lines'].append(line)",
+        "lines = []; yield lines; lines += line",
+        "entry = parse(line); yield entry; note(entry)",
+        "entry = parse(line); yield entry; entry.close()",
+        "entry = {}; yield entry; entry['n'] = 1; kept.append(dict(entry))",
+        "entry = {}; last = entry; yield entry; entry['n'] = 1; yield dict(last)",
+        "entry = parse(line); rows = entry['rows']; yield entry; rows.append(1); yield dict(entry)",
+        "entry = kept.pop(); yield entry; entry['n'] += 1",
     ],
 )
 def test_change_of_an_item_that_can_recur_is_found(body):
-    assert find_facts(body).can_change
+    facts = find_facts(body)
+    assert (facts.can_change, facts.can_complete) == (True, False)
 
 
 @pytest.mark.parametrize(
@@ -49,10 +56,19 @@ def test_change_of_an_item_that_can_recur_is_found(body):
         "row = parse(line); kept[row['id']] += 1; yield row",
         "kept.append(line); yield {'text': ''.join(kept)}; kept.clear()",
         "kept += 1; yield {'n': kept}",
+        "total = 0\n  for n in line: total += n; yield {'total': total}",
     ],
 )
 def test_generator_that_leaves_its_items_alone_is_not_watched(body):
     assert not find_facts(body).can_change
+
+
+@pytest.mark.parametrize(
+    ("item", "recycles"),
+    [("kept", True), ("line, kept", True), ("kept[line % 2]", False), ("f(kept, 1, 2)", False)],
+)
+def test_only_a_variable_that_is_part_of_the_item_is_recycled(item, recycles):
+    assert find_facts(f"yield {item}; kept[0] += 1").recycles == recycles
 
 
 def test_only_an_operator_on_an_entry_accumulates():

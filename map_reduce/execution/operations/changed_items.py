@@ -16,22 +16,28 @@ from __future__ import annotations
 import io
 import mmap
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import chain, groupby, islice
 from types import GeneratorType
 from typing import Any
 
-from map_reduce.execution.operations.item_window import ItemWindow, Verdict
+from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow, Verdict
 from map_reduce.execution.operations.outlines import (
     DEEP_OBJECTS_MAX,
     GROUP,
     Parts,
+    is_buffer,
     iter_changes,
     outline_parts,
 )
-from map_reduce.util.generator_code import GeneratorFacts
+from map_reduce.util.generator_code import GeneratorFacts, find_facts
 from map_reduce.util.user_warnings import warn
 
 ITEMS_PER_SAMPLE = 8
+
+_READER = "the read() of a Source"
+
+_SEQUENCE_ITERATORS = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
 def warn_of_lost_object(step: str, lost: Any) -> None:
@@ -54,6 +60,15 @@ def warn_of_missed_change(step: str, verdict: Verdict) -> None:
         "complete, or return a list of the items",
         subject=f"changed items of {step}",
     )
+
+
+def forget_if_reused(items: Iterator[Any], suspects: dict[int, Any]) -> Iterator[Any]:
+    """Yield the items up to the first one whose id is in ``suspects``, and then clear that dict."""
+    for item in items:
+        yield item
+        if id(item) in suspects:
+            suspects.clear()
+            return
 
 
 def read_and_watch(items: Iterator[Any], count: int, step: str) -> list[Any]:
@@ -84,10 +99,12 @@ def watch_generator(result: Any, step: str) -> Any:
 
 
 class HeldItemWatch:
-    """Gives the holder copies of its items, for as long as a ``Source`` might change its records.
+    """Copies the records of a ``Source`` if its reader changes them, and warns if that is too late.
 
-    The reader is never read ahead, because the holder needs the origin of each item. So the first
-    items are copied before the watch can know whether that is necessary::
+    The steps get copies of the first records if the reader looks as if it could reuse them, and of
+    all records once it is seen to change one. Otherwise they get the originals. The reader is never
+    read ahead, because the holder needs the origin of each item. So the holder always gets copies
+    of the first records::
 
         reader ─▶ watch_records ─▶ steps ─▶ __call__ ─▶ holder
 
@@ -103,17 +120,19 @@ class HeldItemWatch:
         self.constants: list[Any] = []
         self._sample = ItemWindow()
         self._is_sampling = False
-        self._is_copying = False
+        self._is_copy = False
         self._items_to_inspect = ITEMS_PER_SAMPLE
         self._record_parts: Parts | None = None
         # Whether the holder has received a copy of a record's object, or such an object itself.
         self._has_copies = False
         self._has_originals = False
+        # The objects that the reader has added to. That is no mistake if it yields one again.
+        self._grown: dict[int, Any] = {}
 
     def __call__(self, items: Iterable[Any]) -> Iterator[Any]:
         """Yield the items for the holder."""
         for item in items:
-            if self._is_copying or self._items_to_inspect:
+            if self._is_sampling or self._items_to_inspect:
                 yield self.protect(item, self.get_record())
             else:
                 yield item
@@ -121,11 +140,14 @@ class HeldItemWatch:
     def protect(self, item: Any, record: Any) -> Any:
         """Return an item that the reader cannot change, if that is necessary and possible."""
         if not (self._is_sampling or self._items_to_inspect):
-            return self.copy(item, record) if self._is_copying else item
+            return item
         self._items_to_inspect = max(0, self._items_to_inspect - 1)
         if not (held := self._list_common_objects(item, record)):
             return item
-        if self._is_copying and (copy := self.copy(item, record)) is not item:
+        if self._is_copy:
+            self._has_copies = True
+            return item
+        if self._is_sampling and (copy := self.copy(item, record)) is not item:
             self._has_copies = True
             return copy
         self._has_originals = True
@@ -147,12 +169,11 @@ class HeldItemWatch:
         return [part for key, (part, _) in own.items() if is_partial or key in parts]
 
     def watch_records(self, records: Iterator[Any]) -> Iterator[Any]:
-        """Return the same records. The steps must finish each one before they take the next."""
+        """Return the records or copies. The steps must finish each before they take the next."""
         return chain.from_iterable(self._iter_runs(records))
 
     def _iter_runs(self, records: Iterator[Any]) -> Iterator[Iterable[Any]]:
         self._is_sampling = True
-        self._is_copying = True
         self._sample = ItemWindow()
         # A copy is also needed if only private state changes, although that is no cause to warn.
         hidden: Parts = {}
@@ -162,16 +183,18 @@ class HeldItemWatch:
         for record in islice(records, ITEMS_PER_SAMPLE):
             self._sample.open_item(record)
             if not latest:
-                facts = facts.extend(records)
+                facts = find_facts(records)
                 # A record that cannot be copied can be large or a resource, so it is not kept.
                 has_changed |= self._check(self._sample, facts)
                 self._sample = self._sample if has_changed else self._sample.start_next()
             has_changed = has_changed or any(iter_changes(latest, is_deep=True))
             self._record_parts = None
-            yield (record,)
+            copy = self.copy(record, record)
+            is_suspect = has_changed or facts.can_change or facts.is_opaque or _has_buffer(record)
+            self._is_copy = is_suspect and copy is not record
+            yield (copy if self._is_copy else record,)
             self._sample.close_item()
-            is_copyable = self.copy(record, record) is not record
-            latest = outline_parts(record, is_deep=True) if is_copyable else {}
+            latest = {} if copy is record else outline_parts(record, is_deep=True)
             hidden = latest | hidden
             shared = self._sample.shared.items()
             self.constants = [part for key, part in shared if key not in self._sample.lost]
@@ -183,40 +206,42 @@ class HeldItemWatch:
         if not (hidden or has_changed):
             sample = self._sample = sample.start_next()
         self._is_sampling = False
-        self._is_copying = has_changed and (self._has_copies or not self._has_originals)
+        self._is_copy = False
         # From here on, the holder gets the originals unless a change is known.
         self._has_originals |= self._has_copies and not has_changed
         records = chain(following, records)
-        if facts.can_change and not (sample.lost or sample.grown):
-            records = self._check_each(records, sample.start_next(), facts)
+        if facts.can_change and not has_changed:
+            records = chain(self._check_each(records, sample.start_next(), facts), records)
         # The checks become rarer, because a reader that reuses a buffer usually does so early.
         length = ITEMS_PER_SAMPLE
-        while not has_changed and (following := [*islice(records, 1)]):
+        following = [*islice(records, 1)]
+        while following and not has_changed:
             yield chain(following, islice(records, length))
             length *= 2
-            has_changed = self._check_late(sample, hidden, facts)
-        if not has_changed:
-            self._check_late(sample, hidden, facts)
-        yield records
+            following = [*islice(records, 1)]
+            if has_changed := any(iter_changes(hidden, is_deep=True)):
+                self._check(sample, facts)
+        yield map(self._copy_record, self._watch_grown(chain(following, records)))
+        if self._grown:
+            warn_of_missed_change(_READER, Verdict.COMPLETED)
 
-    def _check_late(self, sample: ItemWindow, hidden: Parts, facts: GeneratorFacts) -> bool:
-        """Return whether the first records have changed by now. If so, start to copy."""
-        if not any(iter_changes(hidden, is_deep=True)):
-            return False
-        self._check(sample, facts)
-        self._is_copying |= self._has_copies or not self._has_originals
-        return True
+    def _watch_grown(self, records: Iterator[Any]) -> Iterator[Any]:
+        return chain(forget_if_reused(records, self._grown), records)
+
+    def _copy_record(self, record: Any) -> Any:
+        copy = self.copy(record, record)
+        self._is_copy = copy is not record
+        return copy
 
     def _check_each(
         self, records: Iterator[Any], window: ItemWindow, facts: GeneratorFacts
     ) -> Iterator[Any]:
-        """Yield the records, and check each one as soon as the reader has continued."""
-        for record in records:
+        """Yield the next records, and check each one as soon as the reader has continued."""
+        for record in islice(records, None if facts.can_complete else WATCHED_ITEMS_MAX):
             window.open_item(record)
             if self._check(window, facts):
-                self._is_copying |= bool(window.lost)
-                yield record
-                yield from records
+                rest = self._watch_grown(chain([record], records))
+                yield from map(self._copy_record, rest) if window.lost else rest
                 return
             window = window.start_next()
             yield record
@@ -227,8 +252,11 @@ class HeldItemWatch:
         """Return whether the reader has changed the window's records, and warn if that matters."""
         verdict = window.judge(facts.accumulates)
         self._warn_of_lost(window)
-        if verdict in (Verdict.COMPLETED, Verdict.UNCLEAR):
-            warn_of_missed_change("the read() of a Source", verdict)
+        if verdict in (Verdict.COMPLETED, Verdict.UNCLEAR) and not facts.recycles:
+            if window.grown and not facts.can_complete:
+                self._grown |= window.grown
+            else:
+                warn_of_missed_change(_READER, verdict)
         return verdict is not Verdict.UNCHANGED
 
     def _warn_of_lost(self, window: ItemWindow) -> None:
@@ -236,11 +264,20 @@ class HeldItemWatch:
             _warn_of_held_object(next(iter(window.lost.values())))
 
 
+def _has_buffer(record: Any) -> bool:
+    """Return whether a record contains an array, which compiled code can overwrite."""
+    return any(is_buffer(type(part)) for part, _ in outline_parts(record).values())
+
+
 def _is_stream(part: Any) -> bool:
     """Return whether an object gives access to data that its reader owns."""
     kind = type(part)
-    if issubclass(kind, io.BytesIO | io.StringIO):
+    if issubclass(kind, io.BytesIO | io.StringIO) or kind in _SEQUENCE_ITERATORS:
         return False
+    # A view that has been released raises ValueError.
+    with suppress(ValueError):
+        if kind is memoryview and type(part.obj) is bytes:
+            return False
     return issubclass(kind, memoryview | mmap.mmap) or hasattr(kind, "__next__")
 
 

@@ -7,6 +7,7 @@ when they use it, and what they do with each verdict.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from numbers import Number
@@ -19,12 +20,16 @@ from map_reduce.execution.operations.outlines import (
     Parts,
     are_same,
     differ,
+    get_base,
     has_plain_attributes,
     iter_changes,
     outline_parts,
     read_content,
 )
 from map_reduce.execution.shuffle.serialization import SCALARS
+
+WATCHED_ITEMS_MAX = 128
+"""Number of unchanged items after which a generator that cannot complete them is only sampled."""
 
 
 class _Change(enum.Enum):
@@ -96,8 +101,12 @@ class ItemWindow:
             accumulates: as in ``GeneratorFacts``. Nothing else shows that a number was added to.
         """
         changes: set[_Change] = set()
-        for part, before, after in iter_changes(self.parts):
-            if id(part) in self.shared or after == [0]:
+        changed = [*iter_changes(self.parts)]
+        parts = (self.parts | self._latest).values() if changed else ()
+        views = Counter(id(base) for part, _ in parts if (base := get_base(part)) is not None)
+        for part, before, after in changed:
+            is_shared = id(part) in self.shared or views[id(get_base(part))] > 1
+            if is_shared or after == [0]:
                 self.lost[id(part)] = part
                 continue
             own = {*_classify(part, before, after, accumulates)}

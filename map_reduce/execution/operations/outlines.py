@@ -121,8 +121,17 @@ def read_content(part: Any, *, is_deep: bool = False) -> Content:
 @functools.lru_cache(maxsize=1024)
 def is_plain(kind: Any) -> bool:
     """Return whether a type is a container, a buffer, or a class of the user."""
-    is_buffer = (kind.__module__, kind.__name__) in _BUFFERS
-    return is_buffer or issubclass(kind, (dict, *COLLECTIONS)) or has_plain_attributes(kind)
+    return is_buffer(kind) or issubclass(kind, (dict, *COLLECTIONS)) or has_plain_attributes(kind)
+
+
+def get_base(part: Any) -> Any:
+    """Return the array that owns the data of a NumPy view, or None."""
+    kind = type(part)
+    return getattr(part, "base", None) if is_buffer(kind) else None
+
+
+def is_buffer(kind: type) -> bool:
+    return (kind.__module__, kind.__name__) in _BUFFERS
 
 
 @functools.lru_cache(maxsize=1024)

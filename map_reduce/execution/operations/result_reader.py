@@ -22,16 +22,26 @@ otherwise, for the rest of the stream    read_through_steps   The steps run at e
 the generator is the reader of a Source  HeldItemWatch        It is never read ahead.
 =======================================  ===================  ====================================
 
-Outlines are taken of the first items. They are taken of all items if the generator's code can
-change an object after a ``yield`` (``util/generator_code.py``), until the first verdict:
+Outlines are taken until the first verdict. The generator's code (``util/generator_code.py``)
+decides of which items:
+
+=====================================================  ===========================================
+after a ``yield``, the code                            outlined items
+=====================================================  ===========================================
+changes no item                                        samples of eight
+can add to an item, and has no other use for it        all, because it *can complete* its items
+can change an item, but can also reuse or pass it on   the first 128, and the samples
+=====================================================  ===========================================
 
 =========  ====================================================  =================================
 verdict    ``flat_map`` (``step_runner.py``)                     ``Source`` (``changed_items.py``)
 =========  ====================================================  =================================
-recycled   a warning, if the holder gets such an object          the holder gets copies
-completed  items wait for the steps from then on, or a warning   a warning
+recycled   a warning, if the holder gets such an object          the steps get copies
+completed  items wait if it can complete them, else a warning    a warning
 unclear    a warning                                             a warning
 =========  ====================================================  =================================
+
+The warning for the last two verdicts is omitted if the generator yields the changed object again.
 """
 
 from __future__ import annotations

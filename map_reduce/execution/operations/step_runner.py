@@ -8,7 +8,8 @@ The steps get each item at its ``yield``. Their results wait until the generator
 After a discard, items are held back until the generator has released them, for the rest of the
 task. The steps then run a second time for the window's items. So results are discarded only if
 nobody can notice that: the steps must have no side effects, counters or state, and must not have
-changed their items. In any other case, and if a change is unclear, the run warns instead.
+changed their items. And the generator must have no further use for the changed objects. In any
+other case, and if a change is unclear, the run warns instead.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.operations.changed_items import (
     ITEMS_PER_SAMPLE,
+    forget_if_reused,
     read_and_watch,
     warn_of_lost_object,
     warn_of_missed_change,
 )
 from map_reduce.execution.operations.chunk_size import LIST_BYTES_MAX, choose_length, estimate_bytes
-from map_reduce.execution.operations.item_window import ItemWindow, Verdict
-from map_reduce.execution.operations.outlines import Parts
+from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow, Verdict
+from map_reduce.execution.operations.outlines import Parts, iter_changes, outline_parts
 from map_reduce.execution.operations.record_steps import ItemStream, StepCount
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
@@ -34,7 +36,7 @@ from map_reduce.execution.shuffle.values_in_use import (
     objects_in_use,
 )
 from map_reduce.execution.step_failures import StepFailure
-from map_reduce.util.generator_code import GeneratorFacts
+from map_reduce.util.generator_code import GeneratorFacts, find_facts
 
 FIRST_SAMPLES = 4
 """Number of consecutive calls with items that are sampled at the start of a task."""
@@ -71,6 +73,7 @@ class _Attempt:
         following: the item after the window, or nothing if the generator has finished.
         failure: the error of the generator or of a step that has ended the window.
         must_stand: whether the results cannot be discarded, as when the holder has some of them.
+        has_hidden_change: whether a deep outline has shown a change by the generator.
     """
 
     def __init__(self, window: ItemWindow, counts: tuple[StepCount, ...]) -> None:
@@ -82,6 +85,7 @@ class _Attempt:
         self.failure: StepFailure | None = None
         self.is_full = False
         self.must_stand = False
+        self.has_hidden_change = False
         self.start_s = time.perf_counter()
         self.items_out = [count.items_out for count in counts]
 
@@ -106,6 +110,7 @@ class StepRunner:
         self._verdict = Verdict.UNCHANGED
         self._holds_back = False
         self._watches_all = False
+        self._watched_items = 0
         self._samples = 0
         self._calls_to_sample = 0
         self.calls_to_skip = 0
@@ -124,24 +129,38 @@ class StepRunner:
     def _iter_runs(self, items: Iterator[Any], is_exact: bool) -> Iterator[Iterable[Any]]:
         is_sampled = self._calls_to_sample <= 0
         self._calls_to_sample -= 1
-        following = []
-        retained = ItemWindow()
-        if not self._holds_back:
-            following = yield from self._run_windows(items, retained.parts, is_exact, is_sampled)
-        elif is_sampled:
+        following = [*islice(items, 1)]
+        if not following:
+            return
+        if is_sampled:
             self._schedule_sample()
-        if not self._watches_all:
+        # A function can return another kind of generator for each of its items.
+        self._facts = find_facts(items)
+        self._update_watch()
+        retained = ItemWindow()
+        holds_back = self._holds_back and self._facts.can_complete
+        if not holds_back:
+            holds_back = yield from self._run_windows(items, following, retained.parts, is_exact)
+        if not (self._watches_all or self._holds_back):
             self.calls_to_skip = max(0, self._calls_to_sample)
             self._calls_to_sample = 0
         remaining = chain(_drain(following), items) if following else items
-        if self._holds_back:
+        if holds_back:
             if is_sampled and not is_exact:
                 sample = read_and_watch(remaining, ITEMS_PER_SAMPLE, self._count.label.text)
                 remaining = chain(_drain(sample), remaining)
             remaining = _hold_back(remaining, self._count, is_exact)
+        elif retained.parts and (self._facts.accumulates or self._verdict is not Verdict.UNCHANGED):
+            remaining = chain(forget_if_reused(remaining, retained.parts), remaining)
         yield self._steps.run(remaining)
         if retained.parts:
             self._report(retained.judge(self._facts.accumulates))
+
+    def _update_watch(self) -> None:
+        """Decide whether all items are outlined, which takes far longer than most steps."""
+        is_early = self._watched_items < WATCHED_ITEMS_MAX
+        is_suspect = self._facts.can_complete or (self._facts.can_change and is_early)
+        self._watches_all = is_suspect and self._verdict is Verdict.UNCHANGED
 
     def _schedule_sample(self) -> None:
         """Count a sample, and set the growing interval before the next one."""
@@ -150,18 +169,14 @@ class StepRunner:
         self._calls_to_sample = 0 if is_early else 8 ** (self._samples - FIRST_SAMPLES + 1)
 
     def _run_windows(
-        self, items: Iterator[Any], retained: Parts, is_exact: bool, is_sampled: bool
-    ) -> Generator[Iterable[Any], None, list[Any]]:
-        """Yield the results of the watched items. Return the items that still need the steps.
+        self, items: Iterator[Any], following: list[Any], retained: Parts, is_exact: bool
+    ) -> Generator[Iterable[Any], None, bool]:
+        """Yield the results of the watched items. Return whether the last ones were discarded.
 
         Args:
+            following: the items that have been read, and still need the steps. It is updated.
             retained: receives the outlines of items that the generator can change much later.
         """
-        following = [*islice(items, 1)]
-        if is_sampled and following:
-            self._schedule_sample()
-            self._facts = self._facts.extend(items)
-            self._watches_all = self._facts.can_change and self._verdict is Verdict.UNCHANGED
         window = ItemWindow()
         for item in following:
             window.open_item(item)
@@ -172,11 +187,13 @@ class StepRunner:
             attempt.following = following
             yield self._fill(attempt, items, is_exact)
             total += len(attempt.items)
-            if self._settle(attempt):
-                return attempt.items + attempt.following
+            self._watched_items += len(attempt.items)
+            if self._settle(attempt, None if is_exact else retained):
+                following[:0] = attempt.items
+                return True
+            self._update_watch()
             if attempt.following and not is_exact:
                 _record_retained(attempt, retained, is_first=total == len(attempt.items))
-            following = attempt.following
             failure = attempt.failure
             results = _drain(attempt.results)
             window = window.start_next()
@@ -185,11 +202,12 @@ class StepRunner:
             yield results
             if failure is not None:
                 raise failure
-        return following
+        return False
 
     def _fill(self, attempt: _Attempt, items: Iterator[Any], is_exact: bool) -> Iterator[Any]:
         """Run the steps for a window, and yield only the results that cannot wait."""
-        length = WINDOW_ITEMS_MAX if self._watches_all else ITEMS_PER_SAMPLE
+        length = WINDOW_ITEMS_MAX if self._facts.can_complete else WATCHED_ITEMS_MAX
+        length = length if self._watches_all else ITEMS_PER_SAMPLE
         can_wait = not is_exact or self._can_look_ahead(attempt)
         stream = self._steps.run(self._feed(attempt, items, 1 if is_exact else length))
         results = attempt.results
@@ -225,8 +243,11 @@ class StepRunner:
             attempt.items.append(following.pop())
             yield attempt.items[-1]
             window.close_item()
-            _read_following(attempt, items)
             count = len(attempt.items)
+            is_deep = self._facts.can_complete and self._watched_items + count <= ITEMS_PER_SAMPLE
+            hidden = outline_parts(attempt.items[-1], is_deep=True) if is_deep else {}
+            _read_following(attempt, items)
+            attempt.has_hidden_change |= any(iter_changes(hidden, is_deep=True))
             if count.bit_count() == 1:
                 attempt.is_full |= 2 * count * estimate_bytes(attempt.items[-1]) > LIST_BYTES_MAX
             is_late = time.perf_counter() - attempt.start_s > WINDOW_S_MAX
@@ -234,7 +255,7 @@ class StepRunner:
                 return
 
     def _expects_completion(self) -> bool:
-        return self._watches_all and not self._facts.can_reuse
+        return self._watches_all and self._facts.can_complete
 
     def _can_look_ahead(self, attempt: _Attempt) -> bool:
         """Return whether it pays to read an item that the task might not need."""
@@ -259,24 +280,35 @@ class StepRunner:
         is_first_change = self._verdict is Verdict.UNCHANGED
         return is_untouched and is_first_change and self._steps.can_repeat(attempt.items)
 
-    def _settle(self, attempt: _Attempt) -> bool:
-        """Judge a window, and return whether its results are discarded."""
+    def _settle(self, attempt: _Attempt, retained: Parts | None) -> bool:
+        """Judge a window, and return whether its results are discarded.
+
+        Args:
+            retained: the outlines that are judged when the generator finishes, if it will.
+        """
         window = attempt.window
         verdict = window.judge(self._facts.accumulates)
         if verdict is Verdict.UNCHANGED:
+            if attempt.has_hidden_change:
+                self._report(Verdict.UNCLEAR)
             return False
-        if verdict is Verdict.COMPLETED and self._can_discard(attempt):
-            self._holds_back = self._is_final(attempt)
+        is_completed = verdict is Verdict.COMPLETED and self._facts.can_complete
+        discards = is_completed and self._can_discard(attempt) and self._is_final(attempt)
         self._verdict = verdict
-        self._watches_all = self._holds_back
-        if self._holds_back:
+        if discards:
+            self._holds_back = True
             for count, items_out in zip(self._steps.counts, attempt.items_out, strict=True):
                 count.items_out = items_out
             return True
         lost = window.find_lost(attempt.results + attempt.passed_on) if self._is_held else None
         if lost is not None:
             warn_of_lost_object(self._count.label.text, lost)
-        self._report(verdict)
+        can_recur = not self._facts.can_complete and attempt.following and attempt.failure is None
+        # The warning waits, because a change is no mistake if the object is yielded again.
+        if retained is not None and can_recur and verdict is not Verdict.RECYCLED:
+            retained |= _find_unshared(window)
+        else:
+            self._report(verdict)
         return False
 
     def _is_final(self, attempt: _Attempt) -> bool:
@@ -285,11 +317,11 @@ class StepRunner:
             return False
         # Reference counts show nothing if the generator has finished, or if an error has the item.
         if attempt.failure is not None or not attempt.following:
-            return not self._facts.can_reuse
+            return True
         return not attempt.window.grown.keys() <= _find_ids_in_use(attempt)
 
     def _report(self, verdict: Verdict) -> None:
-        if verdict in (Verdict.COMPLETED, Verdict.UNCLEAR):
+        if verdict in (Verdict.COMPLETED, Verdict.UNCLEAR) and not self._facts.recycles:
             warn_of_missed_change(self._count.label.text, verdict)
 
 
@@ -310,11 +342,17 @@ def _find_ids_in_use(attempt: _Attempt) -> set[int]:
 
 def _record_retained(attempt: _Attempt, retained: Parts, is_first: bool) -> None:
     """Keep a window's outlines, if its generator retains items and so can change them later."""
-    window = attempt.window
-    own = [key for key in window.parts if key not in window.shared]
-    is_retaining = bool(own) and own[0] in _find_ids_in_use(attempt) if is_first else bool(retained)
+    own = _find_unshared(attempt.window)
+    if is_first:
+        is_retaining = bool(own) and next(iter(own)) in _find_ids_in_use(attempt)
+    else:
+        is_retaining = bool(retained)
     if is_retaining and len(retained) < RETAINED_OBJECTS_MAX:
-        retained |= {key: window.parts[key] for key in own}
+        retained |= own
+
+
+def _find_unshared(window: ItemWindow) -> Parts:
+    return {key: outline for key, outline in window.parts.items() if key not in window.shared}
 
 
 def _drain(items: list[Any]) -> Iterator[Any]:

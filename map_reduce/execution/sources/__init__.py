@@ -6,10 +6,10 @@ A part differs from a file in two ways. Its reader can change a record after yie
 are not read ahead. And a second read can be expensive, or give the records in another order, as a
 database does. So a part is read by one attempt, and other tasks get copies of its records::
 
-    read(part) ─▶ reading.py ─▶ spool.py ─▶ history.py ─▶ live_records.py ─▶ steps ─▶ copies.py
-                  errors        the rest, if  copies for    the map loop's              for a step
-                                the steps     the search    batches                     that holds
-                                are slow      for bad ones                              reused ones
+    read(part) ─▶ reading.py ─▶ copies.py ─▶ spool.py ─▶ history.py ─▶ live_records.py ─▶ steps
+                  errors        copies of    the rest, if  copies for    the map loop's
+                                reused       the steps     the search    batches
+                                records      are slow      for bad ones
 
-``operations/changed_items.py`` watches the reader, and decides which items are copied.
+``operations/changed_items.py`` watches the reader, and decides which records are copied.
 """

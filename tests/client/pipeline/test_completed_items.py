@@ -3,10 +3,14 @@
 import random
 from dataclasses import dataclass
 
+import numpy
 import pytest
 
-from map_reduce import Options, counter
+from map_reduce import Options, Source, counter
 from map_reduce.errors import MapError, MapReduceWarning
+from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow
+from map_reduce.execution.operations.record_steps import StepCount
+from map_reduce.execution.operations.step_runner import LaterSteps, StepRunner
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -190,6 +194,46 @@ def extend_histories(count):
         history.append(number)
 
 
+def copy_state(count):
+    state = {"value": 0}
+    for _ in range(count):
+        yield state
+        state["value"] += 1
+        state = dict(state)
+
+
+def extend_copy(count):
+    row = [1]
+    for _ in range(count):
+        yield {"value": row}
+        row.append(0)
+        row = [row[at - 1] + row[at] for at in range(len(row))]
+
+
+def request_pages(count):
+    for query in range(count):
+        request = {"value": 1}
+        for _ in range(1 if query < count - 5 else 2):
+            yield request
+            request["value"] += 1
+
+
+def retry_jobs(count):
+    jobs = [{"value": 0} for _ in range(count)]
+    while jobs:
+        yield (job := jobs.pop(0))
+        job["value"] += 1
+        if job["value"] < 2:
+            jobs.append(job)
+
+
+def refill_view(count):
+    array = numpy.zeros(6)
+    for number in range(count):
+        array[:] = number
+        yield {"value": array[:3]}
+
+
 def swap_rows(count):
     row, spare = {"value": 0}, {"value": 1}
     for _ in range(count):
@@ -198,7 +242,9 @@ def swap_rows(count):
         row, spare = spare, row
 
 
-@pytest.mark.parametrize("generate", [overwrite, advance_row, extend_histories, swap_rows])
+@pytest.mark.parametrize(
+    "generate", [overwrite, copy_state, extend_copy, extend_histories, swap_rows]
+)
 def test_unclear_change_keeps_the_results_of_a_nested_loop_and_warns(read, generate):
     sizes = [1, 4, 30]
     with pytest.warns(MapReduceWarning, match="an item after yielding it"):
@@ -206,9 +252,51 @@ def test_unclear_change_keeps_the_results_of_a_nested_loop_and_warns(read, gener
     assert values == [look(entry) for size in sizes for entry in generate(size)]
 
 
-@pytest.mark.parametrize("generate", [advance_row, extend_histories, swap_rows])
-def test_object_that_grows_between_its_yields_is_not_completed(read, generate):
-    assert read([300]).flat_map(generate).map(look).collect() == [*map(look, generate(300))]
+@pytest.mark.parametrize(
+    "generate", [advance_row, extend_histories, swap_rows, request_pages, retry_jobs, refill_view]
+)
+def test_object_that_changes_between_its_yields_is_not_completed(read, generate):
+    expected = [*map(look, generate(300))]
+    assert read([300]).flat_map(generate).map(look).collect() == expected
+    if generate is not extend_histories:
+        assert read(Source([300], generate)).map(look).collect() == expected
+
+
+def test_generator_that_reuses_its_item_is_not_held_back_after_another_one(read):
+    entries = read_calls(read, [5, 6]).flat_map(
+        lambda n: add_clicks(n) if n == 5 else advance_row(n)
+    )
+    assert entries.map(lambda entry: entry["value"]).collect() == [*range(5), *range(6)]
+
+
+def test_generator_that_only_passes_its_items_to_a_function_is_not_watched_for_long(monkeypatch):
+    def generate():
+        for number in range(1000):
+            yield (row := {"value": number})
+            repr(row)
+
+    opened = []
+    monkeypatch.setattr(ItemWindow, "open_item", lambda _, item: opened.append(item))
+    runner = StepRunner(StepCount(None), LaterSteps(iter), is_held=True)
+    assert len([*runner.run(generate())]) == 1000
+    assert len(opened) < 2 * WATCHED_ITEMS_MAX
+
+
+def test_addition_to_a_private_attribute_warns(read):
+    class Entry:
+        def __init__(self):
+            self._lines = []
+
+        def add(self, line):
+            self._lines.append(line)
+
+    def generate(count):
+        for number in range(count):
+            yield (entry := Entry())
+            entry.add(number)
+
+    with pytest.warns(MapReduceWarning, match="changes an item after yielding it"):
+        read([5]).flat_map(generate).map(bool).collect()
 
 
 def test_change_of_a_retained_item_after_many_others_warns(read):
@@ -217,7 +305,7 @@ def test_change_of_a_retained_item_after_many_others_warns(read):
         for user in range(count):
             sessions[user] = {"value": 0}
             yield sessions[user]
-        sessions[count // 2]["value"] += 1
+        sessions[count // 6]["value"] += 1
 
     with pytest.warns(MapReduceWarning, match="adds to an item"):
         read([600]).flat_map(generate).map(look).collect()
