@@ -41,6 +41,7 @@ class GeneratorFacts(NamedTuple):
         can_abandon: it can change an object that its next ``yield`` does not repeat.
         is_opaque: code that is not analyzed can refill its items. It yields one variable again and
             again, or it uses a class with ``__next__``.
+        calls_kept: it makes its items from an object that it keeps, and that a call can change.
     """
 
     can_change: bool = False
@@ -48,6 +49,7 @@ class GeneratorFacts(NamedTuple):
     can_reuse: bool = False
     can_abandon: bool = False
     is_opaque: bool = False
+    calls_kept: bool = False
 
     @property
     def can_complete(self) -> bool:
@@ -123,6 +125,8 @@ def _analyze(code: CodeType) -> GeneratorFacts:
     changed = {name for at in effects for name in effects[at] & connected if at in reached[name]}
     repeated = {name for at in yields for name in _find_members(steps, at) if at in reached[name]}
     aliases = _find_aliases(steps, changed, yielded, effects)
+    aliases |= _find_new_containers(steps, changed, reached)
+    kept = {name for at, names in yields.items() for name in names if at in reached[name]}
     # The code of a nested function can read its variables at any time.
     is_read = not aliases.isdisjoint((*code.co_cellvars, *code.co_freevars)) or any(
         _find_reads(steps, effects, name) & reached[name] for name in aliases
@@ -133,6 +137,7 @@ def _analyze(code: CodeType) -> GeneratorFacts:
         can_reuse=is_read or not _are_always_new(steps, (changed & yielded) or changed),
         can_abandon=not changed <= repeated,
         is_opaque=any(_repeats_item(steps, at, reached) for at in yields),
+        calls_kept=any(_is_called(steps, at, name) for name in kept for at in reached[name]),
     )
 
 
@@ -171,6 +176,21 @@ def _find_aliases(
             if assigned & changed and at not in effects:
                 aliases |= (operands & yielded) - _find_whole_operands(steps, at)
     return aliases
+
+
+def _find_new_containers(
+    steps: list[dis.Instruction], changed: set[str], reached: dict[str, set[int]]
+) -> set[str]:
+    """Return variables such as ``lines`` in ``lines = []; entry = {"lines": lines}``."""
+    containers: set[str] = set()
+    operands: set[str] = set()
+    for at, step in enumerate(steps):
+        assigned = _list_variables(step, "STORE")
+        if steps[at - 1].opname.startswith(("BUILD_", "LIST_")):
+            containers.update(assigned)
+        if not changed.isdisjoint(assigned):
+            operands |= {name for name in _find_operands(steps, at) if at not in reached[name]}
+    return containers & operands
 
 
 def _find_reads(steps: list[dis.Instruction], effects: dict[int, set[str]], name: str) -> set[int]:
@@ -323,16 +343,33 @@ def _find_whole_operands(steps: list[dis.Instruction], end: int) -> set[str]:
 
 def _find_members(steps: list[dis.Instruction], end: int) -> set[str]:
     """Return the variables that a ``yield`` passes on, either alone or inside a literal."""
-    statement = _list_statement(steps, end)
-    members: set[str] = set()
-    for at, step in enumerate(statement):
-        later = statement[at + 1 :]
-        depths = accumulate(map(_count_pushed, later))
-        # The first instruction that leaves nothing above the variable's value has taken it.
-        user = next((one for one, depth in zip(later, depths, strict=True) if depth <= 0), None)
-        if user is None or user.opname.startswith("BUILD_"):
-            members.update(_list_variables(step, "LOAD"))
-    return members
+    start = end - len(_list_statement(steps, end))
+    return {
+        name
+        for at in range(start, end)
+        for name in _list_variables(steps[at], "LOAD")
+        if _find_consumer(steps, at, end).startswith(("BUILD_", "YIELD_"))
+    }
+
+
+def _is_called(steps: list[dis.Instruction], at: int, name: str) -> bool:
+    """Return whether an instruction loads a variable for a call, or for one of its attributes."""
+    if name not in _list_variables(steps[at], "LOAD"):
+        return False
+    if steps[at + 1].opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        return True
+    return _find_consumer(steps, at, len(steps) - 1).startswith(("CALL", "PRECALL"))
+
+
+def _find_consumer(steps: list[dis.Instruction], load: int, end: int) -> str:
+    """Return the name of the instruction that takes a loaded value. The search stops at ``end``."""
+    depth = 0
+    for step in steps[load + 1 : end]:
+        depth += _count_pushed(step)
+        # These instructions leave the depth unchanged, but do not touch the stack.
+        if depth <= 0 and step.opname not in ("KW_NAMES", "EXTENDED_ARG", "NOP"):
+            return step.opname
+    return steps[end].opname
 
 
 def _find_targets(steps: list[dis.Instruction], end: int) -> set[str]:

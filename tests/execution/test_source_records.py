@@ -116,6 +116,13 @@ def refill_row_in_helper():
         yield row
 
 
+def refill_row_in_method():
+    refiller = types.SimpleNamespace(read=lambda number: row.update(n=number) or row)
+    row = {"price": 10}
+    for number in range(20):
+        yield refiller.read(number)
+
+
 class RowRefiller:
     def __init__(self):
         self.row = {"price": 10}
@@ -130,7 +137,9 @@ class RowRefiller:
         return self.row
 
 
-@pytest.mark.parametrize("read", [refill_row, refill_row_in_helper, RowRefiller])
+@pytest.mark.parametrize(
+    "read", [refill_row, refill_row_in_helper, refill_row_in_method, RowRefiller]
+)
 def test_step_can_edit_and_keep_a_reused_record(read):
     def double(row):
         row["price"] *= 2
@@ -138,6 +147,15 @@ def test_step_can_edit_and_keep_a_reused_record(read):
 
     values = [*hold(read(), double)]
     assert [*map(list, values)] == [[20, number] for number in range(20)]
+
+
+def test_kept_object_that_compares_by_identity_is_not_copied_for_a_step():
+    def read(station):
+        for _ in range(20):
+            yield station, repr(station)
+
+    station = Station()
+    assert all(hold(read(station), lambda pair: pair[0] is station))
 
 
 def test_step_can_return_a_view_of_a_buffer_that_a_file_refills():

@@ -39,6 +39,7 @@ def test_change_of_a_new_item_is_found(body):
         "entry = {}; yield entry; entry['n'] = 1; kept.append(dict(entry))",
         "entry = {}; last = entry; yield entry; entry['n'] = 1; yield dict(last)",
         "entry = parse(line); rows = entry['rows']; yield entry; rows.append(1); yield dict(entry)",
+        "rows = []; entry = {0: rows}; yield entry; entry[0].append(1); yield rows[:]",
         "entry = kept.pop(); yield entry; entry['n'] += 1",
     ],
 )

@@ -26,6 +26,7 @@ from map_reduce.execution.operations.outlines import (
     DEEP_OBJECTS_MAX,
     GROUP,
     Parts,
+    has_identity,
     is_buffer,
     iter_changes,
     outline_parts,
@@ -37,7 +38,7 @@ ITEMS_PER_SAMPLE = 8
 
 _READER = "the read() of a Source"
 
-_SEQUENCE_ITERATORS = (type(iter([])), type(iter(())), type(iter(range(0))))
+_SEQUENCE_ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
 def warn_of_lost_object(step: str, lost: Any) -> None:
@@ -190,7 +191,7 @@ class HeldItemWatch:
             has_changed = has_changed or any(iter_changes(latest, is_deep=True))
             self._record_parts = None
             copy = self.copy(record, record)
-            is_suspect = has_changed or facts.can_change or facts.is_opaque or _has_buffer(record)
+            is_suspect = has_changed or _can_be_reused(record, facts)
             self._is_copy = is_suspect and copy is not record
             yield (copy if self._is_copy else record,)
             self._sample.close_item()
@@ -264,9 +265,14 @@ class HeldItemWatch:
             _warn_of_held_object(next(iter(window.lost.values())))
 
 
-def _has_buffer(record: Any) -> bool:
-    """Return whether a record contains an array, which compiled code can overwrite."""
-    return any(is_buffer(type(part)) for part, _ in outline_parts(record).values())
+def _can_be_reused(record: Any, facts: GeneratorFacts) -> bool:
+    """Return whether a reader looks as if it could change a record, before that can be seen."""
+    kinds = {type(part) for part, _ in outline_parts(record).values()}
+    # Compiled code can overwrite an array, whatever the reader's own code does.
+    if facts.can_change or facts.is_opaque or any(map(is_buffer, kinds)):
+        return True
+    # This sign is too weak for a copy that would not equal its original.
+    return facts.calls_kept and not any(map(has_identity, kinds))
 
 
 def _is_stream(part: Any) -> bool:

@@ -139,6 +139,11 @@ def has_plain_attributes(kind: type) -> bool:
     return kind is SimpleNamespace or (is_user_class(kind) and not issubclass(kind, type))
 
 
+def has_identity(kind: Any) -> bool:
+    """Return whether a type is a class of the user whose instances never equal their copies."""
+    return has_plain_attributes(kind) and kind.__eq__ is object.__eq__
+
+
 def _list_entries(count: int, entries: Iterable[tuple[Any, Any]], length: int) -> Content:
     return [count, *chain.from_iterable(islice(entries, length))]
 

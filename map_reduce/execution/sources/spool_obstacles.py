@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any
 
 from map_reduce.execution.operations.outlines import (
-    has_plain_attributes,
+    has_identity,
     iter_values,
     outline_parts,
 )
@@ -40,8 +40,7 @@ class SpoolObstacles:
         """Return why the reader must not run ahead of a record's steps, or "" if it can."""
         for constant in self._list_constants():
             kind: Any = type(constant)
-            has_identity = has_plain_attributes(kind) and kind.__eq__ is object.__eq__
-            if has_identity and get_token(constant) is None:
+            if has_identity(kind) and get_token(constant) is None:
                 return f"they share a {kind.__name__!r}, whose copy would not equal the original"
         for path in islice(_iter_paths(record), PATHS_MAX):
             if self._is_new(path):
