@@ -24,7 +24,7 @@ from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.operations.changed_items import ITEMS_PER_SAMPLE, HeldItemWatch
 from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow
 from map_reduce.execution.sources import history, spool
-from map_reduce.execution.sources.copies import RecordPickler, copy_held_item
+from map_reduce.execution.sources.copies import RecordPickler
 from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
@@ -76,7 +76,7 @@ def test_record_that_a_copy_could_change_is_rejected(make):
 def hold(records, step=lambda record: record):
     """Return what the holder gets, after a step has run for each record."""
     watch = HeldItemWatch()
-    watch.copy = copy_held_item
+    watch.copy = RecordPickler().copy
 
     def run_step():
         for record in watch.watch_records(records):

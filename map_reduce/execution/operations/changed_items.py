@@ -227,7 +227,7 @@ class HeldItemWatch:
             warn_of_missed_change(_READER, Verdict.COMPLETED)
 
     def _watch_grown(self, records: Iterator[Any]) -> Iterator[Any]:
-        return chain(forget_if_reused(records, self._grown), records)
+        return chain(forget_if_reused(records, self._grown), records) if self._grown else records
 
     def _copy_record(self, record: Any) -> Any:
         copy = self.copy(record, record)

@@ -76,11 +76,27 @@ class RecordPickler:
             self._buffer.seek(0)
             self._buffer.truncate()
 
+    def copy(self, item: Any, record: Any) -> Any:
+        """Return a copy of an item that was made from a record, or the item if that fails."""
+        if type(item) is not dict and not has_mutable_values([item]):
+            return item
+        # Creating a pickler takes longer than copying a small record.
+        data = self.dump(item) if item is record else None
+        if data is not None and len(data) <= RECORD_BYTES_MAX:
+            return _load(data, item)
+        return _copy_item(item, record)
 
-def copy_held_item(item: Any, record: Any) -> Any:
-    """Return a copy of an item that was made from a record, or the item if it cannot be copied."""
-    if type(item) is not dict and not has_mutable_values([item]):
-        return item
+
+def _load(data: bytes, original: Any) -> Any:
+    try:
+        return pickle.loads(data)
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  unpickling raises many kinds of errors
+        return original
+
+
+def _copy_item(item: Any, record: Any) -> Any:
     buffer = io.BytesIO()
     pickler = _ItemPickler(buffer, item, record)
     try:

@@ -11,7 +11,7 @@ from typing import Any
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.operations.changed_items import HeldItemWatch
 from map_reduce.execution.skipping.policy import BadRecordFilter
-from map_reduce.execution.sources.copies import copy_held_item
+from map_reduce.execution.sources.copies import RecordPickler
 from map_reduce.execution.sources.history import RecordHistory
 from map_reduce.execution.sources.live_records import RecordStream
 from map_reduce.execution.sources.reading import PartRecords
@@ -47,7 +47,7 @@ class PartReader:
         self._has_steps = functions.held_items is not None
         self._watch = functions.held_items or HeldItemWatch()
         self._watch.get_record = lambda: self._stream.current
-        self._watch.copy = copy_held_item
+        self._watch.copy = RecordPickler().copy
         self._records = PartRecords(split, block, functions, tracker)
         self._second_read = PartRecords(split, block, functions, tracker)
         self._second_read.is_bad = lambda failure: True
