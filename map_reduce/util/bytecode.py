@@ -344,6 +344,17 @@ def find_leading_globals(code: types.CodeType) -> Iterator[tuple[tuple[str, ...]
             yield tuple(part.argval for part in steps[start:end]), is_called
 
 
+def find_unconditional_names(code: types.CodeType) -> Iterator[str]:
+    """Yield the attributes and strings that code loads before any branch, loop or ``try`` block."""
+    # In Python 3.10, a try block starts with a jump instruction instead.
+    try_offsets = {entry.start for entry in getattr(dis.Bytecode(code), "exception_entries", ())}
+    for step in _decode(code):
+        if step.offset in try_offsets or step.opcode in _JUMPS:
+            return
+        if step.opname in (*_ATTRIBUTE_LOADS, *_CONSTANT_LOADS) and type(step.argval) is str:
+            yield step.argval
+
+
 def _skip_attributes(steps: Sequence[dis.Instruction], at: int) -> int:
     while at < len(steps) and steps[at].opname in _ATTRIBUTE_LOADS:
         at += 1

@@ -5,7 +5,6 @@ No check sends anything to a server, changes a transaction, or discards a pendin
 
 from __future__ import annotations
 
-import dis
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -20,13 +19,10 @@ from map_reduce.execution.diagnostics.kept_objects import (
     list_user_frames,
 )
 from map_reduce.pickling.ownership import DEPENDENCIES, THIS_LIBRARY
+from map_reduce.util.bytecode import find_unconditional_names
 
 _PQTRANS_INERROR = 3
 """The status of an aborted transaction in libpq."""
-
-_JUMPS = {*dis.hasjrel, *dis.hasjabs}
-
-_NAME_LOADS = "LOAD_ATTR", "LOAD_METHOD", "LOAD_CONST"
 
 _IDLE_PACKAGES = {THIS_LIBRARY, *DEPENDENCIES, *sys.stdlib_module_names}
 
@@ -149,16 +145,8 @@ def _is_connection_class(kind: type) -> bool:
 
 def _starts_with_rollback(code: CodeType) -> bool:
     """Return whether a function rolls back before its first branch, loop or ``try`` block."""
-    bytecode = dis.Bytecode(code)
-    # In Python 3.10, a try block starts with a jump instruction instead.
-    try_offsets = {entry.start for entry in getattr(bytecode, "exception_entries", ())}
-    for instruction in bytecode:
-        if instruction.offset in try_offsets or instruction.opcode in _JUMPS:
-            break
-        # The name is either a method or an SQL statement.
-        if instruction.opname in _NAME_LOADS and instruction.argval in ("rollback", "ROLLBACK"):
-            return True
-    return False
+    # The name is either a method or an SQL statement.
+    return "rollback" in map(str.lower, find_unconditional_names(code))
 
 
 def _run_check(check: Callable[[Any], ConnectionState], connection: Any) -> ConnectionState:
