@@ -1,18 +1,15 @@
 """Determines whether code runs on behalf of the function of a ``write``.
 
-The function's own threads do not inherit its context, so a call covers all threads of its job. The
-exception are the steps with call limits, which continue in the background during the call.
+The function's own threads do not inherit its context, so a call covers all threads of its job. No
+other step runs in the process at the same time, because a step with call limits ends its stage.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 
 from map_reduce.util.job_local import JobLocal
-
-_is_background_step: ContextVar[bool] = ContextVar("in a step with call limits", default=False)
 
 _running_calls: JobLocal[list[None]] = JobLocal(list)
 
@@ -28,11 +25,6 @@ def writing() -> Iterator[None]:
         calls.pop()
 
 
-def mark_background_step() -> None:
-    """Mark the current context as that of a step with call limits."""
-    _is_background_step.set(True)
-
-
 def is_writing() -> bool:
     """Return whether the caller runs on behalf of the function of a ``write``."""
-    return bool(_running_calls.get()) and not _is_background_step.get()
+    return bool(_running_calls.get())

@@ -62,7 +62,6 @@ from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
 from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings, warn
-from map_reduce.util.write_calls import mark_background_step
 
 JOURNAL_S = 2.0
 """Interval at which the journal of call outcomes is passed to the node."""
@@ -221,13 +220,11 @@ class AttemptCalls:
             self._managed.take_result = self._take_result
             stack.enter_context(providing_origins(self._query_origin))
             run = dispatcher.run(self._restore_groups(earlier), thread, self._needs_call)
-            # Use a fresh context, because pausing the clock in this thread's context would pause
-            # the map loop's clock.
-            context = context_for_warnings()
-            context.run(mark_background_step)
             # In inline mode, Ctrl-C could otherwise leave the future locked.
             with deferred_signals:
-                ended = context.run(asyncio.run_coroutine_threadsafe, run, loop)
+                # Use a fresh context, because pausing the clock in this thread's context would
+                # pause the map loop's clock.
+                ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, run, loop)
                 ended.add_done_callback(
                     lambda _: self._buffer.fail(ended.exception() or EOFError())
                 )

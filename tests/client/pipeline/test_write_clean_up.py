@@ -121,22 +121,11 @@ def make_model(before_close):
     return model
 
 
-def test_failed_clean_up_of_an_earlier_step_does_not_fail_the_write(any_server, tmp_path):
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 4}])
+def test_failed_clean_up_of_an_earlier_step_does_not_fail_the_write(any_server, tmp_path, limits):
     model = make_model(fill_disk)
-    numbers = any_server.read(NUMBERS).map(lambda number: model()(number))
+    numbers = any_server.read(NUMBERS).map(lambda number: model()(number), **limits)
     assert numbers.write(make_appender(tmp_path), size=10, commit=read_numbers) == [*NUMBERS]
-
-
-def test_step_that_fetches_its_value_during_a_write_call_does_not_fail_it(worker_server, tmp_path):
-    model = make_model(fill_disk)
-
-    def infer(number):
-        take_time(0.005)
-        return model()(number)
-
-    numbers = worker_server.read(range(1500)).map(infer, concurrency=8)
-    append = make_appender(tmp_path, before_append=lambda _: take_time(0.02))
-    assert numbers.write(append, size=20, commit=read_numbers) == [*range(1500)]
 
 
 def test_write_does_not_wait_for_a_newer_value_of_an_earlier_step(worker_server, tmp_path):
