@@ -14,7 +14,7 @@ from map_reduce.execution.outputs.sharing import (
 
 
 def writer(encoded_bytes, size_bytes=0):
-    return SimpleNamespace(encoded_bytes=encoded_bytes, bytes=size_bytes)
+    return SimpleNamespace(encoded_bytes=encoded_bytes, bytes=size_bytes, is_joinable=True)
 
 
 def test_concurrent_tasks_divide_the_maximum_rate_between_them():
