@@ -144,7 +144,8 @@ def test_values_of_a_fold_keep_their_constants(lexer):
     assert settings is not lexer.DEFAULTS
 
 
-@pytest.mark.long
+# Runs that trace names omit this test, because the sort keys of these sets contain our bytecode.
+@pytest.mark.slow
 def test_large_family_with_sets_is_fingerprinted_in_reasonable_time(lexer):
     tokens = [getattr(lexer.KEYWORD, f"Kind{number}") for number in range(80)]
     assert fingerprint_items(tokens[:1]).digest != fingerprint_items(tokens[1:2]).digest
@@ -152,19 +153,19 @@ def test_large_family_with_sets_is_fingerprinted_in_reasonable_time(lexer):
 
 def test_constant_changes_keys_of_splits_but_not_of_calls(sandbox, lexer, monkeypatch):
     main = sandbox.run("""
-        from lexer import KEYWORD, Unit
+        from lexer import SELECT, Unit
         OWN = Unit(0.0)
-        def affected(item): return item is KEYWORD
+        def affected(item): return item is SELECT
         def other(item): return item == OWN
     """)
     affected, other = (
         fingerprint_code({"map": one}, Cache()) for one in (main.affected, main.other)
     )
-    items = fingerprint_items([lexer.KEYWORD])
+    items = fingerprint_items([lexer.SELECT])
     assert mark_constants(affected).digest != affected.digest
     assert mark_constants(other) == other
     assert items.has_constants
 
     monkeypatch.setattr(installed_constants, "has_constants", lambda kind: False)
     assert fingerprint_code({"map": main.affected}, Cache()).digest == affected.digest
-    assert fingerprint_items([lexer.KEYWORD]).digest == items.digest
+    assert fingerprint_items([lexer.SELECT]).digest == items.digest
