@@ -293,6 +293,12 @@ def steps_since_0_11_0():
         sample = items.persist().sample(1, seed=1)
         yield f"sample of {name} persisted items", sorted(sample.map(called).collect())
 
+    class Word(str):
+        def __new__(cls, text, rank):
+            return super().__new__(cls, text)
+
+    yield "object without default pickling", unique.map(refer_to(Word("a", 1))).sort().collect()
+
 GENERATOR = random.Random(1)
 
 def draw(item):
