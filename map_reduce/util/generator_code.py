@@ -42,6 +42,7 @@ class GeneratorFacts(NamedTuple):
         is_opaque: code that is not analyzed can refill its items. It yields one variable again and
             again, or it uses a class with ``__next__``.
         calls_kept: it makes its items from an object that it keeps, and that a call can change.
+        yields_results: it yields the result of a call, which can be the same object each time.
     """
 
     can_change: bool = False
@@ -50,6 +51,7 @@ class GeneratorFacts(NamedTuple):
     can_abandon: bool = False
     is_opaque: bool = False
     calls_kept: bool = False
+    yields_results: bool = False
 
     @property
     def can_complete(self) -> bool:
@@ -75,6 +77,8 @@ def _iter_facts(iterator: Any) -> Iterator[GeneratorFacts]:
             yield from map(_analyze, (value.gi_code, *_iter_named_generators(value)))
         elif _is_opaque(value):
             yield GeneratorFacts(is_opaque=True)
+        elif type(value) is map:
+            yield GeneratorFacts(yields_results=True)
         if type(value) is FunctionType:
             found += value.__closure__ or ()
         elif type(value) is not tuple or len(value) <= OBJECTS_MAX:
@@ -138,7 +142,20 @@ def _analyze(code: CodeType) -> GeneratorFacts:
         can_abandon=not changed <= repeated,
         is_opaque=any(_repeats_item(steps, at, reached) for at in yields),
         calls_kept=any(_is_called(steps, at, name) for name in kept for at in reached[name]),
+        yields_results=any(_yields_result(steps, at) for at in yields),
     )
+
+
+def _yields_result(steps: list[dis.Instruction], at: int) -> bool:
+    """Return whether a ``yield`` takes a call's result, directly or through a variable."""
+    source = steps[at - 1]
+    names = {*_list_variables(source, "LOAD")}
+    assigned = (
+        value
+        for value, step in pairwise(steps)
+        if not names.isdisjoint(_list_variables(step, "STORE"))
+    )
+    return any(value.opname.startswith("CALL") for value in (source, *assigned))
 
 
 def _repeats_item(steps: list[dis.Instruction], at: int, reached: dict[str, set[int]]) -> bool:

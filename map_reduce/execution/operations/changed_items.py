@@ -181,7 +181,7 @@ class HeldItemWatch:
         latest: Parts = {}
         facts = GeneratorFacts()
         has_changed = False
-        for record in islice(records, ITEMS_PER_SAMPLE):
+        for number, record in enumerate(islice(records, ITEMS_PER_SAMPLE)):
             self._sample.open_item(record)
             if not latest:
                 facts = find_facts(records)
@@ -191,7 +191,7 @@ class HeldItemWatch:
             has_changed = has_changed or any(iter_changes(latest, is_deep=True))
             self._record_parts = None
             copy = self.copy(record, record)
-            is_suspect = has_changed or _can_be_reused(record, facts)
+            is_suspect = has_changed or _can_be_reused(record, facts, is_first=not number)
             self._is_copy = is_suspect and copy is not record
             yield (copy if self._is_copy else record,)
             self._sample.close_item()
@@ -265,14 +265,16 @@ class HeldItemWatch:
             _warn_of_held_object(next(iter(window.lost.values())))
 
 
-def _can_be_reused(record: Any, facts: GeneratorFacts) -> bool:
+def _can_be_reused(record: Any, facts: GeneratorFacts, *, is_first: bool) -> bool:
     """Return whether a reader looks as if it could change a record, before that can be seen."""
     kinds = {type(part) for part, _ in outline_parts(record).values()}
     # Compiled code can overwrite an array, whatever the reader's own code does.
     if facts.can_change or facts.is_opaque or any(map(is_buffer, kinds)):
         return True
-    # This sign is too weak for a copy that would not equal its original.
-    return facts.calls_kept and not any(map(has_identity, kinds))
+    # From the second record on, the comparison shows whether a function returns the same object.
+    is_possible = facts.calls_kept or (is_first and facts.yields_results)
+    # These signs are too weak for a copy that would not equal its original.
+    return is_possible and not any(map(has_identity, kinds))
 
 
 def _is_stream(part: Any) -> bool:

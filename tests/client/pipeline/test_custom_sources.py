@@ -481,3 +481,27 @@ def test_unpicklable_part_or_reader_is_named(read):
 def test_dataset_of_a_source_points_to_persist(server):
     with pytest.raises(InputTypeError, match="persist"):
         server.dataset(Source([1], count_up))
+
+
+@pytest.mark.parametrize("kind", ["call", "variable", "map"])
+def test_first_record_is_kept_if_a_function_refills_the_same_row(read, kind):
+    row = {}
+
+    def fill(number):
+        row["number"] = number
+        return row
+
+    def read_variable(count):
+        for number in range(count):
+            record = fill(number)
+            yield record
+
+    readers = {
+        "call": lambda count: (fill(number) for number in range(count)),
+        "variable": read_variable,
+        "map": lambda count: map(fill, range(count)),
+    }
+    views = read(Source([4], readers[kind])).map(dict.values)
+    assert views.map_batches(lambda batch: [[*view] for view in batch]).collect() == [
+        [number] for number in range(4)
+    ]
