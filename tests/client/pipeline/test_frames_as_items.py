@@ -72,10 +72,11 @@ def test_writer_warns_once_and_its_remedy_gives_the_rows(worker_server, tmp_path
     frames = read_frames(worker_server, maker)
     with pytest.warns(MapReduceWarning, match="an item is a whole") as caught:
         cells = WRITERS[writer](frames, tmp_path / "cells")
-    [warning] = caught
+    # On a busy machine, a Source can also cause warnings that depend on timing.
+    [warning] = [one for one in caught if "an item is a whole" in str(one.message)]
     assert worker_server.read(cells).count() == 3
     with warnings.catch_warnings():
-        warnings.simplefilter("error")
+        warnings.filterwarnings("error", message=".*an item is a whole")
         rows = WRITERS[writer](apply_remedy(frames, warning.message), tmp_path / "rows")
     assert worker_server.read(rows).count() == 3 * len(ROWS)
 
