@@ -208,7 +208,8 @@ class StepRunner:
         """Run the steps for a window, and yield only the results that cannot wait."""
         length = WINDOW_ITEMS_MAX if self._facts.can_complete else WATCHED_ITEMS_MAX
         length = length if self._watches_all else ITEMS_PER_SAMPLE
-        can_wait = not is_exact or self._can_look_ahead(attempt)
+        # Waiting advances the generator, which a task with a limit must not do for unneeded items.
+        can_wait = not is_exact
         stream = self._steps.run(self._feed(attempt, items, 1 if is_exact else length))
         results = attempt.results
         try:
@@ -256,10 +257,6 @@ class StepRunner:
 
     def _expects_completion(self) -> bool:
         return self._watches_all and self._facts.can_complete
-
-    def _can_look_ahead(self, attempt: _Attempt) -> bool:
-        """Return whether it pays to read an item that the task might not need."""
-        return self._expects_completion() and self._steps.can_repeat(attempt.following)
 
     def _look_past_failure(self, attempt: _Attempt, items: Iterator[Any]) -> None:
         """Let the generator continue, because a step can have failed for an incomplete item."""

@@ -87,11 +87,17 @@ def test_step_without_effects_gets_completed_items(read, generate, options, size
     assert entries.map(look).collect() == expected
 
 
-@pytest.mark.parametrize("count", [1, 3])
-def test_take_gets_completed_items(read, count):
-    assert (
-        read([10**9]).flat_map(add_text).map(look).take(count) == ["'a0'", "'a1'", "'a2'"][:count]
-    )
+def test_take_does_not_advance_a_generator_that_completes_its_items(read, calls):
+    fetch = calls.wrap("fetch")
+
+    def generate(count):
+        for number in range(count):
+            page = {"id": fetch(number)}
+            yield page
+            page["seen"] = True
+
+    assert read([9]).flat_map(generate).map(lambda page: page["id"]).take(1) == [0]
+    assert calls.count("fetch") == 1
 
 
 def test_take_does_not_advance_a_generator_that_reuses_its_row(read, tmp_path):
