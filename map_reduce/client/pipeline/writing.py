@@ -24,7 +24,9 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.receipts import KeepReceipt
 
 
-def make_write_step(last: steps.Step, function: Any, size: Any, format: Any) -> steps.ItemStep:
+def make_write_step(
+    last: steps.Step, function: Any, size: Any, format: Any, bytes_max: int
+) -> steps.ItemStep:
     """Return the step that writes the items of ``last``. Raises FunctionError or ConfigError."""
     if isinstance(function, str | os.PathLike):
         raise FunctionError(
@@ -37,7 +39,7 @@ def make_write_step(last: steps.Step, function: Any, size: Any, format: Any) -> 
     call = KeepReceipt(function)
     operation: plan.ItemOperation
     if format is None:
-        operation = plan.WriteBatches(call, size)
+        operation = plan.WriteBatches(call, size, bytes_max)
     else:
         operation = plan.WriteFrames(wrap_frame_function(call, format, "write"), size)
     step = steps.ItemStep(name_call("write", function), find_user_line(), (last,), operation)
