@@ -293,6 +293,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
         has_fallback_node: whether the loop has another node to try if this node makes the attempt
             fail.
         splits: the number of splits in the stage, or 0 if it is unknown.
+        is_shared: whether idle slots have taken over some of the split's records.
     """
 
     split: Split
@@ -311,6 +312,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     sends_early_results: bool = False
     has_fallback_node: bool = False
     splits: Count = 0
+    is_shared: bool = False
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -19,6 +19,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import watch_state
 from map_reduce.execution.tracking import state_watch
 from map_reduce.execution.tracking.state_watch import StateWatch
+from map_reduce.util.user_warnings import logged_warnings
 
 SEEN = {"old"}
 
@@ -215,6 +216,35 @@ def test_module_that_a_step_imports_is_observed(source, expected, tmp_path, monk
     has_state = steps.has_state()
     del sys.modules["late_helpers"]
     assert has_state is expected
+
+
+@pytest.mark.parametrize(
+    ("is_shared", "has_shared", "item", "warns"),
+    [
+        (True, False, 1, True),
+        (False, True, 1, True),
+        (False, False, 1, False),
+        (True, True, "old", False),
+    ],
+)
+def test_only_change_in_shared_task_causes_warning(is_shared, has_shared, item, warns):
+    function = with_default({"old"})
+    steps = watch(function)
+    with (
+        logged_warnings(raises=False) as log,
+        steps.warning_if_shared(is_shared, lambda: has_shared),
+    ):
+        function(item)
+    assert bool(log.as_tuple()) is warns
+
+
+def test_change_before_shared_task_causes_no_warning():
+    function = with_default({"old"})
+    steps = watch(function)
+    function(1)
+    with logged_warnings(raises=False) as log, steps.warning_if_shared(True, bool):
+        function(1)
+    assert not log.as_tuple()
 
 
 def test_snapshot_runs_no_user_code():

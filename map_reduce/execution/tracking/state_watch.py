@@ -3,6 +3,7 @@
 The script finds direct changes in the bytecode (``shipping/function_state.py``). This module finds
 the others, such as those through a helper function, an alias or a lookup in a ``defaultdict``. It
 takes a snapshot of the steps' data before the worker's first call, and another before it shares.
+If the data first changes after that, the task is already divided, so the worker can only warn.
 
 A snapshot starts at the steps, and follows the variables and attributes that the user's code names.
 It also follows the contents of containers, as far as the limits below allow. The objects of
@@ -22,7 +23,8 @@ import time
 import zlib
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache, cached_property, partial
 from itertools import islice
 from types import (
@@ -39,6 +41,7 @@ from typing import Any
 
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
 from map_reduce.util.bytecode import find_imports, inner_code
+from map_reduce.util.user_warnings import warn
 
 CONTAINER_VALUES_MAX = 4096
 """Number of a container's first values that a snapshot records, in addition to its length."""
@@ -60,6 +63,14 @@ OBJECT_COST = 30
 
 PAUSE_FACTOR = 20
 """Minimum time between two comparisons, as a multiple of the first one's duration."""
+
+_LATE_STATE = (
+    "a step changed a global variable, a closure or an attribute after idle workers had taken over "
+    "part of its task. Each worker has its own copy of that data, so the result can be wrong if it "
+    "depends on earlier items. To keep such a task in one worker, store the data in a per_worker "
+    "value. If it does not matter which worker gets which items, as for a memo, use "
+    "functools.cache, or pass options=Options(divide_by_time=True) to read()"
+)
 
 _SCALAR_IDS = frozenset(map(id, (NoneType, bool, int, float, complex, str, bytes)))
 """The ids of the scalar types. Hashing a class could run the code of its metaclass."""
@@ -106,6 +117,21 @@ class StateWatch:
             self._has_state = True
         self._next_check_s = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start_s)
         return self._has_state
+
+    @contextmanager
+    def warning_if_shared(self, is_shared: bool, has_shared: Callable[[], bool]) -> Iterator[None]:
+        """Warn if the steps change their data while the block maps a part of a shared task.
+
+        Args:
+            is_shared: whether the task was shared before the block.
+            has_shared: returns whether the block itself has released records to idle slots.
+        """
+        # This worker can have state from other tasks and stages, but then it shares nothing itself.
+        before = _Snapshot(self._steps) if is_shared else self._first
+        yield
+        if (is_shared or has_shared()) and _Snapshot(self._steps).differs_from(before):
+            self._has_state = True
+            warn(_LATE_STATE)
 
 
 class _Snapshot:

@@ -321,6 +321,7 @@ class Ledger:
             input_,
             cache,
             splits=len(self.splits),
+            is_shared=task.index in self.shared_splits,
         )
 
     def _sources(self, first: int, last: int) -> Iterable[Source]:

@@ -1,10 +1,12 @@
 """A running task hands fast records over to slots that become idle."""
 
 import os
+import warnings
 
 import pytest
 from waiting import take_time
 
+from map_reduce import Options, ServerInterface
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.slow
@@ -30,3 +32,36 @@ def test_last_running_task_shares_its_work_with_idle_node(sorts, tmp_path):
             numbers = numbers.sort(lambda number: 0)
         assert numbers.map(work).collect() == [*range(ITEMS)]
     assert len(os.listdir(tmp_path)) > 1
+
+
+@pytest.mark.parametrize("divide_by_time", [False, True])
+def test_state_that_changes_after_sharing_causes_one_warning(divide_by_time, tmp_path):
+    seen = set()
+    pids = tmp_path / "pids"
+    pids.mkdir()
+
+    def remember(number, numbers):
+        numbers.add(number)
+
+    def work(number):
+        """Be slow until a second process takes some items, and only then change the set."""
+        if number % 100 == 99:
+            (pids / str(os.getpid())).touch()
+            if len(os.listdir(pids)) == 1:
+                take_time(0.012)
+            else:
+                remember(number, seen)
+        return number
+
+    source = tmp_path / "numbers.txt"
+    source.write_text("".join(f"{number}\n" for number in range(ITEMS // 4)))
+    options = Options(divide_by_time=divide_by_time)
+    with (
+        ServerInterface(slots=2, quiet=True) as server,
+        warnings.catch_warnings(record=True) as caught,
+    ):
+        warnings.simplefilter("always")
+        server.read(source, options=options).map(int).map(work).save(tmp_path / "out.jsonl.gz")
+    assert len(os.listdir(pids)) > 1
+    about_state = [one for one in caught if "after idle workers had taken over" in str(one.message)]
+    assert len(about_state) == (0 if divide_by_time else 1)
