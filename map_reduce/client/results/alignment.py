@@ -7,7 +7,7 @@ never modified in place, because they can be hard links.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -36,11 +36,13 @@ def align_parts(
     rule: ColumnRule,
     outlines: Outlines | None = None,
     known: Mapping[Path, FileColumns] | None = None,
+    shared: Iterable[Sequence[Path]] = (),
 ) -> None:
     """Rewrite the files to have all columns, and a CSV header unless ``header`` is False.
 
     Args:
         known: the columns of the CSV files that this process has written.
+        shared: groups of files that an undivided task would have written as one file.
 
     Raises:
         ConfigError: ``header`` has the wrong number of names.
@@ -49,7 +51,7 @@ def align_parts(
     """
     outlines = outlines or Outlines()
     if look_up_format(format).kind == "parquet":
-        _align_parquet(files, rule, outlines)
+        _align_parquet(files, rule, outlines, shared)
     else:
         columns = known or {path: _read_columns(path, part, rule) for path, part in files.items()}
         _align_csv(columns, format, header, rule, outlines)
@@ -99,7 +101,12 @@ def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns
     return FileColumns([columns], [0, part.records])
 
 
-def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines: Outlines) -> None:
+def _align_parquet(
+    files: Mapping[Path, OutputPart],
+    rule: ColumnRule,
+    outlines: Outlines,
+    shared: Iterable[Sequence[Path]],
+) -> None:
     # Imported lazily, because few runs save Parquet.
     from pyarrow import parquet
 
@@ -107,7 +114,7 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines:
 
     # Output parts with keys do not list their columns, so read the columns from the files.
     if rule.has_keys:
-        align_schemas([*files])
+        align_schemas([*files], shared=shared)
         return
     layouts = {
         path: part.columns or columns_from_names(parquet.read_schema(path).names)
@@ -115,4 +122,4 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines:
     }
     names = _name_all_columns(layouts.values(), rule)
     new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
-    align_schemas([*files], new_names, [*names.values()], outlines.fetch)
+    align_schemas([*files], new_names, [*names.values()], outlines.fetch, shared)

@@ -200,7 +200,8 @@ class NewFiles:
 
     def publish(self) -> list[Any]:
         """Align the columns and headers of all files, and then publish them."""
-        parts = {self.paths[name]: self._waiting[name] for name in self._list_in_undivided_order()}
+        groups = self._group_by_undivided_file()
+        parts = {path: part for group in groups for path, part in group.items()}
         has_names = any(part.ends_with_columns for part in parts.values())
         header = self._header
         rule = self._rule
@@ -214,7 +215,8 @@ class NewFiles:
             # Imported lazily, because the module imports csv.
             from map_reduce.client.results.alignment import align_parts
 
-            align_parts(parts, self.format, header, rule, self.outlines, self._columns)
+            shared = [[*group] for group in groups if len(group) > 1]
+            align_parts(parts, self.format, header, rule, self.outlines, self._columns, shared)
         if parts:
             self.on_aligned(next(iter(parts)))
         by_default = self._kind == "csv" and (rule.has_header or has_names)
@@ -222,17 +224,18 @@ class NewFiles:
             self._complete(name, has_header=by_default if header is None else bool(header))
         return self._destination.publish()
 
-    def _list_in_undivided_order(self) -> list[str]:
+    def _group_by_undivided_file(self) -> list[dict[Path, OutputPart]]:
         """Return the waiting files, with those of each shared split grouped by partition folder.
 
-        Columns are ordered by their first appearance, which must not depend on where tasks end.
+        Every other file is its own group. The order and the types of the columns must not depend
+        on where tasks end.
         """
-        groups: dict[object, list[str]] = {}
+        groups: dict[object, dict[Path, OutputPart]] = {}
         for name, part in self._waiting.items():
             split = part.span.split if part.span else None
             source = (split, name.rpartition("/")[0]) if split in self.shared_splits else name
-            groups.setdefault(source, []).append(name)
-        return [name for names in groups.values() for name in names]
+            groups.setdefault(source, {})[self.paths[name]] = part
+        return [*groups.values()]
 
     def _complete(self, name: str, *, has_header: bool) -> None:
         staged = self.outlines.get(self.paths[name]) if self.outlines else None
