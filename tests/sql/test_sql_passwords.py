@@ -133,11 +133,12 @@ def url_with_password(db):
             "drop role if exists guest", f"create role guest superuser login password '{password}'"
         )
     else:
-        db.run(f"grant all on *.* to guest@localhost identified by '{password}'")
+        db.run(f"create user if not exists guest@localhost identified by '{password}'")
+        db.run("grant all on *.* to guest@localhost")
     return sa.make_url(db.url).set(username="guest", password=password)
 
 
-@on("psycopg", "psycopg2", "pg8000", "pymysql")
+@on("psycopg", "psycopg2", "pg8000", "mariadb", "mysql")
 @pytest.mark.parametrize(("where", "is_parameter"), [("embedded", True), ("ring", False)])
 def test_password_is_in_no_output_and_no_file(db, url_with_password, tmp_path, where, is_parameter):
     db.fill("int", [1, 2])

@@ -15,7 +15,7 @@ from databases import (
     on,
     on_every_database,
     on_every_driver,
-    on_mariadb,
+    on_mysql_family,
     on_postgres,
     on_servers,
     on_sqlite,
@@ -122,11 +122,13 @@ def test_union_of_numbers_and_strings_in_sqlite_is_read_once(db, tables):
     assert sorted(number for ids in ranges for number in ids) == [*range(2 * COUNT)]
 
 
-@on_mariadb
+@on_mysql_family
 @pytest.mark.parametrize("definition", ["date not null", "datetime not null"])
 def test_zero_dates_of_mysql_are_read_once(db, definition):
     values = ["0000-00-00", *(f"2026-01-{day:02}" for day in range(1, 20))]
-    db.fill(definition, values)
+    db.fill(definition, values[1:])
+    # By default, MySQL rejects zero dates.
+    db.run("set sql_mode = ''", "update t set id = id + 1", "insert into t values (0, 0)")
     check_split(db, values)
 
 
@@ -230,7 +232,7 @@ def test_database_passed_as_file_suggests_sql(server, tmp_path):
             server.read(given).collect()
 
 
-@on("psycopg", "pymysql")
+@on("psycopg", "mariadb", "mysql")
 def test_text_column_cannot_be_split(server, db):
     db.fill("text", ["a", "b"])
     with pytest.raises(InputError, match="numbers or dates, but 'v' has values of type str"):
@@ -255,16 +257,12 @@ def test_query_cannot_change_the_database(server, db):
 
 @on_every_driver
 def test_endless_result_is_streamed_and_can_be_abandoned(db):
-    query = {
-        "sqlite": "with recursive n(v) as (select 1 union all select v + 1 from n) select v from n",
-        "postgresql": f"select generate_series(1, {10**15}) as v",
-        "mysql": f"select seq as v from seq_1_to_{10**15}",
-    }[db.kind]
-    db.fill("int", [1])
-    source = Sql(db.url, query)
+    db.fill("int", [7] * COUNT)
+    tables = ", ".join(f"t as t{number}" for number in range(10))
+    source = Sql(db.url, f"select t0.v from {tables}")
     rows = source._read(*list_ranges(source))
     count = 3 * reading.FETCHED_ROWS
-    assert [row["v"] for row in islice(rows, count)] == [*range(1, count + 1)]
+    assert [row["v"] for row in islice(rows, count)] == [7] * count
     rows.close()
 
 

@@ -6,7 +6,15 @@ from typing import NamedTuple
 
 import pytest
 import sqlalchemy as sa
-from databases import on, on_every_database, on_every_driver, on_mariadb, on_postgres, on_sqlite
+from databases import (
+    on,
+    on_every_database,
+    on_every_driver,
+    on_mariadb,
+    on_mysql_family,
+    on_postgres,
+    on_sqlite,
+)
 
 from map_reduce import Csv, Options
 from map_reduce.errors import ConfigError, MapError, MapReduceWarning, OutputError
@@ -98,7 +106,7 @@ def test_unusual_names_are_quoted(server, db):
         assert [*map(dict, rows.mappings())] == [dict.fromkeys(names, 1)]
 
 
-@on("psycopg", "pymysql")
+@on("psycopg", "mariadb", "mysql")
 def test_table_in_another_schema_is_loaded(server, db):
     db.run("create schema other")
     for _ in range(2):
@@ -108,7 +116,7 @@ def test_table_in_another_schema_is_loaded(server, db):
     assert db.contents() == []
 
 
-@on("psycopg", "pymysql")
+@on("psycopg", "mariadb", "mysql")
 @pytest.mark.parametrize(("table", "column"), [("t" * 65, "id"), ("t", "c" * 65)])
 def test_name_that_is_too_long_is_not_truncated(server, db, table, column):
     with pytest.raises(OutputError, match=r"truncate|too long|Incorrect table name|exceeds"):
@@ -226,7 +234,7 @@ def test_empty_pipeline_creates_table_only_from_known_columns(server, db, tmp_pa
     assert [type(column["type"]).__name__[:6] for column in columns] == ["BIGINT", "DOUBLE"]
 
 
-@on_mariadb
+@on_mysql_family
 def test_table_without_transactions_is_rejected(server, db):
     db.run("create table t (id int) engine = MyISAM")
     with pytest.raises(OutputError, match=r"engine MyISAM.*ENGINE=InnoDB"):

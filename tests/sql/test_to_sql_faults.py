@@ -194,7 +194,7 @@ def test_table_that_would_round_the_checked_rows_fails_the_commit(db, tmp_path, 
     assert db.run("select * from t") == []
 
 
-@on("psycopg", "pymysql")
+@on("psycopg", "mariadb", "mysql")
 def test_lost_staging_table_is_not_skipped_as_bad_rows(db, tmp_path):
     options = Options(on_bad_record="skip")
     with paused_load(db, tmp_path, numbered(range(5)), options=options) as future:
@@ -227,7 +227,9 @@ def short_idle_timeouts(db):
         start = [f"alter role tests set {name} = '{IDLE_S}s'" for name in names]
         end = ["alter role tests reset all"]
     else:
-        names = "wait_timeout", "net_write_timeout", "idle_transaction_timeout"
+        names = "wait_timeout", "net_write_timeout"
+        if db.name == "mariadb":
+            names += ("idle_transaction_timeout",)
         start = [f"set global {name} = {IDLE_S}" for name in names]
         end = [f"set global {name} = default" for name in names]
     db.run(*start)
@@ -237,11 +239,12 @@ def short_idle_timeouts(db):
         db.run(*end)
 
 
-@on("psycopg", "pymysql")
+@on("psycopg", "mariadb", "mysql")
 @pytest.mark.real_time("the test's own connections have short timeouts too")
 def test_idle_timeouts_end_neither_cursor_nor_lock(server, db, tmp_path):
-    numbers = "generate_series(1, 9000) seq" if db.kind == "postgresql" else "seq_1_to_9000"
-    source = Sql(db.url, f"select seq, repeat('x', 1000) as filler from {numbers}")
+    values = ", ".join(f"({number})" for number in range(9000))
+    db.run("create table numbers (seq int)", f"insert into numbers values {values}")
+    source = Sql(db.url, "select seq, repeat('x', 1000) as filler from numbers")
     with short_idle_timeouts(db), paused_load(db, tmp_path, numbered(range(5))) as paused:
         slow = server.read(source).map(lambda row: row["seq"] == 1 and take_time(3 * IDLE_S))
         assert len(slow.collect()) == 9000

@@ -14,7 +14,7 @@ from databases import (
     on,
     on_every_database,
     on_every_driver,
-    on_mariadb,
+    on_mysql_family,
     on_postgres,
     on_servers,
     on_sqlite,
@@ -173,7 +173,7 @@ def test_value_that_would_change_is_rejected(round_trip, definition, value, mess
         round_trip([None, value], definition)
 
 
-@on("psycopg", "pymysql")
+@on("psycopg", "mariadb", "mysql")
 @pytest.mark.parametrize(
     ("definition", "value", "message"),
     [
@@ -200,12 +200,14 @@ def test_nul_in_text_is_stored_or_rejected(round_trip, db):
         assert round_trip(["a\0b"]) == ["a\0b"]
 
 
-@on_mariadb
-def test_mariadb_types_are_checked(round_trip):
+@on_mysql_family
+def test_mysql_types_are_checked(db, round_trip):
     assert round_trip([2**64 - 1], "bigint unsigned") == [2**64 - 1]
     assert round_trip([Color.RED], "enum('red', 'blue')") == ["red"]
     assert round_trip([timedelta(hours=-30.5)], "time") == [timedelta(hours=-30.5)]
-    assert round_trip([ID]) == round_trip([ID], "uuid") == [str(ID)]
+    assert round_trip([ID]) == [str(ID)]
+    if db.name == "mariadb":
+        assert round_trip([ID], "uuid") == [str(ID)]
     for value, message in (AWARE, "has a time zone"), (math.inf, "infinite"):
         with pytest.raises(OutputError, match=message):
             round_trip([value])

@@ -10,25 +10,27 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from mariadb_server import mariadb_server
+from mysql_server import mysql_server
 from postgres_server import needs_postgres, postgres_server
 
 POSTGRES_DRIVERS = ("psycopg", "psycopg2", "pg8000")
-SERVER_DRIVERS = (*POSTGRES_DRIVERS, "pymysql")
+MYSQL_FAMILY = ("mariadb", "mysql")
+SERVERS = (*POSTGRES_DRIVERS, *MYSQL_FAMILY)
 
 
-def on(*drivers: str) -> pytest.MarkDecorator:
-    """Run a test with the fixture ``db`` of each of these drivers."""
+def on(*names: str) -> pytest.MarkDecorator:
+    """Run a test with the fixture ``db`` for each of these values of `Db.name`."""
     marks = pytest.mark.slow, pytest.mark.posix, needs_postgres
-    cases = [pytest.param(name, marks=() if name == "sqlite" else marks) for name in drivers]
+    cases = [pytest.param(name, marks=() if name == "sqlite" else marks) for name in names]
     return pytest.mark.parametrize("db", cases, indirect=True)
 
 
-on_every_driver = on("sqlite", *SERVER_DRIVERS)
-on_every_database = on("sqlite", "psycopg", "pymysql")
-on_servers = on(*SERVER_DRIVERS)
+on_every_driver = on("sqlite", *SERVERS)
+on_every_database = on("sqlite", "psycopg", *MYSQL_FAMILY)
+on_servers = on(*SERVERS)
 on_postgres = on(*POSTGRES_DRIVERS)
-on_mariadb = on("pymysql")
+on_mysql_family = on(*MYSQL_FAMILY)
+on_mariadb = on("mariadb")
 on_sqlite = on("sqlite")
 
 
@@ -36,10 +38,12 @@ class Db:
     """A database, which tests access without the library.
 
     Attributes:
-        kind: "sqlite", "postgresql" or "mysql".
+        name: "sqlite", "mariadb", "mysql", or the driver if the database is PostgreSQL.
+        kind: "sqlite", "postgresql" or "mysql", which includes MariaDB.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, name: str) -> None:
+        self.name = name
         self.url = url
         self.engine = sa.create_engine(url, poolclass=sa.NullPool)
         self.kind = self.engine.name
@@ -82,17 +86,17 @@ class Servers:
         self._stack = stack
         self._urls: dict[str, str] = {}
 
-    def reset(self, driver: str) -> Db:
+    def reset(self, name: str) -> Db:
         """Return an empty database."""
-        if driver == "pymysql":
-            if "mariadb" not in self._urls:
-                self._urls["mariadb"] = self._stack.enter_context(mariadb_server())
-            db = Db(self._urls["mariadb"])
+        if name in MYSQL_FAMILY:
+            if name not in self._urls:
+                self._urls[name] = self._stack.enter_context(mysql_server(name))
+            db = Db(self._urls[name], name)
             db.run("drop database if exists other", "drop database tests", "create database tests")
             return db
         if "postgres" not in self._urls:
             self._urls["postgres"] = self._stack.enter_context(postgres_server()).url
-        db = Db(self._urls["postgres"].replace("://", f"+{driver}://"))
+        db = Db(self._urls["postgres"].replace("://", f"+{name}://"), name)
         db.run("drop schema if exists public, other cascade", "create schema public")
         return db
 
@@ -109,4 +113,4 @@ def db(request: pytest.FixtureRequest, database_servers: Servers, tmp_path: Path
     if request.param != "sqlite":
         return database_servers.reset(request.param)
     (tmp_path / "sqlite").mkdir()
-    return Db(f"sqlite:///{tmp_path / 'sqlite/test.db'}")
+    return Db(f"sqlite:///{tmp_path / 'sqlite/test.db'}", "sqlite")
