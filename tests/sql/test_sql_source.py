@@ -259,7 +259,8 @@ def test_query_cannot_change_the_database(server, db):
 def test_endless_result_is_streamed_and_can_be_abandoned(db):
     db.fill("int", [7] * COUNT)
     tables = ", ".join(f"t as t{number}" for number in range(10))
-    source = Sql(db.url, f"select t0.v from {tables}")
+    # Without the hint, MySQL builds a hash table of the join before it returns a row.
+    source = Sql(db.url, f"select /*+ NO_BNL() */ t0.v from {tables}")
     rows = source._read(*list_ranges(source))
     count = 3 * reading.FETCHED_ROWS
     assert [row["v"] for row in islice(rows, count)] == [7] * count
