@@ -20,7 +20,7 @@ TINY_BYTES = 100
 """Size up to which numbers and strings are too small to be worth counting."""
 
 _SCALARS = frozenset((int, float, str, bytes, bool, type(None)))
-_DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType)
+DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType)
 
 
 class SizeMeter:
@@ -62,15 +62,15 @@ class SizeMeter:
             seen.add(id(part))
             if type(part) in _SCALARS:
                 total += weight * part.__sizeof__()
-            elif not issubclass(type(part), _DEFINITIONS):
-                total += weight * _count_own_bytes(part)
+            elif not issubclass(type(part), DEFINITIONS):
+                total += weight * count_own_bytes(part)
                 if len(parts) < PARTS_MAX and (inner := gc.get_referents(part)):
                     some = inner[:: -(-len(inner) // PARTS_PER_CONTAINER_MAX)]
                     parts += [(one, weight * len(inner) / len(some)) for one in some]
         return total
 
 
-def _count_own_bytes(value: Any) -> int:
+def count_own_bytes(value: Any) -> int:
     """Return an object's shallow size in bytes, or 0 if it cannot be determined cheaply.
 
     Only C implementations are called, because a ``__sizeof__`` written in Python, as in pandas, can

@@ -491,11 +491,13 @@ def prepend_batch_step(
     get_held: Callable[[], list[Any]],
     label: StepLabel,
     rest: ItemChain,
+    bytes_max: int = 0,
 ) -> ItemChain:
     """Prepend a step that calls the function for each batch from ``fill``, and a final one."""
     expanded = expand(function, label, rest)
     fill = with_step_label(label, fill)
-    batcher = Batcher(size, get_held, run := partial(_run_batch_without_origin, expanded.one))
+    run = partial(_run_batch_without_origin, expanded.one)
+    batcher = Batcher(size, get_held, run, bytes_max)
 
     def end() -> ItemPairs:
         yield from batcher.flush()

@@ -116,11 +116,14 @@ class Batcher(NamedTuple):
     Attributes:
         get_held: returns the list of buffered items. Clearing the list discards them.
         run: passes a batch through this step and all later steps, and returns their results.
+        bytes_max: if not 0, a batch also ends once its items have about this many bytes. Only a
+            ``write`` has this limit, so ``skipping/single_pass.py`` does not support it.
     """
 
     size: int
     get_held: Callable[[], list[Any]]
     run: Callable[[list[Any]], Iterable[Any]]
+    bytes_max: int = 0
 
     def flush(self) -> Iterable[Any]:
         """Run the incomplete batch, if there is one."""

@@ -32,6 +32,7 @@ from map_reduce.execution.diagnostics.error_causes import Fault
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
+from map_reduce.execution.operations.batch_meter import BatchMeter
 from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.skipping.good_records import (
     GoodRecords,
@@ -76,6 +77,7 @@ class _HalvingWriter:
         # The inputs of the incomplete batch, and the number of its first record.
         self._held: list[Any] = []
         self._held_from = 0
+        self._meter = BatchMeter(self._batcher.size, self._batcher.bytes_max)
         # Each depth of the search has its own reader, which therefore only moves forward.
         self._rereaders: dict[int, Rereader] = defaultdict(context.new_rereader)
         self._is_stopped = False
@@ -86,6 +88,7 @@ class _HalvingWriter:
         """Take the cursor's next records, and write the batches that they complete."""
         cursor = self._cursor
         held = self._held
+        meter = self._meter
         for given in self._good.inputs(cursor, keys, records):
             # A batch cannot span an omitted record, because it is reread as a range.
             if self._reports:
@@ -98,8 +101,8 @@ class _HalvingWriter:
                     yield from self._write_item(cursor, given)
                     continue
             held.append(given)
-            if len(held) == self._batcher.size:
-                yield from self._flush()
+            if len(held) == meter.check_at:
+                yield from self._write_complete_batches()
 
     def finish(self) -> _Receipts:
         """Write the last batch, and release any records that need another attempt."""
@@ -116,12 +119,31 @@ class _HalvingWriter:
         is_searching = bad_records.caution is CheckLevel.ALL or first >= bad_records.unbatched_from
         return is_searching or self._batcher.size == 1
 
+    def _write_complete_batches(self) -> _Receipts:
+        while end := self._meter.find_end(self._held):
+            yield from self._write_held(end)
+
+    def _write_held(self, length: int) -> _Receipts:
+        """Write the first ``length`` held inputs as a batch, unless the attempt has stopped."""
+        inputs = self._held[:length]
+        del self._held[:length]
+        first = self._held_from
+        self._held_from += length
+        if not inputs or self._is_stopped:
+            return
+        if not self._writes_singly(first):
+            yield from self._write_batch(self._cursor, inputs, first, depth=0)
+            return
+        # These inputs were read before the end of the previous batch was known.
+        for number in range(first, first + length):
+            if not self._is_stopped:
+                yield from self._write_again(range(number, number + 1), depth=1)
+
     def _flush(self) -> _Receipts:
-        """Write the incomplete batch, and then report the records that were omitted after it."""
-        inputs = self._held.copy()
-        self._held.clear()
-        if inputs:
-            yield from self._write_batch(self._cursor, inputs, self._held_from, depth=0)
+        """Write all held inputs, and then report the records that were omitted after them."""
+        yield from self._write_complete_batches()
+        self._meter.reset()
+        yield from self._write_held(len(self._held))
         # After a stop, these records belong to another attempt.
         if not self._is_stopped:
             for report in self._reports:
