@@ -16,6 +16,7 @@ from typing import Any
 
 from map_reduce.calls import CONCURRENCY_MAX, is_async
 from map_reduce.errors import TaskTimeoutError
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling.working_folder import restore_folder
@@ -182,6 +183,7 @@ class Invoker:
         # The call timed out or was cancelled while it was waiting for this thread.
         if outcome.done():
             return
+        HEALTH.watch_thread()
         began_s = time.perf_counter()
         try:
             self._returned.append((outcome, (read_result(function(*arguments)), None)))

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
+from functools import partial
 from traceback import walk_stack
 from types import CodeType
 from typing import Any
@@ -120,22 +121,43 @@ def iter_states(error: BaseException | None, values: object) -> Iterator[Connect
 
     An aborted transaction counts as usable if the next call starts by rolling it back.
     """
+    rolls_back = any(_starts_with_rollback(frame.f_code) for frame in list_user_frames(error))
+    for check in _iter_checks(error, values):
+        state = check()
+        yield _USABLE if rolls_back and state in (_ABORTED, _BUSY) else state
+
+
+def find_aborted(error: BaseException | None, values: object) -> list[Callable[[], bool]]:
+    """Return a function for each aborted connection, which returns whether it has become usable.
+
+    The list is empty if a connection in another state could have caused the error.
+    """
+    states = {check: check() for check in _iter_checks(error, values)}
+    if not {_USABLE, _ABORTED}.issuperset(states.values()):
+        return []
+    return [partial(_is_usable, check) for check, state in states.items() if state is _ABORTED]
+
+
+def _is_usable(check: Callable[[], ConnectionState]) -> bool:
+    return check() is _USABLE
+
+
+def _iter_checks(
+    error: BaseException | None, values: object
+) -> Iterator[Callable[[], ConnectionState]]:
+    """Yield a function for each kept connection, which returns its current state."""
     checks = {
         kind: check
         for (module, name), check in _CHECKS.items()
         if isinstance(kind := getattr(sys.modules.get(module), name, None), type)
     }
-    rolls_back = any(_starts_with_rollback(frame.f_code) for frame in list_user_frames(error))
     kinds = tuple(checks)
     for value in iter_kept_objects(error, values):
         if issubclass(type(value), kinds):
             kind = next(one for one in kinds if issubclass(type(value), one))
-            state = _run_check(checks[kind], value)
+            yield partial(_run_check, checks[kind], value)
         elif _is_connection_class(type(value)):
-            state = _UNKNOWN
-        else:
-            continue
-        yield _USABLE if rolls_back and state in (_ABORTED, _BUSY) else state
+            yield lambda: _UNKNOWN
 
 
 def _is_connection_class(kind: type) -> bool:

@@ -7,7 +7,7 @@ that is impossible, the attempt fails, and ``scheduling/jobs/retries.py`` decide
 Either way, the node replaces the worker.
 
     HEALTHY ──any failure──▶ TAINTED ──an ambiguous error──▶ SUSPECT ──a success──▶ TAINTED
-    any of these ──an unusable connection or GPU──▶ BROKEN
+    any of these ──an unusable connection or GPU──▶ BROKEN ──an observed rollback──▶ TAINTED
     any state ──a handover──▶ RETIRED
 
 ``symptoms.py`` guesses the events from errors, and ``_TRANSITIONS`` has the complete rules. An
@@ -24,10 +24,13 @@ Each loop that calls user code passes a failure to :meth:`WorkerHealth.judge`, a
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 
 from msgspec.structs import replace
 
+from map_reduce.execution.diagnostics.rollback_watch import RollbackWatch
 from map_reduce.execution.diagnostics.symptoms import (
     Diagnosis,
     Symptom,
@@ -78,6 +81,7 @@ class _Event(Enum):
     """An event other than a :class:`Symptom`."""
 
     SUCCESS = auto()
+    ROLLBACK = auto()
     INCONCLUSIVE_FAILURE = auto()
     HANDOVER = auto()
 
@@ -126,6 +130,7 @@ _TRANSITIONS: dict[WorkerState, dict[Symptom | _Event, tuple[WorkerState, _Blame
         Symptom.AMBIGUOUS: (_BROKEN, _Blame.WORKER),
         Symptom.UNUSABLE: (_BROKEN, _Blame.WORKER),
         Symptom.GPU: (_BROKEN, _Blame.WORKER),
+        _Event.ROLLBACK: (_TAINTED, _Blame.RECORD),
         _Event.HANDOVER: (_RETIRED, _Blame.WORKER),
     },
     _RETIRED: {
@@ -158,6 +163,7 @@ class WorkerHealth:
         self._is_replaceable = False
         self._has_call_budget = False
         self._inconclusive: list[BaseException | None] = []
+        self._rollback_watch: RollbackWatch | None = None
 
     def begin_attempt(self, order: StartAttempt) -> None:
         """Adopt the rules of the worker's next attempt."""
@@ -218,7 +224,13 @@ class WorkerHealth:
     def _record_failure(
         self, error: BaseException | None, *, is_alone: bool, can_move: bool
     ) -> None:
-        blame = self._advance(self._diagnose(error).symptom)
+        has_rolled_back = self._stop_rollback_watch()
+        symptom = self._diagnose(error).symptom
+        aborted = self._find_aborted(error) if symptom is Symptom.UNUSABLE else []
+        # A transaction that has started since the previous failure was not aborted by that failure.
+        if aborted and has_rolled_back and self._state is _TAINTED:
+            self._state = _HEALTHY
+        blame = self._advance(symptom)
         self.failures += 1
         is_inconclusive = {
             _Blame.RECORD: False,
@@ -228,6 +240,27 @@ class WorkerHealth:
         }[blame]
         if is_inconclusive:
             self._inconclusive.append(error)
+        elif aborted:
+            self._rollback_watch = RollbackWatch(aborted, partial(self._advance, _Event.ROLLBACK))
+
+    def _find_aborted(self, error: BaseException | None) -> list[Callable[[], bool]]:
+        # Imported lazily, because few errors concern a connection.
+        from map_reduce.execution.diagnostics.connection_states import find_aborted
+
+        return find_aborted(error, self.per_worker_values)
+
+    def watch_thread(self) -> None:
+        """Prepare for a call in the current thread, which is not the thread that judges it."""
+        if (watch := self._rollback_watch) is not None:
+            watch.watch_thread()
+
+    def _stop_rollback_watch(self) -> bool:
+        """Return whether the transaction that the last failure left aborted was rolled back."""
+        watch, self._rollback_watch = self._rollback_watch, None
+        if watch is None:
+            return False
+        watch.stop()
+        return watch.has_rolled_back
 
     def _diagnose(self, error: BaseException | None) -> Diagnosis:
         # A function that raises WorkerBrokenError leaves nothing to guess.
@@ -241,6 +274,7 @@ class WorkerHealth:
 
     def mark_inconclusive(self, error: BaseException | None) -> None:
         """Make a failed call run again in another worker."""
+        self._stop_rollback_watch()
         self._advance(_Event.INCONCLUSIVE_FAILURE)
         self._inconclusive.append(error)
 

@@ -120,3 +120,45 @@ def test_transaction_that_ends_with_its_call_costs_no_call(server, tmp_path, kee
     log = tmp_path / "log"
     assert RUNS[name](server, make_function(keep, style, log)) == GOOD
     assert Counter(map(int, log.read_text().split())) == Counter(NUMBERS)
+
+
+def restart_transaction(connection):
+    connection.rollback()
+    connection.begin()
+
+
+def restart_transaction_in_sql(connection):
+    connection.execute("rollback")
+    connection.execute("begin")
+
+
+@pytest.mark.parametrize("name", ["loop", "step", "loop with calls_max"])
+@pytest.mark.parametrize("restart", [restart_transaction, restart_transaction_in_sql])
+def test_rollback_at_start_of_next_call_costs_no_call(server, tmp_path, restart, name):
+    log = tmp_path / "log"
+    database = functools.cache(open_database)
+    convert = make_function(lambda _: database, "text", log)
+
+    def restart_and_convert(number):
+        if number:
+            restart(database()[0])
+        return convert(number)
+
+    assert RUNS[name](server, restart_and_convert) == GOOD
+    assert Counter(map(int, log.read_text().split())) == Counter(NUMBERS)
+
+
+def test_record_that_rolls_back_after_it_meets_aborted_transaction_is_not_blamed(server, tmp_path):
+    database = functools.cache(open_database)
+    convert = make_function(lambda _: database, "text", tmp_path / "log")
+
+    def probe_and_convert(number):
+        connection, _ = database()
+        try:
+            connection.execute("select 1")
+        except duckdb.Error:
+            restart_transaction(connection)
+            raise
+        return convert(number)
+
+    assert run_step(server, probe_and_convert) == GOOD
