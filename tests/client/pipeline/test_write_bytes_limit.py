@@ -165,9 +165,13 @@ def test_killed_worker_leaves_one_receipt_per_row(worker_server, tmp_path, optio
 
 @pytest.mark.long
 @pytest.mark.parametrize("fatal", [44, 46, 96])
-def test_row_that_always_kills_its_worker_is_skipped(worker_server, fatal):
+def test_row_that_always_kills_its_worker_is_skipped(worker_server, tmp_path, fatal):
+    deaths = WriteLog(tmp_path / "deaths")
+    record_death = deaths.writer()
+
     def insert(batch):
         if fatal in list_ids(batch):
+            record_death([fatal])
             os._exit(1)
         reject({fatal + 2})(list_ids(batch))
         return list_ids(batch)
@@ -176,6 +180,8 @@ def test_row_that_always_kills_its_worker_is_skipped(worker_server, fatal):
     with pytest.warns(MapReduceWarning, match="^2 bad records were skipped"):
         receipts = write(rows, insert)
     assert flatten(receipts) == [n for n in range(200) if n not in (fatal, fatal + 2)]
+    # As without a limit, the batch is tried twice, and then the row alone.
+    assert len(deaths.items) <= 3
 
 
 @pytest.mark.long
