@@ -63,6 +63,16 @@ def warn_of_missed_change(step: str, verdict: Verdict) -> None:
     )
 
 
+def warn_of_open_item(step: str) -> None:
+    """Warn that a task with a limit stops before its generator can complete the last item."""
+    warn(
+        f"{step} can add to an item after yielding it, but take or limit stops the generator at "
+        "that yield. The following steps can therefore have read an incomplete last item. Yield "
+        "each item when it is complete, or return a list of the items",
+        subject=f"changed items of {step}",
+    )
+
+
 def forget_if_reused(items: Iterator[Any], suspects: dict[int, Any]) -> Iterator[Any]:
     """Yield the items up to the first one whose id is in ``suspects``, and then clear that dict."""
     for item in items:

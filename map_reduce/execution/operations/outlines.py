@@ -101,6 +101,31 @@ def are_same(first: Any, second: Any) -> bool:
     return first is second or (kind in SCALARS and kind is type(second) and first == second)
 
 
+def are_alike(first: Any, second: Any) -> bool:
+    """Return whether two values have the same types and contents at every level."""
+    seen: set[tuple[int, int]] = set()
+    pairs = [(first, second)]
+    # The list grows during the loop. It also keeps the objects alive, so their ids stay unique.
+    for one, other in pairs:
+        if one is other or (id(one), id(other)) in seen:
+            continue
+        if type(one) is not type(other):
+            return False
+        kind: Any = type(one)
+        seen.add((id(one), id(other)))
+        if is_constant(kind):
+            # Other values need ``repr``, because NaN does not equal itself.
+            is_equal = one == other if kind in (str, bytes, int) else repr(one) == repr(other)
+            if not is_equal:
+                return False
+            continue
+        contents = [read_content(value, is_deep=True) for value in (one, other)]
+        if len(contents[0]) != len(contents[1]):
+            return False
+        pairs += zip(*contents, strict=True)
+    return True
+
+
 def read_content(part: Any, *, is_deep: bool = False) -> Content:
     """Return an object's size and first values, or [] if its state cannot be compared."""
     kind: Any = type(part)

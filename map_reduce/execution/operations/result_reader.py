@@ -30,7 +30,7 @@ after a ``yield``, the code                            outlined items
 =====================================================  ===========================================
 changes no item                                        samples of eight
 can add to an item, and has no other use for it        all, because it *can complete* its items
-can change an item, but can also reuse or pass it on   the first 128, and the samples
+can change an item, but can also reuse or pass it on   the first 128, and then frequent samples
 =====================================================  ===========================================
 
 =========  ====================================================  =================================
@@ -42,6 +42,15 @@ unclear    a warning                                             a warning
 =========  ====================================================  =================================
 
 The warning for the last two verdicts is omitted if the generator yields the changed object again.
+
+If a task with a limit reads a generator that can complete its items:
+
+=====================================================  ===========================================
+so far, completing an item has                         the last item that the task needs
+=====================================================  ===========================================
+changed the results of the steps                       waits for one more step of the generator
+not happened, or not changed these results             causes a warning, if the generator holds it
+=====================================================  ===========================================
 """
 
 from __future__ import annotations
@@ -65,7 +74,7 @@ from map_reduce.execution.operations.chunk_size import (
 )
 from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.record_steps import ItemGate, StepCount
-from map_reduce.execution.operations.step_runner import LaterSteps, StepRunner
+from map_reduce.execution.operations.step_runner import Demand, LaterSteps, StepRunner
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
@@ -235,9 +244,7 @@ class ResultReader:
         assert steps is not None
         generator = pull(self._count, results, item)
         if self._gate is not None and self._gate.wants_single_items:
-            return chain.from_iterable(
-                self._read_singly(runner.run(generator, is_exact=True), results)
-            )
+            return chain.from_iterable(self._read_singly(runner.run(generator, Demand()), results))
         if self._limit is not None:
             return self._read_with_limit(generator, results, self._limit)
         if runner.calls_to_skip:
@@ -284,16 +291,17 @@ class ResultReader:
     ) -> Iterable[Any]:
         """Return the later steps' results for one item, but run no step for unneeded results."""
         steps = self._runner.run
+        if limit.is_direct and limit.skips:
+            self._needed = limit.pairs
+        demand = Demand(self._needed or 0, results, can_pass_failure=not limit.skips)
         if limit.is_direct:
-            if limit.skips:
-                self._needed = limit.pairs
             ahead = _ReadAhead(generator, results, self._count)
-            return chain.from_iterable(
-                self._read_rest([], steps(iter(ahead), is_exact=True), results, ahead)
-            )
-        stream = steps(generator, is_exact=True)
+            stream = steps(iter(ahead), demand)
+            return chain.from_iterable(self._read_rest([], stream, results, ahead))
         if not self._is_held:
-            return stream
+            return self.count_results(steps(generator, demand))
+        # A batch can turn a few items into all the pairs, so only the first chunk counts as needed.
+        stream = steps(generator, demand._replace(results=min(demand.results, ITEMS_AT_FIRST)))
         return chain.from_iterable(self._read_rest([], stream, results))
 
     def _read_rest(
@@ -313,8 +321,10 @@ class ResultReader:
             source: the function's results, if the stream has passed through later steps.
             ahead: the input of these steps, if their results are the task's pairs.
         """
-        length = ITEMS_AT_FIRST if source is None else len(held) + 1
         has_limit = source is not None and self._needed is not None
+        # If the task can stop after any chunk, the chunks' lengths determine the number of calls.
+        can_stop = self._limit is not None and (self._limit.skips or not self._limit.is_direct)
+        length = ITEMS_AT_FIRST if source is None or can_stop else len(held) + 1
         while True:
             if held:
                 finished = len(held)

@@ -10,10 +10,15 @@ task. The steps then run a second time for the window's items. So results are di
 nobody can notice that: the steps must have no side effects, counters or state, and must not have
 changed their items. And the generator must have no further use for the changed objects. In any
 other case, and if a change is unclear, the run warns instead.
+
+A task with a limit must not advance a generator for nothing. Its windows have one item, whose
+results wait only if the task needs more results anyway. They are discarded only if the completed
+item gives other results, because holding items back costs one more step of the generator.
 """
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
@@ -25,10 +30,11 @@ from map_reduce.execution.operations.changed_items import (
     read_and_watch,
     warn_of_lost_object,
     warn_of_missed_change,
+    warn_of_open_item,
 )
 from map_reduce.execution.operations.chunk_size import LIST_BYTES_MAX, choose_length, estimate_bytes
 from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow, Verdict
-from map_reduce.execution.operations.outlines import Parts, iter_changes, outline_parts
+from map_reduce.execution.operations.outlines import Parts, are_alike, iter_changes, outline_parts
 from map_reduce.execution.operations.record_steps import ItemStream, StepCount
 from map_reduce.execution.shuffle.values_in_use import (
     find_indices_containing,
@@ -49,6 +55,9 @@ WINDOW_S_MAX = 0.05
 ITEM_S_MAX = 1.0
 """Time after which the results of a single item stop waiting."""
 
+GAP_MAX = 1 << 16
+"""Maximum number of items or calls between two samples of a generator that can change its items."""
+
 RETAINED_OBJECTS_MAX = 1 << 14
 """Maximum number of objects that are checked when a generator that retains them has finished."""
 
@@ -64,6 +73,21 @@ class LaterSteps(NamedTuple):
     run: ItemStream
     counts: tuple[StepCount, ...] = ()
     can_repeat: Callable[[Iterable[Any]], bool] = lambda _: False
+
+
+class Demand(NamedTuple):
+    """Describes a call whose steps must run only for the results that the holder takes.
+
+    Attributes:
+        results: the number of results that the holder is sure to take.
+        generator: the function's results, as it has returned them.
+        can_pass_failure: whether the generator can advance after a step has failed. That would add
+            a call to a run that skips the bad record and succeeds.
+    """
+
+    results: int = 0
+    generator: Any = None
+    can_pass_failure: bool = False
 
 
 class _Attempt:
@@ -113,34 +137,41 @@ class StepRunner:
         self._watched_items = 0
         self._samples = 0
         self._calls_to_sample = 0
+        self._gap = ITEMS_PER_SAMPLE
         self.calls_to_skip = 0
+        # The number of the current call's results that the holder is still sure to take.
+        self._needed = 0
 
-    def run(self, items: Iterator[Any], is_exact: bool = False) -> Iterator[Any]:
-        """Return the steps' results for the items of one call.
-
-        Args:
-            is_exact: whether the steps must run only for the results that the holder takes.
-        """
+    def run(self, items: Iterator[Any], demand: Demand | None = None) -> Iterator[Any]:
+        """Return the steps' results for the items of one call."""
         if self.calls_to_skip:
             self.calls_to_skip -= 1
             return self._steps.run(items)
-        return chain.from_iterable(self._iter_runs(items, is_exact))
+        return chain.from_iterable(self._iter_runs(items, demand))
 
-    def _iter_runs(self, items: Iterator[Any], is_exact: bool) -> Iterator[Iterable[Any]]:
+    def _iter_runs(self, items: Iterator[Any], demand: Demand | None) -> Iterator[Iterable[Any]]:
+        is_exact = demand is not None
+        self._needed = sys.maxsize if demand is None else demand.results
         is_sampled = self._calls_to_sample <= 0
         self._calls_to_sample -= 1
         following = [*islice(items, 1)]
         if not following:
             return
-        if is_sampled:
-            self._schedule_sample()
         # A function can return another kind of generator for each of its items.
         self._facts = find_facts(items)
         self._update_watch()
+        if is_sampled:
+            self._schedule_sample()
         retained = ItemWindow()
         holds_back = self._holds_back and self._facts.can_complete
         if not holds_back:
-            holds_back = yield from self._run_windows(items, following, retained.parts, is_exact)
+            holds_back = yield from self._run_windows(items, following, retained.parts, demand)
+        # A function that receives the items can start to change them late in the stream.
+        while following and self._is_undecided() and not (holds_back or retained.parts):
+            yield self._steps.run(_drain(following))
+            yield self._steps.run(islice(items, self._widen_gap()))
+            following += islice(items, 1)
+            holds_back = yield from self._run_windows(items, following, retained.parts, demand)
         if not (self._watches_all or self._holds_back):
             self.calls_to_skip = max(0, self._calls_to_sample)
             self._calls_to_sample = 0
@@ -159,17 +190,28 @@ class StepRunner:
     def _update_watch(self) -> None:
         """Decide whether all items are outlined, which takes far longer than most steps."""
         is_early = self._watched_items < WATCHED_ITEMS_MAX
-        is_suspect = self._facts.can_complete or (self._facts.can_change and is_early)
-        self._watches_all = is_suspect and self._verdict is Verdict.UNCHANGED
+        self._watches_all = self._is_undecided() and (self._facts.can_complete or is_early)
+
+    def _is_undecided(self) -> bool:
+        """Return whether the generator can change its items, but has not been seen to do so."""
+        return self._facts.can_change and self._verdict is Verdict.UNCHANGED
+
+    def _widen_gap(self) -> int:
+        """Return the number of items or calls before the next sample of an undecided generator."""
+        self._gap = min(GAP_MAX, self._gap + self._gap // 2)
+        return self._gap
 
     def _schedule_sample(self) -> None:
         """Count a sample, and set the growing interval before the next one."""
+        if self._is_undecided() and not self._watches_all:
+            self._calls_to_sample = self._widen_gap()
+            return
         self._samples += 1
         is_early = self._samples < FIRST_SAMPLES
         self._calls_to_sample = 0 if is_early else 8 ** (self._samples - FIRST_SAMPLES + 1)
 
     def _run_windows(
-        self, items: Iterator[Any], following: list[Any], retained: Parts, is_exact: bool
+        self, items: Iterator[Any], following: list[Any], retained: Parts, demand: Demand | None
     ) -> Generator[Iterable[Any], None, bool]:
         """Yield the results of the watched items. Return whether the last ones were discarded.
 
@@ -177,6 +219,7 @@ class StepRunner:
             following: the items that have been read, and still need the steps. It is updated.
             retained: receives the outlines of items that the generator can change much later.
         """
+        is_exact = demand is not None
         window = ItemWindow()
         for item in following:
             window.open_item(item)
@@ -185,7 +228,7 @@ class StepRunner:
         while following and (self._watches_all or total < ITEMS_PER_SAMPLE):
             attempt = _Attempt(window, self._steps.counts)
             attempt.following = following
-            yield self._fill(attempt, items, is_exact)
+            yield self._fill(attempt, items, demand)
             total += len(attempt.items)
             self._watched_items += len(attempt.items)
             if self._settle(attempt, None if is_exact else retained):
@@ -195,6 +238,7 @@ class StepRunner:
             if attempt.following and not is_exact:
                 _record_retained(attempt, retained, is_first=total == len(attempt.items))
             failure = attempt.failure
+            self._needed -= len(attempt.results)
             results = _drain(attempt.results)
             window = window.start_next()
             # Drop these references, or it would look as if the generator still held the items.
@@ -204,35 +248,41 @@ class StepRunner:
                 raise failure
         return False
 
-    def _fill(self, attempt: _Attempt, items: Iterator[Any], is_exact: bool) -> Iterator[Any]:
+    def _fill(
+        self, attempt: _Attempt, items: Iterator[Any], demand: Demand | None
+    ) -> Iterator[Any]:
         """Run the steps for a window, and yield only the results that cannot wait."""
         length = WINDOW_ITEMS_MAX if self._facts.can_complete else WATCHED_ITEMS_MAX
         length = length if self._watches_all else ITEMS_PER_SAMPLE
         # Waiting advances the generator, which a task with a limit must not do for unneeded items.
-        can_wait = not is_exact
-        stream = self._steps.run(self._feed(attempt, items, 1 if is_exact else length))
+        can_wait = demand is None or (self._needed > 0 and self._expects_completion())
+        stream = self._steps.run(self._feed(attempt, items, length if demand is None else 1))
         results = attempt.results
         try:
             while can_wait:
                 count = len(results)
-                results += islice(stream, count or 1)
+                results += islice(stream, min(count or 1, self._needed - count))
                 if len(results) == count:
                     break
                 size_bytes = len(results) * estimate_bytes(results[-1])
                 is_large = size_bytes > LIST_BYTES_MAX
                 is_slow = time.perf_counter() - attempt.start_s > ITEM_S_MAX
                 # A window ends after its current item, which can have any number of results.
-                can_wait = not (attempt.is_full and (is_large or is_slow))
+                is_overdue = attempt.is_full and (is_large or is_slow)
+                can_wait = len(results) < self._needed and not is_overdue
                 attempt.is_full |= 2 * size_bytes > LIST_BYTES_MAX or is_slow
         except StepFailure as failure:
             attempt.failure = failure
-            self._look_past_failure(attempt, items)
+            if demand is None or demand.can_pass_failure:
+                self._look_past_failure(attempt, items)
         if not can_wait:
             attempt.must_stand = True
-            yield from _drain(results)
-            # The latest result is kept, to check whether the holder has a reused object.
-            for result in stream:
+            for result in chain(_drain([*_drain(results)]), stream):
+                # The latest result is kept, to check whether the holder has a reused object.
                 results[:] = [result]
+                self._needed -= 1
+                if demand is not None and self._needed == 0:
+                    self._check_last_item(attempt.items[-1], demand.generator)
                 yield result
             attempt.passed_on = [*_drain(results)]
 
@@ -258,6 +308,13 @@ class StepRunner:
     def _expects_completion(self) -> bool:
         return self._watches_all and self._facts.can_complete
 
+    def _check_last_item(self, item: Any, generator: Any) -> None:
+        """Warn if a generator that will not continue could still have completed an item."""
+        if not self._expects_completion():
+            return
+        if find_indices_containing(find_mutable_objects([item]), [generator]):
+            warn_of_open_item(self._count.label.text)
+
     def _look_past_failure(self, attempt: _Attempt, items: Iterator[Any]) -> None:
         """Let the generator continue, because a step can have failed for an incomplete item."""
         assert attempt.failure is not None
@@ -281,7 +338,8 @@ class StepRunner:
         """Judge a window, and return whether its results are discarded.
 
         Args:
-            retained: the outlines that are judged when the generator finishes, if it will.
+            retained: the outlines that are judged when the generator finishes. It is None if the
+                holder can stop earlier.
         """
         window = attempt.window
         verdict = window.judge(self._facts.accumulates)
@@ -291,11 +349,14 @@ class StepRunner:
             return False
         is_completed = verdict is Verdict.COMPLETED and self._facts.can_complete
         discards = is_completed and self._can_discard(attempt) and self._is_final(attempt)
+        if discards and retained is None and self._has_same_results(attempt):
+            return False
         self._verdict = verdict
         if discards:
             self._holds_back = True
-            for count, items_out in zip(self._steps.counts, attempt.items_out, strict=True):
-                count.items_out = items_out
+            self._reset_counts(attempt)
+            # The error is part of a reference cycle, which would keep its item in use.
+            attempt.failure = None
             return True
         lost = window.find_lost(attempt.results + attempt.passed_on) if self._is_held else None
         if lost is not None:
@@ -307,6 +368,21 @@ class StepRunner:
         else:
             self._report(verdict)
         return False
+
+    def _has_same_results(self, attempt: _Attempt) -> bool:
+        """Return whether the steps give the same results for the completed items."""
+        if attempt.failure is not None:
+            return False
+        self._reset_counts(attempt)
+        try:
+            results = [*islice(self._steps.run(iter(attempt.items)), len(attempt.results) + 1)]
+        except StepFailure:
+            return False
+        return are_alike(results, attempt.results)
+
+    def _reset_counts(self, attempt: _Attempt) -> None:
+        for count, items_out in zip(self._steps.counts, attempt.items_out, strict=True):
+            count.items_out = items_out
 
     def _is_final(self, attempt: _Attempt) -> bool:
         """Return whether the objects that have grown are not of a kind that is yielded again."""

@@ -225,7 +225,7 @@ def start_with_list(count):
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.sampled
 def test_take_maps_only_the_items_that_it_returns(read, generate, count, options):
-    warnings.filterwarnings("ignore", ".*fill_sessions.* adds to an item after yielding it")
+    warnings.filterwarnings("ignore", ".*fill_sessions.* to an item after yielding it")
     expected = [*generate(1), *generate(100)][:count]
 
     def check(item):

@@ -87,17 +87,72 @@ def test_step_without_effects_gets_completed_items(read, generate, options, size
     assert entries.map(look).collect() == expected
 
 
-def test_take_does_not_advance_a_generator_that_completes_its_items(read, calls):
+@pytest.mark.parametrize("sizes", [[10**9], [1, 2, 10**9]], ids=["long", "short"])
+@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("generate", [append, add_text, add_clicks, share_header])
+@pytest.mark.sampled
+def test_take_gets_completed_items(read, generate, options, sizes):
+    expected = [look(entry) for size in sizes for entry in [*generate(min(size, 5))]]
+    entries = read_calls(read, sizes, OPTIONS[options]).flat_map(generate)
+    assert entries.map(look).take(5) == expected[:5]
+
+
+def make_pages(calls, completed=range(99)):
+    """Return a generator function that logs a call for each page, and completes some pages."""
     fetch = calls.wrap("fetch")
 
     def generate(count):
         for number in range(count):
             page = {"id": fetch(number)}
             yield page
-            page["seen"] = True
+            if number in completed:
+                page["value"] = number
 
-    assert read([9]).flat_map(generate).map(lambda page: page["id"]).take(1) == [0]
-    assert calls.count("fetch") == 1
+    return generate
+
+
+@pytest.mark.parametrize(
+    ("finish", "expected"),
+    [
+        (lambda pages: pages.map(look).take(3), ["0", "1", "2"]),
+        (lambda pages: pages.map(len).limit(3).collect(), [2, 2, 2]),
+        (lambda pages: pages.filter(lambda page: "value" in page).limit(3).count(), 3),
+        (lambda pages: pages.map(len).map_batches(list, 3).take(3), [2, 2, 2]),
+    ],
+    ids=["failing step", "limit", "count", "batch"],
+)
+def test_completing_the_last_item_costs_one_step_of_the_generator(read, calls, finish, expected):
+    assert finish(read([99]).flat_map(make_pages(calls))) == expected
+    assert calls.count("fetch") == 4
+
+
+@pytest.mark.parametrize(
+    ("count", "completed"), [(1, [0]), (3, [2]), (3, [0, 1, 2])], ids=["first", "last", "unread"]
+)
+def test_take_warns_instead_of_advancing_if_no_result_has_changed(read, calls, count, completed):
+    pages = read([99]).flat_map(make_pages(calls, completed))
+    with pytest.warns(MapReduceWarning, match="incomplete last item. Yield each item when"):
+        ids = pages.map(lambda page: {"ids": [page["id"]], "score": float("nan")}).take(count)
+    assert [result["ids"] for result in ids] == [[number] for number in range(count)]
+    assert calls.count("fetch") == count
+
+
+def test_take_does_not_warn_if_the_generator_has_released_the_last_item(read):
+    def release_last(count):
+        for number in range(count):
+            yield (entry := {"value": []})
+            if number > count:
+                entry["value"].append(number)
+            yield {"value": number}
+
+    assert read([9]).flat_map(release_last).map(look).take(2) == ["[]", "0"]
+
+
+def test_take_after_a_batch_reads_only_the_first_chunk(read, calls):
+    fetch = calls.wrap("fetch")
+    pages = read([99]).flat_map(lambda count: ({"id": fetch(number)} for number in range(count)))
+    assert len(pages.map(len).map_batches(lambda batch: batch * 9, 16).take(50)) == 50
+    assert calls.count("fetch") == 16
 
 
 def test_take_does_not_advance_a_generator_that_reuses_its_row(read, tmp_path):
@@ -277,15 +332,15 @@ def test_generator_that_reuses_its_item_is_not_held_back_after_another_one(read)
 
 def test_generator_that_only_passes_its_items_to_a_function_is_not_watched_for_long(monkeypatch):
     def generate():
-        for number in range(1000):
+        for number in range(50_000):
             yield (row := {"value": number})
             repr(row)
 
     opened = []
     monkeypatch.setattr(ItemWindow, "open_item", lambda _, item: opened.append(item))
     runner = StepRunner(StepCount(None), LaterSteps(iter), is_held=True)
-    assert len([*runner.run(generate())]) == 1000
-    assert len(opened) < 2 * WATCHED_ITEMS_MAX
+    assert len([*runner.run(generate())]) == 50_000
+    assert len(opened) < 5 * WATCHED_ITEMS_MAX
 
 
 def test_addition_to_a_private_attribute_warns(read):
@@ -315,3 +370,20 @@ def test_change_of_a_retained_item_after_many_others_warns(read):
 
     with pytest.warns(MapReduceWarning, match="adds to an item"):
         read([600]).flat_map(generate).map(look).collect()
+
+
+def add_line(entry, line):
+    entry["value"].append(line)
+
+
+@pytest.mark.parametrize("length", [1, 3000], ids=["short", "long"])
+def test_function_that_starts_to_complete_items_late_warns(read, length):
+    def generate(start):
+        for number in range(start, start + length):
+            yield (entry := {"value": []})
+            if number >= 2000:
+                add_line(entry, number)
+
+    entries = read_calls(read, [*range(0, 3000, length)]).flat_map(generate)
+    with pytest.warns(MapReduceWarning, match="adds to an item"):
+        assert entries.map(look).collect() == ["[]"] * 3000
