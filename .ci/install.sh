@@ -70,6 +70,7 @@ install_programs() (
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
     if is_chosen postgres; then install_postgres; fi
     if is_chosen postgres; then install_mariadb; fi
+    if is_chosen postgres; then install_mysql; fi
     if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
     if is_chosen arm64; then install_arm64_tools; fi
     if is_chosen hadoop || is_chosen spark; then install_java; fi
@@ -111,6 +112,15 @@ install_postgres() {
 # These packages have only the programs, and start no server for the system.
 install_mariadb() {
     [ -n "$(find_mariadb)" ] || apt_install mariadb-server-core mariadb-client-core
+}
+
+# Install from conda-forge, because Debian does not package MySQL.
+install_mysql() {
+    [ -z "${MYSQL_PROGRAM:-$(find_mysql)}" ] || return 0
+    command -v micromamba >/dev/null || return 1
+    say 'Installing with micromamba: MySQL'
+    timeout 300 micromamba create --yes --quiet --prefix "$STATE/mysql" \
+        --override-channels --channel conda-forge mysql-server 2>&1 | tail -n 15 | mask_addresses
 }
 
 install_java() {

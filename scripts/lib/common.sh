@@ -136,6 +136,20 @@ find_postgres() {
 # Print the path of MariaDB's server, or nothing.
 find_mariadb() { PATH=$PATH:/usr/sbin command -v mariadbd || true; }
 
+# Print the path of MySQL's server, or nothing. MariaDB also installs a program named mysqld.
+find_mysql() {
+    local program
+    while read -r program; do
+        case $("$program" --no-defaults --version 2>/dev/null </dev/null) in
+            '' | *MariaDB*) ;;
+            *)
+                printf '%s\n' "$program"
+                return
+                ;;
+        esac
+    done < <(PATH=$PATH:/usr/sbin:$STATE/mysql/bin type -ap mysqld)
+}
+
 environment_version() {
     "$VENV_PYTHON" -c 'import sys; sys.stdout.write("%d.%d.%d" % sys.version_info[:3])' 2>/dev/null
 }
