@@ -2,8 +2,9 @@
 
     python script.py NODE FOLDER TABLE MODE ROWS PAUSE_ROW
 
-The database's URL is in ``DATABASE_URL``. The first worker to reach ``PAUSE_ROW`` writes its
-process ID to ``FOLDER/paused``, and waits until ``FOLDER/resume`` exists.
+``MODE`` is "append", "overwrite", or "key" for a load with ``key="id"``. The database's URL is in
+``DATABASE_URL``. The first worker to reach ``PAUSE_ROW`` writes its process ID to
+``FOLDER/paused``, and waits until ``FOLDER/resume`` exists.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ PART_ROWS = 12_000
 POLL_S = 0.005
 
 
-def main(node: str, folder: str, table: str, mode: Any, rows: str, pause_row: str) -> None:
+def main(node: str, folder: str, table: str, mode: str, rows: str, pause_row: str) -> None:
     """Run the load, and print the number of rows."""
     paused = Path(folder, "paused")
     resume = Path(folder, "resume")
@@ -41,13 +42,14 @@ def main(node: str, folder: str, table: str, mode: Any, rows: str, pause_row: st
             draft.replace(paused)
             while not resume.exists():
                 time.sleep(POLL_S)
-        return {"n": number, "label": f"row {number}"}
+        return {"id": number, "label": f"row {number}"}
 
     numbers = range(int(rows))
     parts = [numbers[start : start + PART_ROWS] for start in numbers[::PART_ROWS]]
+    arguments: dict[str, Any] = {"key": "id"} if mode == "key" else {"mode": mode}
     with ServerInterface(node, quiet=True) as server:
         pipeline = server.read(Source(parts, read)).map(to_row)
-        print(pipeline.to_sql(os.environ["DATABASE_URL"], table, mode=mode))
+        print(pipeline.to_sql(os.environ["DATABASE_URL"], table, **arguments))
 
 
 if __name__ == "__main__":

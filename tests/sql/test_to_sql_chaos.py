@@ -11,14 +11,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.posix]
 
 @on_every_database
 @pytest.mark.timeout(900)
-def test_interrupted_loads_leave_the_exact_rows_or_none(db):
-    outcomes = [outcome.rpartition(": ")[2] for outcome in run_loads(db.url, 20, seed=1)]
-    assert len(outcomes) == 20
-    assert {*outcomes} == {"exact rows", "unchanged"}
+@pytest.mark.parametrize("modes", [("append", "overwrite"), ("key",)], ids="-".join)
+def test_interrupted_loads_leave_the_old_or_the_new_table(db, modes):
+    lines = [*run_loads(db.url, 20, seed=1, modes=modes)]
+    assert len(lines) == 20
+    assert {line.rpartition(": ")[2] for line in lines} == {"exact rows", "unchanged"}
+    assert any("fault transaction" in line and line.endswith("unchanged") for line in lines)
 
 
 @on_sqlite
 def test_chaos_test_detects_a_missing_row(db, monkeypatch):
     monkeypatch.setattr(run, "NEW_ROWS", [*run.NEW_ROWS, run.NEW_ROWS[-1]])
     with pytest.raises(BrokenLoadError, match="wrong rows"):
-        next(run_loads(db.url, 1, seed=1))
+        next(run_loads(db.url, 1, seed=1, modes=["append"]))
