@@ -23,8 +23,8 @@ def find_programs() -> Path:
 
 
 @contextlib.contextmanager
-def postgres_server() -> Iterator[str]:
-    """Run a new server during a block, and yield its URL."""
+def postgres_server() -> Iterator[tuple[str, int]]:
+    """Run a new server during a block, and yield its URL and its process ID."""
     programs = find_programs()
     # PostgreSQL refuses to run as root.
     user = pwd.getpwnam("nobody").pw_uid if os.geteuid() == 0 else None
@@ -41,6 +41,7 @@ def postgres_server() -> Iterator[str]:
         settings = f"--listen_addresses= --unix_socket_directories={folder} --port=5432"
         run("pg_ctl", "start", "--log=log", f"--options={settings}")
         try:
-            yield f"postgresql://bench@/postgres?host={folder}&port=5432"
+            pid = int(Path(folder, "data/postmaster.pid").read_text().split()[0])
+            yield f"postgresql+psycopg://bench@/postgres?host={folder}&port=5432", pid
         finally:
             run("pg_ctl", "stop", "--mode=immediate")

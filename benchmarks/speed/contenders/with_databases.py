@@ -11,6 +11,7 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ Check = Callable[[], str]
 """Computes a digest of a program's result, outside the measured time."""
 
 QUERY = "select * from orders"
+LOADED_FILE = "loaded.parquet"
 CHUNK_ROWS = 20_000
 
 
@@ -45,8 +47,8 @@ def list_parts(folder: Path) -> list[str]:
     return sorted(map(str, folder.glob("orders/*.jsonl")))
 
 
-def for_sqlalchemy(url: str) -> str:
-    return url.replace("://", "+psycopg://")
+def for_psycopg(url: str) -> str:
+    return url.replace("+psycopg://", "://")
 
 
 def check_parquet(folder: Path) -> Check:
@@ -61,17 +63,6 @@ def check_parquet(folder: Path) -> Check:
                 totals["rows"] += len(batch)
                 totals.update({name: pc.sum(batch[name]).as_py() for name in batch.column_names})
         return str(totals)
-
-    return check
-
-
-def check_table(url: str) -> Check:
-    def check() -> str:
-        import psycopg
-
-        with psycopg.connect(url) as connection:
-            totals = "select count(*), sum(id), sum(hashtext(note)), max(amount) from loaded"
-            return str(connection.execute(totals).fetchone())
 
     return check
 
@@ -98,7 +89,7 @@ def export_with_sql(folder: Path, url: str) -> Check:
     from map_reduce import ServerInterface, Sql
 
     with ServerInterface("embedded", quiet=True) as server:
-        rows = server.read(Sql(for_sqlalchemy(url), QUERY, split_by="id"))
+        rows = server.read(Sql(url, QUERY, split_by="id"))
         rows.map(enrich).save(folder / "out/rows", format="parquet")
     return check_parquet(folder / "out")
 
@@ -111,7 +102,7 @@ def export_with_cursor(folder: Path, url: str) -> Check:
 
     path = folder / "out/rows.parquet"
     with (
-        psycopg.connect(url) as connection,
+        psycopg.connect(for_psycopg(url)) as connection,
         connection.cursor("export", row_factory=dict_row) as cursor,
     ):
         cursor.execute(QUERY)
@@ -125,36 +116,73 @@ def export_with_cursor(folder: Path, url: str) -> Check:
     return check_parquet(folder / "out")
 
 
-def load_with_to_sql(folder: Path, url: str) -> Check:
-    from map_reduce import JsonLines, ServerInterface
+def omit_status(row: Row) -> Row:
+    """Omit the column ``status`` from every second row, in which it has its default value."""
+    return {name: value for name, value in row.items() if name != "status" or row["id"] % 2}
+
+
+def keep_status(row: Row) -> Row:
+    """Do the work of `omit_status`, but omit nothing."""
+    return {name: value for name, value in row.items() if name != "status" or row["id"] >= 0}
+
+
+def load_with_to_sql(
+    folder: Path, url: str, *, change: Callable[[Row], Row] | None = None, **arguments: Any
+) -> None:
+    from map_reduce import Parquet, ServerInterface
 
     with ServerInterface("embedded", quiet=True) as server:
-        server.read(JsonLines(*list_parts(folder))).to_sql(for_sqlalchemy(url), "loaded")
-    return check_table(url)
+        rows = server.read(Parquet(folder / LOADED_FILE))
+        if change is not None:
+            rows = rows.map(change)
+        rows.to_sql(url, "loaded", **arguments)
 
 
-def load_with_pandas(folder: Path, url: str) -> Check:
+def load_with_pandas(folder: Path, url: str) -> None:
     import pandas as pd
-    import sqlalchemy as sa
 
-    with sa.create_engine(for_sqlalchemy(url)).begin() as connection:
-        for path in list_parts(folder):
-            frame = pd.read_json(path, lines=True, engine="pyarrow")
-            frame.to_sql(
-                "loaded", connection, if_exists="append", index=False, chunksize=CHUNK_ROWS
-            )
-    return check_table(url)
+    frame = pd.read_parquet(folder / LOADED_FILE)
+    # With SQLite, pandas is faster without SQLAlchemy.
+    if url.startswith("sqlite"):
+        import sqlite3
+
+        transaction = sqlite3.connect(url.removeprefix("sqlite:///"))
+    else:
+        import sqlalchemy as sa
+
+        transaction = sa.create_engine(url).begin()
+    with transaction as connection:
+        frame.to_sql("loaded", connection, if_exists="append", index=False, chunksize=CHUNK_ROWS)
 
 
-PROGRAMS = {
+def load_with_copy(folder: Path, url: str) -> None:
+    import psycopg
+    import pyarrow.parquet as pq
+
+    with (
+        psycopg.connect(for_psycopg(url)) as connection,
+        connection.cursor().copy("copy loaded from stdin") as copy,
+    ):
+        for batch in pq.ParquetFile(folder / LOADED_FILE).iter_batches(CHUNK_ROWS):
+            for row in zip(*batch.to_pydict().values(), strict=True):
+                copy.write_row(row)
+
+
+PROGRAMS: dict[str, Callable[[Path, str], Check | None]] = {
     "Source": read_with_source,
     "flat_map": read_with_flat_map,
     "Sql": export_with_sql,
     "cursor": export_with_cursor,
     "to_sql": load_with_to_sql,
     "pandas": load_with_pandas,
+    "COPY": load_with_copy,
+    "key": partial(load_with_to_sql, key="id"),
+    "sparse": partial(load_with_to_sql, change=omit_status),
+    "full": partial(load_with_to_sql, change=keep_status),
 }
 
 if __name__ == "__main__":
     name, folder, url = sys.argv[1:]
-    measure.report_digest(PROGRAMS[name](Path(folder), url))
+    check = PROGRAMS[name](Path(folder), url)
+    # A loaded table is checked by the benchmark, after it has measured the server.
+    measure.report_digest(check or (lambda: ""))
