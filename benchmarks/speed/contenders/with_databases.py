@@ -11,6 +11,7 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -142,6 +143,7 @@ def load_with_pandas(folder: Path, url: str) -> None:
     import pandas as pd
 
     frame = pd.read_parquet(folder / LOADED_FILE)
+    transaction: AbstractContextManager[Any]
     # With SQLite, pandas is faster without SQLAlchemy.
     if url.startswith("sqlite"):
         import sqlite3
