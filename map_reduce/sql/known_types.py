@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from map_reduce.sql.description import QueryColumn
 from map_reduce.sql.inference import Summary
 from map_reduce.util.schema import Column, Schema
 
@@ -20,5 +21,7 @@ def summarize_schema(schema: Schema) -> dict[str, Summary]:
 
 
 def _summarize_column(column: Column) -> Summary:
+    if isinstance(column, QueryColumn) and column.kind:
+        return Summary(frozenset([_KINDS.get(column.kind, column.kind)]), scale=column.scale)
     kind = _KINDS.get(column.type)
     return Summary() if kind is None else Summary(frozenset([kind]))

@@ -59,9 +59,26 @@ def find_list_parameters(prepared: str) -> set[str]:
     return {*re.findall(r"(?i)\bin\s+:(\w+)", prepared)}
 
 
+def find_count_parameters(prepared: str) -> set[str]:
+    """Return the parameters of ``limit`` and ``offset``, in a result of :func:`prepare_query`."""
+    clauses = re.findall(r"(?i)\b(?:limit|offset)\s+:?\w+(?:\s*,\s*:\w+)?", prepared)
+    return {*re.findall(r":(\w+)", " ".join(clauses))}
+
+
 def double_percent_operators(query: str) -> str:
     """Escape each ``%`` outside of the literals and comments of a query for PostgreSQL."""
     return "".join("%%" if token[0] == "%" else token[0] for token in _tokenize(query, POSTGRESQL))
+
+
+def replace_sqlite_placeholders(query: str, replacement: str) -> str:
+    """Replace each ``?`` outside of the literals and comments of a query for SQLite."""
+    tokens = (token[0] for token in _tokenize(query, SQLITE))
+    return "".join(replacement if token == "?" else token for token in tokens)
+
+
+def list_sqlite_words(query: str) -> list[str]:
+    """Return the tokens of a query for SQLite, in lower case."""
+    return [token[0].lower() for token in _tokenize(query, SQLITE)]
 
 
 def _tokenize(query: str, backend: str) -> list[re.Match[str]]:

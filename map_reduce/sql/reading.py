@@ -7,26 +7,26 @@ exactly one range, even if it did not exist during planning.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import date, time
-from decimal import Decimal
 from itertools import pairwise, repeat
 from typing import Any
-from uuid import UUID
 
 import sqlalchemy as sa
 
+from map_reduce.errors import InputError
+from map_reduce.sql import driver_facts as facts
 from map_reduce.sql.boundaries import find_boundaries, select_range
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, Database
+from map_reduce.sql.database import MYSQL, Database
+from map_reduce.sql.description import DESCRIBERS, describe_query
 from map_reduce.sql.failures import ReadError, report_as
+from map_reduce.sql.fetching import fetch_batches
+from map_reduce.sql.parameters import convert_parameters
 from map_reduce.sql.query_text import double_percent_operators, find_list_parameters
 from map_reduce.sql.sessions import disable_idle_timeouts
 from map_reduce.sql.sqlite_file import SqliteFile
 from map_reduce.util.native import compiled
-
-FETCHED_ROWS = 1000
-"""The number of rows that a worker requests from its cursor at a time."""
+from map_reduce.util.schema import UNKNOWN, Schema
 
 _SUBQUERY = "map_reduce_rows"
 
@@ -91,21 +91,38 @@ class Query:
         if part.file is not None:
             part.file.check_visible()
         with self._connect() as connection:
-            connection.execution_options(yield_per=FETCHED_ROWS)
+            connection.execution_options(stream_results=True)
             result = self._select(connection, part)
             try:
                 names = tuple(result.keys())
                 _check_names(names, is_renamed=part.file is not None and part.column is not None)
-                for rows in result.partitions(FETCHED_ROWS):
+                for rows in fetch_batches(result):
                     yield from _to_dicts(names, rows)
             finally:
                 _discard_rest(result, self.database.backend)
+
+    def describe(self) -> Schema:
+        """Return the result's columns without running the query, or ``UNKNOWN``."""
+        if self.database.backend not in facts.LIMIT_DESCRIPTION_WAIT:
+            return UNKNOWN
+        # Not every valid statement can be described. A run reports the errors that matter.
+        with suppress(InputError):
+            if self.database.path:
+                # Connecting would create a missing file.
+                SqliteFile.find(self.database.path)
+            with self._connect() as connection:
+                if connection.dialect.driver in DESCRIBERS:
+                    connection.exec_driver_sql(facts.LIMIT_DESCRIPTION_WAIT[self.database.backend])
+                    text = self._get_text(connection, has_bounds=False)
+                    return describe_query(connection, text, self._get_params(connection))
+        return UNKNOWN
 
     def _find_boundaries(self, name: str) -> list[Any]:
         try:
             with self._connect() as connection:
                 text = self._get_text(connection, has_bounds=False)
-                return find_boundaries(connection, _as_subquery_column(text, name), self.params)
+                column = _as_subquery_column(text, name)
+                return find_boundaries(connection, column, self._get_params(connection))
         except ReadError as error:
             # The database reports a missing column under our own name for the subquery.
             if f"{_SUBQUERY}.{name}" not in str(error):
@@ -121,10 +138,9 @@ class Query:
         with report_as(ReadError, context), self.database.connect() as connection:
             # A cursor is idle while the pipeline's later steps process its rows.
             disable_idle_timeouts(connection, backend)
-            if backend == SQLITE:
-                connection.exec_driver_sql("PRAGMA query_only = ON")
-            elif backend in (POSTGRESQL, MYSQL):
-                connection.exec_driver_sql("SET TRANSACTION READ ONLY")
+            _stop_with_client(connection, backend)
+            if backend in facts.FORBID_WRITES:
+                connection.exec_driver_sql(facts.FORBID_WRITES[backend])
             if connection.dialect.driver == "psycopg2":
                 _receive_bytes(connection)
             yield connection
@@ -138,16 +154,20 @@ class Query:
         names = find_list_parameters(text)
         return sa.text(text).bindparams(*(sa.bindparam(name, expanding=True) for name in names))
 
+    def _get_params(self, connection: sa.Connection) -> dict[str, Any]:
+        return convert_parameters(self.params, self.text, connection.dialect)
+
     def _select(self, connection: sa.Connection, part: Range) -> sa.CursorResult[Any]:
         """Start the statement that selects a range's rows."""
         has_bounds = part.start is not None or part.stop is not None
         text = self._get_text(connection, has_bounds=has_bounds)
+        params = self._get_params(connection)
         if part.column is None:
-            return connection.execute(text, self.params)
+            return connection.execute(text, params)
         column = _as_subquery_column(text, part.column)
         condition = select_range(column, part.start, part.stop, self.database.backend)
         # The condition adds the subquery to the FROM clause.
-        return connection.execute(sa.select(sa.text("*")).where(condition), self.params)
+        return connection.execute(sa.select(sa.text("*")).where(condition), params)
 
 
 def _as_subquery_column(text: sa.TextClause, name: str) -> sa.ColumnElement[Any]:
@@ -156,11 +176,18 @@ def _as_subquery_column(text: sa.TextClause, name: str) -> sa.ColumnElement[Any]
     return text.columns(column).subquery(_SUBQUERY).c[name]
 
 
-def to_sqlite_parameter(value: Any) -> Any:
-    """Convert a value that SQLite has no type for. Times become the strings that a load stores."""
-    if isinstance(value, Decimal):
-        return float(value)
-    return str(value) if isinstance(value, date | time | UUID) else value
+def _stop_with_client(connection: sa.Connection, backend: str) -> None:
+    """Make the server abort the query if this process is killed, as a cancelled job's worker is."""
+    if backend not in facts.STOP_WITH_CLIENT:
+        return
+    try:
+        connection.exec_driver_sql(facts.STOP_WITH_CLIENT[backend])
+    except sa.exc.DBAPIError as error:
+        # A server rejects the setting if its system cannot detect a closed socket, as on Windows.
+        if error.connection_invalidated:
+            raise
+        connection.rollback()
+    connection.commit()
 
 
 def _to_dicts(names: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> Iterable[dict[str, Any]]:

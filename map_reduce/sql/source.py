@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from map_reduce.errors import ConfigError, with_article
 from map_reduce.source import Source
 from map_reduce.sql.extra import require_sqlalchemy
+from map_reduce.util.schema import Schema
+
+if TYPE_CHECKING:
+    from map_reduce.sql.reading import Query
 
 
 class Sql(Source[dict[str, Any]]):
@@ -24,7 +28,8 @@ class Sql(Source[dict[str, Any]]):
     Args:
         url: a database URL of SQLAlchemy, such as "postgresql+psycopg://user@host/shop".
         query: a single statement, with ``:name`` for each parameter.
-        params: the value of each parameter, by name.
+        params: the value of each parameter, by name. After ``in``, it can be a list, a set, an
+            array or a similar collection.
         split_by: a column of numbers or dates in the result, whose ranges are read in parallel.
             Each range is a separate transaction. Without it, one worker reads the whole result.
 
@@ -46,8 +51,9 @@ class Sql(Source[dict[str, Any]]):
         require_sqlalchemy("Sql()")
         # Imported lazily, because SQLAlchemy is optional.
         from map_reduce.sql.database import SQLITE, parse_database
+        from map_reduce.sql.parameters import to_sqlite_parameter
         from map_reduce.sql.query_text import prepare_query
-        from map_reduce.sql.reading import Query, to_sqlite_parameter
+        from map_reduce.sql.reading import Query
 
         self._database = parse_database(url)
         self._database.check_driver()
@@ -57,6 +63,10 @@ class Sql(Source[dict[str, Any]]):
             values = {name: to_sqlite_parameter(value) for name, value in values.items()}
         prepared = Query(self._database, text, values, split_by)
         super().__init__(prepared, prepared.read)
+
+    def _describe_query(self) -> Schema:
+        """Ask the database for the result's columns."""
+        return cast("Query", self._parts).describe()
 
     def __repr__(self) -> str:
         return f"Sql({self._database})"

@@ -23,7 +23,7 @@ from databases import (
 
 from map_reduce import Options, Sql
 from map_reduce.errors import ConfigError, InputError, InputMissingError, MapReduceWarning
-from map_reduce.sql import reading
+from map_reduce.sql import fetching
 
 COUNT = 40
 
@@ -262,7 +262,7 @@ def test_endless_result_is_streamed_and_can_be_abandoned(db):
     # Without the hint, MySQL builds a hash table of the join before it returns a row.
     source = Sql(db.url, f"select /*+ NO_BNL() */ t0.v from {tables}")
     rows = source._read(*list_ranges(source))
-    count = 3 * reading.FETCHED_ROWS
+    count = 3 * fetching.FETCHED_ROWS
     assert [row["v"] for row in islice(rows, count)] == [7] * count
     rows.close()
 

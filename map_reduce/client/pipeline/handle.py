@@ -57,6 +57,9 @@ class PipelineHandle(JobControl, Generic[T]):
     _find_schema: Callable[[], Schema] = Schema
     """A function that returns the known columns. It may read headers and samples of the input."""
 
+    _find_query_schema: Callable[[], Schema] = Schema
+    """A function that returns the columns if the input is a query. It may connect to a database."""
+
     _find_metadata: Callable[[], SourceMetadata | None] = staticmethod(lambda: None)
     """A function that returns the input's metadata for Parquet files. It may read file footers."""
 
@@ -133,12 +136,14 @@ class PipelineHandle(JobControl, Generic[T]):
 
             table = handle.to_arrow(["length"])
         """
+        from map_reduce.client.pipeline.query_columns import complete_table
         from map_reduce.writers.arrow_table import TableTypes
         from map_reduce.writers.items import items_to_table
 
         items = self.result(timeout_s)
         with self._warning_scope():
-            return items_to_table(items, names, TableTypes("frame", self._find_schema()))
+            table = items_to_table(items, names, TableTypes("frame", self._find_schema()))
+            return complete_table(table, names, self._find_query_schema)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
@@ -232,6 +237,7 @@ class PipelineHandle(JobControl, Generic[T]):
                     self._find_schema,
                     options.limits,
                     metadata,
+                    self._find_query_schema,
                 )
             if saved_as:
                 parts = self._reader.parts(status)
@@ -244,6 +250,7 @@ class PipelineHandle(JobControl, Generic[T]):
                     storage_options,
                     self._find_schema,
                     metadata,
+                    self._find_query_schema,
                 )
             elif self._is_as_job:
                 files = save.save((), destination, format, header=header)
@@ -261,6 +268,7 @@ class PipelineHandle(JobControl, Generic[T]):
                         self._find_schema,
                         options.limits,
                         metadata,
+                        self._find_query_schema,
                     )
         self._finish_saving(status)
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
@@ -284,6 +292,7 @@ class PipelineHandle(JobControl, Generic[T]):
 
         The handle has no items afterwards.
         """
+        from map_reduce.client.pipeline.query_columns import complete_table
         from map_reduce.writers.arrow_table import TableTypes
         from map_reduce.writers.item_columns import ItemColumns, pack_columns, unpack_columns
         from map_reduce.writers.items import batches_to_table
@@ -302,7 +311,8 @@ class PipelineHandle(JobControl, Generic[T]):
                         batches.append(values)
             self._finish()
         with self._warning_scope():
-            return batches_to_table(batches, names, TableTypes("frame", self._find_schema()))
+            table = batches_to_table(batches, names, TableTypes("frame", self._find_schema()))
+            return complete_table(table, names, self._find_query_schema)
 
     def _await_items(self, start_s: float, timeout_s: float | None) -> JobStatus:
         status = self._await_success(start_s, timeout_s)

@@ -6,6 +6,7 @@ import os
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.discovery.listing import encode_storage_options
+from map_reduce.client.pipeline.query_columns import complete_parquet_files
 from map_reduce.client.results.destinations import locate_folder
 from map_reduce.client.results.fetch import open_parts, prefetch_parts
 from map_reduce.client.results.publishing import Destination
@@ -108,6 +110,7 @@ def save_parts(
     storage_options: Mapping[str, Any] | None = None,
     find_schema: Callable[[], Schema] = Schema,
     metadata: SourceMetadata | None = None,
+    find_query_schema: Callable[[], Schema] = Schema,
 ) -> list[Any]:
     """Fetch the files of all non-empty output parts, and return their paths or URLs in order.
 
@@ -117,11 +120,12 @@ def save_parts(
     parts = _with_spans([*parts])
     filled = [part for part in parts if part.records]
     if not filled:
-        return save_items((), destination, format, header, (), find_schema, metadata=metadata)
+        return save_items(
+            (), destination, format, header, (), find_schema, NO_LIMITS, metadata, find_query_schema
+        )
     storage = Storage(options=encode_storage_options(storage_options))
     files = _open_files(parts, destination, format, header)
-    if metadata:
-        files.on_aligned = metadata.warn_of_losses
+    files.on_aligned = partial(_finish_columns, files, metadata, find_query_schema)
     staging_folders: set[str] = set()
     with fixed_chunks(any(part.joining for part in parts)), files.saving():
         for part in prefetch_parts(filled, session):
@@ -141,6 +145,20 @@ def save_parts(
         remove_staging(folder, storage)
     _warn_if_many_small_files(published, filled)
     return published
+
+
+def _finish_columns(
+    files: NewFiles,
+    metadata: SourceMetadata | None,
+    find_query_schema: Callable[[], Schema],
+    first: Path,
+) -> None:
+    """Add the types of a query's empty columns to aligned files, and warn of lost metadata."""
+    if look_up_format(files.format).kind == "parquet":
+        fetch = (files.outlines or Outlines()).fetch
+        complete_parquet_files([*files.paths.values()], fetch, find_query_schema)
+    if metadata:
+        metadata.warn_of_losses(first)
 
 
 def _with_spans(parts: list[OutputPart]) -> list[OutputPart]:
@@ -198,16 +216,19 @@ def save_items(
     find_schema: Callable[[], Schema] = Schema,
     limits: FileLimits = NO_LIMITS,
     metadata: SourceMetadata | None = None,
+    find_query_schema: Callable[[], Schema] = Schema,
 ) -> list[Any]:
     """Write items from the script's process in the same way as a task. Raises OutputError."""
     items = iter(items)
     first = [*islice(items, 1)]
     kind = look_up_format(format).kind
     schema = find_schema() if kind == "parquet" or (kind == "csv" and not first) else UNKNOWN
+    if kind in ("csv", "parquet") and not first:
+        schema = find_query_schema() or schema
     files = NewFiles(destination, format, header, PIPELINE)
+    files.on_aligned = partial(_finish_columns, files, metadata, find_query_schema)
     if metadata:
         schema = metadata.annotate(schema)
-        files.on_aligned = metadata.warn_of_losses
     with warning_scope(), files.saving():
         if first and (partition_by or any(limits)):
             items = chain(first, items)

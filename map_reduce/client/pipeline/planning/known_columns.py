@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows, na
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.figures import Figure
 from map_reduce.reducers.quantiles import Quantile
+from map_reduce.sql.source import Sql
 from map_reduce.util.column_names import find_name
 from map_reduce.util.schema import UNKNOWN, Column, Schema
 
@@ -29,7 +31,7 @@ DEPTH_MAX = 100
 CLASSES: dict[str, type] = {
     kind.__name__: kind
     for kind in (int, float, Decimal, bool, date, datetime, time, timedelta, str, bytes, list, dict)
-}
+} | {"UUID": UUID}
 """Maps each ``Column.type`` name to its Python class."""
 
 _KEEPING_STEPS = (
@@ -48,13 +50,18 @@ def find_columns(last: steps.Step) -> ColumnNames:
 
 
 def find_schema(
-    last: steps.Step, known: dict[steps.Step, Schema] | None = None, *, with_types: bool = True
+    last: steps.Step,
+    known: dict[steps.Step, Schema] | None = None,
+    *,
+    with_types: bool = True,
+    with_queries: bool = False,
 ) -> Schema:
     """Return the columns of a step's rows. May read headers and samples of files.
 
     Args:
         known: a cache of schemas by step, to which newly inferred schemas are added.
         with_types: if false, only the names are needed, and no file is read to determine types.
+        with_queries: whether to ask databases for the columns of queries. Planning never does.
     """
     found = {} if known is None else known
 
@@ -66,10 +73,14 @@ def find_schema(
     def find_input_types(step: steps.Step, depth: int) -> dict[Any, Column]:
         return find_step_schema(step, depth).by_name if with_types else {}
 
+    def read_columns(source: Any) -> Schema:
+        described = source.data._describe_query() if with_queries and is_query(source) else UNKNOWN
+        return described or source.schema(with_types=with_types)
+
     def derive(step: steps.Step, depth: int) -> Schema:
         function = step.function
         if isinstance(step, steps.ReadStep):
-            return union_schemas([source.schema(with_types=with_types) for source in step.sources])
+            return union_schemas([*map(read_columns, step.sources)])
         if isinstance(step, steps.ConcatStep):
             return union_schemas([find_step_schema(earlier, depth) for earlier in step.inputs])
         if step.argument_columns is not None:
@@ -99,18 +110,25 @@ def find_schema(
     return find_step_schema(last, 0)
 
 
-def find_table_schema(last: steps.Step, known: dict[steps.Step, Schema] | None = None) -> Schema:
+def is_query(source: steps.SourceFacts) -> bool:
+    """Return whether a source is the result of a SQL query."""
+    return isinstance(getattr(source, "data", None), Sql)
+
+
+def find_table_schema(
+    last: steps.Step, known: dict[steps.Step, Schema] | None = None, *, with_queries: bool = False
+) -> Schema:
     """Return the columns of a file or data frame holding a step's items, including join pairs.
 
-    ``known`` is as for :func:`find_schema`.
+    The arguments are as for :func:`find_schema`.
     """
     step = last
     while _keeps_items(step):
         step = step.inputs[0]
     # Only inner and left joins always have a left row.
     if step.join_kind not in ("inner", "left"):
-        return find_schema(last, known)
-    left, right = (find_schema(side, known) for side in step.inputs)
+        return find_schema(last, known, with_queries=with_queries)
+    left, right = (find_schema(side, known, with_queries=with_queries) for side in step.inputs)
     return _merge(left, right, ()) if left and right else UNKNOWN
 
 
