@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import uuid
-import zlib
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, groupby
+from itertools import chain
 from operator import countOf, itemgetter
 from typing import Any, NamedTuple
 
-import msgspec
-
 from map_reduce.errors import OutputError, did_you_mean, shown
 from map_reduce.sql.columns import ANY_TYPE, Column
-from map_reduce.sql.conversion import convert
-from map_reduce.sql.encoding import encode_cells, join_cells
+from map_reduce.sql.conversion import convert_column
 from map_reduce.sql.inference import Summary, summarize
+from map_reduce.sql.staged_batch import StagedBatch
 from map_reduce.sql.staging import Staging
 from map_reduce.sql.table import Table
-from map_reduce.sql.values import UnfitValue, to_plain, to_plain_values
+from map_reduce.sql.trial import try_batch
+from map_reduce.sql.values import UnfitValue, to_plain_values
 from map_reduce.writers.columns import (
     EMPTY_COLUMN,
     PIPELINE,
@@ -36,30 +33,20 @@ Layout = tuple[ResultColumn, ...]
 _NEW_COLUMN = Column(ANY_TYPE)
 
 
-class Run(NamedTuple):
-    """Consecutive rows that have the same columns, so that one statement can insert them.
-
-    Attributes:
-        data: the result of ``join_cells``.
-    """
-
-    names: Sequence[str]
-    size: int
-    data: Any
-
-
 class Receipt(NamedTuple):
     """The proof that a batch has been staged.
 
     Attributes:
         names: the name of each of the batch's columns.
         summaries: each column's values, by name. It is empty if the table exists.
+        omitted: the columns that some of the batch's rows omit, if that differs from NULL.
     """
 
     batch_id: str
     size: int
     names: dict[ResultColumn, str]
     summaries: dict[str, Summary]
+    omitted: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -68,13 +55,15 @@ class StageBatch:
 
     Attributes:
         columns: the table's columns, or None if the commit will create the table.
-        checks_nulls: whether to check NOT NULL here, so that a bad row can be skipped.
+        checks_nulls: whether bad rows are skipped, so that all checks must happen here instead of
+            in the commit.
     """
 
     table: Table
     columns: dict[str, Column] | None
     staging: Staging
     checks_nulls: bool
+    key: tuple[str, ...] = ()
 
     @property
     def __name__(self) -> str:
@@ -82,24 +71,29 @@ class StageBatch:
         return "to_sql"
 
     def __call__(self, items: list[Any]) -> Receipt:
+        backend = self.table.database.rules
         layouts, cells = _split_into_columns(items)
         names = self._name_columns(cells)
-        if self.checks_nulls:
-            self._check_required_columns(names)
+        self._check_required_columns(names)
         summaries = {}
         encoded = {}
         for column, name in names.items():
             values, converted = self._convert(name, cells[column])
             if self.columns is None:
                 summaries[name] = summarize(values)
-            if self.checks_nulls and None in values:
-                self._check_nulls(column, name, layouts, values)
-            encoded[column] = encode_cells(converted, self.table.database.backend)
-        runs = [*self._make_runs(layouts, names, encoded)]
+            self._check_nulls(column, name, layouts, values)
+            encoded[name] = backend.encode_cells(converted)
+        omitted = self._list_omissions(layouts, names)
+        batch = StagedBatch([*encoded], backend.encode_rows(encoded.values()), omitted)
+        data = batch.to_bytes()
+        # SQLite accepts any value that has passed the checks above.
+        if self.checks_nulls and not self.table.database.path:
+            self._ask_server(encoded, omitted, summaries)
         # Every call has its own id, so a repeated or late call cannot change a counted batch.
         batch_id = uuid.uuid4().hex
-        self.staging.put(batch_id, zlib.compress(msgspec.msgpack.encode(runs), 1))
-        return Receipt(batch_id, len(items), names, summaries)
+        self.staging.put(batch_id, data)
+        omitted_names = frozenset(batch.names[index] for one in set(omitted) for index in one)
+        return Receipt(batch_id, len(items), names, summaries, omitted_names)
 
     def _name_columns(self, cells: dict[ResultColumn, list[Any]]) -> dict[ResultColumn, str]:
         """Return the names of the columns to insert."""
@@ -124,29 +118,38 @@ class StageBatch:
 
     def _convert(self, name: str, cells: list[Any]) -> tuple[list[Any], list[Any]]:
         """Return a column's plain values, and the values to send."""
-        own_type = self._get_column(name).type
-        backend = self.table.database.backend
         try:
-            values = to_plain_values(cells)
-            return values, [
-                None if value is None else convert(value, own_type, backend) for value in values
-            ]
+            return self._convert_or_reject(name, cells)
+        except UnfitValue:
+            # Search for the value only now, to keep the conversion of a whole column fast.
+            for cell in cells:
+                self._check_cell(name, cell)
+            raise
+
+    def _convert_or_reject(self, name: str, cells: list[Any]) -> tuple[list[Any], list[Any]]:
+        values = to_plain_values(cells)
+        converted = convert_column(values, self._get_column(name).type)
+        self.table.database.rules.check_values(converted)
+        return values, converted
+
+    def _check_cell(self, name: str, cell: Any) -> None:
+        try:
+            self._convert_or_reject(name, [cell])
         except UnfitValue as error:
-            # Search for the value only now, to keep the loop above fast.
-            cell = next(cell for cell in cells if not self._fits(name, cell))
             raise OutputError(
                 f"the column {name!r} of {self.table} cannot store {shown(cell)}: the value {error}"
             ) from None
 
-    def _fits(self, name: str, cell: Any) -> bool:
-        try:
-            if (value := to_plain(cell)) is not None:
-                convert(value, self._get_column(name).type, self.table.database.backend)
-        except UnfitValue:
-            return False
-        return True
-
     def _check_required_columns(self, names: dict[ResultColumn, str]) -> None:
+        for name in self.key:
+            if name not in names.values():
+                raise OutputError(
+                    f"a row for {self.table} has no key, because it has no column {name!r}"
+                    f"{did_you_mean(name, names.values())}"
+                )
+        # Only the commit knows whether a row with a key is an update, which can omit any column.
+        if self.key or not self.checks_nulls:
+            return
         for name, column in (self.columns or {}).items():
             if column.rejects_null and not column.has_default and name not in names.values():
                 raise OutputError(
@@ -156,49 +159,66 @@ class StageBatch:
     def _check_nulls(
         self, column: ResultColumn, name: str, layouts: list[Layout], values: list[Any]
     ) -> None:
+        if name in self.key and None in values:
+            raise OutputError(
+                f"a row for {self.table} has no key, because its {name!r} is missing or None"
+            )
         described = self._get_column(name)
-        if not described.rejects_null:
+        is_checked = described.hides_null or (self.checks_nulls and described.rejects_null)
+        if not (is_checked and None in values):
             return
+        can_omit = self._distinguishes_omission(name)
         for layout, value in zip(layouts, values, strict=True):
-            if value is None and (column in layout or not described.has_default):
+            if value is None and (column in layout or not can_omit):
                 raise OutputError(f"the column {name!r} of {self.table} is NOT NULL, but is None")
 
-    def _make_runs(
-        self,
-        layouts: list[Layout],
-        names: dict[ResultColumn, str],
-        encoded: dict[ResultColumn, list[Any]],
-    ) -> Iterator[Run]:
-        # A row must omit a column to get its default. All other missing cells can be NULL.
-        with_default = [column for column in names if self._get_column(names[column]).has_default]
-        omitted = {layout: {*with_default} - {*layout} for layout in dict.fromkeys(layouts)}
-        start = 0
-        for missing, group in groupby(layouts, omitted.__getitem__):
-            size = len([*group])
-            present = [column for column in names if column not in missing]
-            if not present:
+    def _distinguishes_omission(self, name: str) -> bool:
+        """Return whether omitting a column differs from passing NULL."""
+        return bool(self.key) or self._get_column(name).has_default
+
+    def _list_omissions(
+        self, layouts: list[Layout], names: dict[ResultColumn, str]
+    ) -> list[tuple[int, ...]]:
+        """Return the value of ``StagedBatch.omitted``."""
+        # Hashing a layout is slow, and most rows share theirs with other rows.
+        distinct = dict(zip(map(id, layouts), layouts, strict=True))
+        omitted = {}
+        for identity, layout in distinct.items():
+            omitted[identity] = tuple(
+                index
+                for index, (column, name) in enumerate(names.items())
+                if column not in layout and self._distinguishes_omission(name)
+            )
+            if len(omitted[identity]) == len(names):
                 raise OutputError(f"a row for {self.table} has only None. Give it named fields")
-            rows = zip(*(encoded[column][start : start + size] for column in present), strict=True)
-            data = join_cells(rows, self.table.database.backend)
-            yield Run([names[column] for column in present], size, data)
-            start += size
+        return [*map(omitted.__getitem__, map(id, layouts))]
 
-
-def decode_runs(staged: bytes) -> list[Run]:
-    """Decode a staged batch. Raise zlib.error if it is incomplete or corrupt."""
-    return [*map(Run._make, msgspec.msgpack.decode(zlib.decompress(staged)))]
+    def _ask_server(
+        self,
+        encoded: dict[str, list[Any]],
+        omitted: list[tuple[int, ...]],
+        summaries: dict[str, Summary],
+    ) -> None:
+        """Raise OutputError if the server rejects one of the values."""
+        # Mixed types fail the commit, because no single row is to blame for them.
+        if any(summary.common_kind is None for summary in summaries.values()):
+            return
+        columns = []
+        for index, cells in enumerate(encoded.values()):
+            # A type can reject NULL, so another row's value stands in for an omitted one.
+            pairs = [*zip(cells, omitted, strict=True)]
+            filler = next(cell for cell, missing in pairs if index not in missing)
+            columns.append([filler if index in missing else cell for cell, missing in pairs])
+        rows = self.table.database.rules.encode_rows(columns)
+        batch = StagedBatch.without_omissions([*encoded], rows)
+        try_batch(self.table, self.columns or summaries, batch)
 
 
 def _split_into_columns(items: list[Any]) -> tuple[list[Layout], dict[ResultColumn, list[Any]]]:
     """Return each item's columns, and each column's cells, with None for a missing cell."""
-    first = items[0]
     kinds = {*map(type, items)}
-    are_dicts = kinds == {dict}
-    # Most batches are dicts with the same keys, which need no Python call each.
-    if are_dicts and first and countOf(map(tuple, items), tuple(first)) == len(items):
-        layout, _ = split_item(first)
-        cells = ([*map(itemgetter(key), items)] for key in first)
-        return [layout] * len(items), dict(zip(layout, cells, strict=True))
+    if kinds == {dict} and all(items) and (split := _split_dicts(items)):
+        return split
     if frames := [*filter(is_frame_class, kinds)]:
         raise OutputError(
             f"to_sql() needs rows, but an item is a whole {frames[0].__name__}. {FRAME_HINT}"
@@ -211,3 +231,22 @@ def _split_into_columns(items: list[Any]) -> tuple[list[Layout], dict[ResultColu
     fields = [dict(zip(*row, strict=True)) for row in rows]
     columns = dict.fromkeys(chain.from_iterable(layouts))
     return layouts, {column: [row.get(column) for row in fields] for column in columns}
+
+
+def _split_dicts(
+    rows: list[dict[Any, Any]],
+) -> tuple[list[Layout], dict[ResultColumn, list[Any]]] | None:
+    """Split dicts without a Python call for each, or return None if their keys do not allow it."""
+    keys = [*map(tuple, rows)]
+    if countOf(keys, keys[0]) == len(rows):
+        layout, _ = split_item(rows[0])
+        cells = ([*map(itemgetter(key), rows)] for key in keys[0])
+        return [layout] * len(rows), dict(zip(layout, cells, strict=True))
+    distinct = dict.fromkeys(keys)
+    # Different keys of other types can be equal, or have the same name.
+    if {*map(type, chain.from_iterable(distinct))} != {str}:
+        return None
+    layouts = {one: split_item(dict.fromkeys(one))[0] for one in distinct}
+    columns = dict(chain.from_iterable(map(zip, layouts.values(), layouts)))
+    by_column = {column: [row.get(key) for row in rows] for column, key in columns.items()}
+    return [*map(layouts.__getitem__, keys)], by_column

@@ -9,7 +9,7 @@ A converter returns a scalar, or a tuple for an array of PostgreSQL. It never re
 from __future__ import annotations
 
 import json
-import math
+import re
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -17,42 +17,56 @@ from typing import Any
 from uuid import UUID
 
 from map_reduce.sql.columns import MICROSECOND_DIGITS, ColumnType, Kind
-from map_reduce.sql.database import MYSQL, POSTGRESQL
 from map_reduce.sql.inference import INT64
 from map_reduce.sql.values import UnfitValue, to_plain
 from map_reduce.writers.values import json_encoder
 
 _BOOLEANS = {0: False, 1: True, "0": False, "1": True, "false": False, "true": True}
 
+_PLAIN_NUMBER = re.compile(r"-?\d*\.\d+")
+
 _encode_json = json_encoder()
 
 
-def convert(value: Any, column: ColumnType, backend: str) -> Any:
+def convert_column(values: list[Any], column: ColumnType) -> list[Any]:
+    """Apply :func:`convert` to each of a column's values, except None."""
+    if _are_unchanged([value for value in values if value is not None], column):
+        return values
+    return [None if value is None else convert(value, column) for value in values]
+
+
+def _are_unchanged(values: list[Any], column: ColumnType) -> bool:
+    """Return True only if :func:`convert` returns each value as it is. This avoids its calls."""
+    kinds = {*map(type, values)}
+    if column.kind == "other":
+        return kinds.isdisjoint((dict, list))
+    if [kind.__name__ for kind in kinds] != [column.kind]:
+        return False
+    match column.kind:
+        case "bool" | "date" | "UUID":
+            return True
+        case "int":
+            return min(values) in column.ints and max(values) in column.ints
+        case "float":
+            return column.scale is None
+        case "str":
+            fits = column.size is None or max(map(len, values)) <= column.size
+            return fits and not column.labels
+        case "datetime":
+            fits = column.has_zone or not any(value.tzinfo is not None for value in values)
+            return fits and column.scale == MICROSECOND_DIGITS
+        case _:
+            return False
+
+
+def convert(value: Any, column: ColumnType) -> Any:
     """Return the value to send for a column, or raise UnfitValue."""
     try:
-        converted = _CONVERTERS[column.kind](value, column)
+        return _CONVERTERS[column.kind](value, column)
     except (ValueError, TypeError, ArithmeticError) as error:
         # Python's parsers and constructors raise these. Those of Decimal have no useful message.
         detail = "" if isinstance(error, ArithmeticError) else f" ({error})"
         raise UnfitValue(f"is not a valid {column.kind}{detail}") from None
-    _check_support(converted, backend)
-    return converted
-
-
-def _check_support(value: Any, backend: str) -> None:
-    """Reject a value that the database cannot store in a column of any type."""
-    kind = type(value)
-    if kind is str:
-        if backend == POSTGRESQL and "\0" in value:
-            raise UnfitValue("contains NUL, which PostgreSQL cannot store in text")
-    elif kind is tuple:
-        for element in value:
-            _check_support(element, backend)
-    elif backend == MYSQL:
-        if kind in (float, Decimal) and abs(value) == math.inf:
-            raise UnfitValue("is infinite, which MySQL and MariaDB cannot store")
-        if kind in (datetime, time):
-            _reject_zone(value)
 
 
 def _require(value: Any, column: ColumnType, *kinds: type) -> None:
@@ -86,9 +100,10 @@ def _to_int(value: Any, column: ColumnType) -> int:
 
 
 def _to_float(value: Any, column: ColumnType) -> float:
-    if type(value) is float:
+    if type(value) is float and column.scale is None:
         return value
     exact = _to_exact_number(value, column)
+    _check_decimal_places(exact, column)
     number = float(exact)
     if type(value) is not str and exact not in (Decimal(number), Decimal(repr(number))):
         raise UnfitValue("has more digits than a float. Convert it with float()")
@@ -101,12 +116,32 @@ def _to_decimal(value: Any, column: ColumnType) -> Decimal:
         return number
     if not number.is_finite() or number.adjusted() >= column.size - column.scale:
         raise UnfitValue(f"has more than {column.size - column.scale} digits before the point")
+    _check_decimal_places(number, column)
+    return number
+
+
+def _to_money(value: Any, column: ColumnType) -> Any:
+    # The drivers return strings such as "$1,000.50", whose format depends on the server's locale.
+    if type(value) is not str or _PLAIN_NUMBER.fullmatch(value):
+        _check_decimal_places(_to_exact_number(value, column), column)
+    return value
+
+
+def _check_decimal_places(number: Decimal, column: ColumnType) -> None:
+    if column.scale is None or not number.is_finite():
+        return
     # Decimal's own arithmetic would round to 28 digits.
     _, digits, exponent = number.as_tuple()
     excess = -int(exponent) - column.scale
     if excess > 0 and any(digits[-excess:]):
         raise UnfitValue(f"has more than {column.scale} decimal places. Round it")
-    return number
+
+
+def _to_year(value: Any, column: ColumnType) -> int:
+    year = _to_int(value, ColumnType("int", ints=INT64))
+    if 0 < year < 100:
+        raise UnfitValue("is a year without a century. Give it four digits")
+    return year
 
 
 def _to_str(value: Any, column: ColumnType) -> str:
@@ -123,6 +158,8 @@ def _to_str(value: Any, column: ColumnType) -> str:
 
 def _to_bytes(value: Any, column: ColumnType) -> Any:
     _require(value, column, bytes)
+    if column.size is not None and len(value) != column.size:
+        raise UnfitValue(f"has {len(value)} bytes, but the column holds exactly {column.size}")
     return value
 
 
@@ -160,17 +197,20 @@ def _to_timedelta(value: Any, column: ColumnType) -> Any:
     _require(value, column, timedelta, str)
     if type(value) is timedelta:
         _check_microseconds(value.microseconds, column)
+        if column.unit is not None and value % column.unit:
+            raise UnfitValue("has smaller units than the column's interval. Round it")
     return value
 
 
 def _check_time(value: datetime | time, column: ColumnType) -> datetime | time:
     if not column.has_zone:
-        _reject_zone(value)
+        reject_zone(value)
     _check_microseconds(value.microsecond, column)
     return value
 
 
-def _reject_zone(value: datetime | time) -> None:
+def reject_zone(value: datetime | time) -> None:
+    """Raise UnfitValue if a time has a zone."""
     if value.utcoffset() is not None:
         raise UnfitValue(
             "has a time zone, which the column cannot store. Convert it with "
@@ -225,7 +265,7 @@ def _to_other(value: Any, column: ColumnType) -> Any:
 
 
 def format_scalar(value: Any) -> str:
-    """Return the string that all three databases accept for a number, time or UUID."""
+    """Return the string that all databases accept for a number, time or UUID."""
     if type(value) is Decimal:
         return f"{value:f}"
     if type(value) is not timedelta:
@@ -250,6 +290,8 @@ _CONVERTERS: dict[Kind, Callable[[Any, ColumnType], Any]] = {
     "UUID": _to_uuid,
     "JSON": _to_json,
     "array": _to_array,
+    "money": _to_money,
+    "year": _to_year,
     "affinity": _to_affinity,
     "other": _to_other,
 }

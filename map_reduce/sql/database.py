@@ -7,15 +7,17 @@ worker, outlives its job, or times out between two uses.
 from __future__ import annotations
 
 import functools
+import importlib.util
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 import sqlalchemy as sa
 
 from map_reduce.errors import ConfigError
+from map_reduce.sql.backends import get_backend
+from map_reduce.sql.backends.base import Backend
 from map_reduce.sql.failures import describe_error
 from map_reduce.util import hints
 from map_reduce.util.sealed_text import SealedText, seal
@@ -23,11 +25,6 @@ from map_reduce.util.sealed_text import SealedText, seal
 POSTGRESQL = "postgresql"
 MYSQL = "mysql"
 SQLITE = "sqlite"
-
-CONNECT_S_MAX = 30
-
-LOCK_WAIT_S_MAX = 300
-"""Maximum time to wait for another transaction's lock, such as that of another load's commit."""
 
 _DRIVER_PACKAGES = {
     "psycopg": "'psycopg[binary]'",
@@ -59,6 +56,11 @@ class Database:
 
     def __repr__(self) -> str:
         return repr(self.name)
+
+    @property
+    def rules(self) -> Backend:
+        """The backend. Only ``get_server_backend`` can tell MariaDB from MySQL."""
+        return get_backend(self.backend)
 
     def check_driver(self) -> None:
         """Raise ConfigError unless a usable driver is installed."""
@@ -118,6 +120,9 @@ def _parse_url(given: str | sa.URL) -> sa.URL:
     # The rest of such a password would be taken for the host, and appear in messages.
     if url.password and isinstance(given, str) and given.split(":", 2)[2].count("@") > 1:
         raise ConfigError("url has more than one @. Write %40 for all but the one before the host")
+    # Hosting services and libpq use this scheme, which SQLAlchemy does not know.
+    if url.get_backend_name() == "postgres":
+        return url.set(drivername=url.drivername.replace("postgres", POSTGRESQL, 1))
     return url
 
 
@@ -137,12 +142,11 @@ def _find_sqlite_file(url: sa.URL) -> str:
 def _create_engine(database: Database) -> sa.Engine:
     """Return an engine, which holds no connection, but remembers what it knows of the server."""
     url = sa.make_url(database.url if isinstance(database.url, str) else database.url.unseal())
+    url = _choose_driver(url, database.rules.drivers)
     dialect = _load_dialect(url, database)
-    arguments: dict[str, Any] = {}
-    if dialect.driver in ("psycopg", "psycopg2") and "connect_timeout" not in url.query:
-        arguments["connect_timeout"] = CONNECT_S_MAX
-    if database.backend == SQLITE and "timeout" not in url.query:
-        arguments["timeout"] = LOCK_WAIT_S_MAX
+    url = url.difference_update_query(database.rules.ignored_parameters)
+    defaults = database.rules.get_default_parameters(dialect.driver)
+    arguments = {name: value for name, value in defaults.items() if name not in url.query}
     try:
         return sa.create_engine(url, poolclass=sa.NullPool, connect_args=arguments)
     except ImportError as error:
@@ -152,6 +156,14 @@ def _create_engine(database: Database) -> sa.Engine:
             f"{hints.install(package)}, or name another driver in the URL, as in "
             "'postgresql+psycopg://' or 'mysql+pymysql://'"
         ) from error
+
+
+def _choose_driver(url: sa.URL, drivers: tuple[str, ...]) -> sa.URL:
+    """If the URL names no driver and SQLAlchemy's default is missing, name an installed one."""
+    if not drivers or "+" in url.drivername or importlib.util.find_spec(url.get_driver_name()):
+        return url
+    installed = next(filter(importlib.util.find_spec, drivers), None)
+    return url if installed is None else url.set(drivername=f"{url.drivername}+{installed}")
 
 
 def _load_dialect(url: sa.URL, database: Database) -> type[sa.Dialect]:

@@ -6,36 +6,35 @@ numbers, strings and bytes, which every driver can bind. Neither depends on the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
+from collections.abc import Callable
+from datetime import date, datetime, timedelta
+from types import NoneType
 from typing import Any
 
 from map_reduce.sql.conversion import format_scalar
-from map_reduce.sql.database import POSTGRESQL
 from map_reduce.sql.inference import INT64
 
-_BINDABLE = frozenset((type(None), bool, float, str, bytes))
+_BINDABLE = frozenset((NoneType, bool, float, str, bytes))
+
+_NULL = r"\N"
 
 
-def encode_cells(values: list[Any], backend: str) -> list[Any]:
-    """Encode the converted values of a column."""
-    if backend != POSTGRESQL:
-        return [*map(to_bindable, values)]
-    return [_COPY_FORMATS.get(type(value), format_scalar)(value) for value in values]
+def encode_for_binding(values: list[Any]) -> list[Any]:
+    """Return a column's converted values in types that the drivers of MySQL and SQLite accept."""
+    if _BINDABLE.issuperset(map(type, values)):
+        return values
+    return [
+        value
+        if type(value) in _BINDABLE or (type(value) is int and value in INT64)
+        else format_scalar(value)
+        for value in values
+    ]
 
 
-def join_cells(rows: Iterable[Sequence[Any]], backend: str) -> bytes | list[Sequence[Any]]:
-    """Combine rows of encoded cells to the data of one statement."""
-    if backend != POSTGRESQL:
-        return [*rows]
-    return ("\n".join(map("\t".join, rows)) + "\n").encode()
-
-
-def to_bindable(value: Any) -> Any:
-    """Return a scalar in a type that the drivers of MySQL and SQLite accept."""
-    if type(value) in _BINDABLE or (type(value) is int and value in INT64):
-        return value
-    return format_scalar(value)
+def encode_for_copy(values: list[Any]) -> list[str]:
+    """Return a column's converted values in the text format of PostgreSQL's COPY."""
+    formats = {kind: _COPY_FORMATS.get(kind, format_scalar) for kind in {*map(type, values)}}
+    return [_NULL if value is None else formats[type(value)](value) for value in values]
 
 
 def _escape(text: str) -> str:
@@ -60,8 +59,10 @@ def _format_element(value: Any) -> str:
 
 
 _COPY_FORMATS: dict[type, Callable[[Any], str]] = {
-    type(None): lambda _: r"\N",
+    bool: str,
     int: str,
+    date: str,
+    datetime: str,
     float: repr,
     str: _escape,
     bytes: lambda value: rf"\\x{value.hex()}",

@@ -33,7 +33,7 @@ def report_as(kind: type[ReadError | StagingError], context: str) -> Iterator[No
     try:
         yield
     except Exception as error:
-        if not _is_from_database(error):
+        if not is_from_database(error):
             raise
         raise kind(f"{context}: {describe_error(error)}") from None
 
@@ -44,7 +44,7 @@ def report_with_own_type(context: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if not _is_from_database(error):
+        if not is_from_database(error):
             raise
         original = _unwrap(error)
         raise with_type_of(
@@ -52,7 +52,8 @@ def report_with_own_type(context: str) -> Iterator[None]:
         ) from original
 
 
-def _is_from_database(error: Exception) -> bool:
+def is_from_database(error: Exception) -> bool:
+    """Return whether SQLAlchemy, a driver or the connection has raised an error."""
     if isinstance(error, sa.exc.SQLAlchemyError | OSError):
         return True
     # A driver's own cursor raises subclasses of the Error class that the DB-API requires.

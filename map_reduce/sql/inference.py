@@ -11,18 +11,12 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
 
-import sqlalchemy as sa
-from sqlalchemy.dialects import mysql, postgresql
-
 from map_reduce.errors import OutputError
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
 
 INT64 = range(-(2**63), 2**63)
 
 EXACT_FLOAT_MAX = 2**53
 """The largest int up to which a float represents every int exactly."""
-
-_MYSQL_DIGITS = 65
 
 _AWARE = " with a time zone"
 
@@ -31,39 +25,6 @@ _KINDS: dict[type, str] = {
     **{kind: kind.__name__ for kind in (date, datetime, time, timedelta)},
     dict: "JSON",
     list: "JSON",
-}
-
-_PORTABLE_TYPES: dict[str, sa.types.TypeEngine[Any]] = {
-    "bool": sa.Boolean(),
-    "int": sa.BigInteger(),
-    "float": sa.Double(),
-    "str": sa.Text(),
-    "bytes": sa.LargeBinary(),
-    "date": sa.Date(),
-    "datetime": sa.DateTime(),
-    "datetime" + _AWARE: sa.DateTime(timezone=True),
-    "time": sa.Time(),
-    "time" + _AWARE: sa.Time(timezone=True),
-    "JSON": sa.JSON(),
-}
-
-_OWN_TYPES: dict[str, dict[str, sa.types.TypeEngine[Any]]] = {
-    POSTGRESQL: {
-        "Decimal": sa.Numeric(),
-        "UUID": sa.Uuid(),
-        "timedelta": postgresql.INTERVAL(),
-        "JSON": postgresql.JSONB(),
-    },
-    MYSQL: {
-        "str": mysql.LONGTEXT(),
-        "bytes": mysql.LONGBLOB(),
-        "UUID": sa.CHAR(36),
-        "datetime": mysql.DATETIME(fsp=6),
-        "time": mysql.TIME(fsp=6),
-        "timedelta": mysql.TIME(fsp=6),
-    },
-    # A NUMERIC column of SQLite would round a Decimal to a float.
-    SQLITE: {"Decimal": sa.Text(), "UUID": sa.Text(), "timedelta": sa.Text()},
 }
 
 
@@ -126,11 +87,9 @@ def summarize(values: list[Any]) -> Summary:
     return summary
 
 
-def apply_known_type(summary: Summary, known: type | None) -> Summary:
+def apply_known_type(summary: Summary, known: Summary) -> Summary:
     """Add the type that the pipeline's schema has for a column, if the values fit that type."""
-    if known not in _KINDS:
-        return summary
-    widened = summary.merge(Summary(frozenset([_KINDS[known]])))
+    widened = summary.merge(known)
     return summary if widened.common_kind is None else widened
 
 
@@ -144,11 +103,3 @@ def check_common_kind(name: str, summary: Summary) -> str:
             "them unchanged. Convert them to one type, or create the table first"
         )
     return kind
-
-
-def choose_type(name: str, summary: Summary, backend: str) -> sa.types.TypeEngine[Any]:
-    """Return the SQL type for a new column, which is text if all its values are None."""
-    kind = check_common_kind(name, summary) or "str"
-    if kind == "Decimal" and backend == MYSQL:
-        return sa.Numeric(_MYSQL_DIGITS, summary.scale)
-    return (_PORTABLE_TYPES | _OWN_TYPES[backend])[kind]

@@ -4,7 +4,7 @@
 
     script    inspects the table, takes a lock, creates a staging area         staging.py
     workers   check and encode each batch, and stage it under a new id         batches.py
-    script    inserts the batches that the receipts name, in one transaction   commit.py
+    script    writes the batches  that the receipts name, in one transaction   commit.py
     script    removes the staging area
 
 Only the commit changes the table. The receipts cover each row exactly once and in order, so the
@@ -17,59 +17,83 @@ types of a new table, rows can omit different columns, and the database parses e
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
+
+import sqlalchemy as sa
 
 from map_reduce.errors import ConfigError, shown
 from map_reduce.sql.batches import StageBatch
 from map_reduce.sql.columns import Column
 from map_reduce.sql.commit import Commit
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, parse_database
+from map_reduce.sql.database import parse_database
 from map_reduce.sql.failures import report_with_own_type
-from map_reduce.sql.sessions import limit_lock_waits
+from map_reduce.sql.known_types import summarize_schema
+from map_reduce.sql.lock_waits import run_watched
 from map_reduce.sql.staging import open_staging
 from map_reduce.sql.table import Table, parse_table
+from map_reduce.util.schema import Schema
 
 BATCH_ROWS = 5000
 """The size of a batch, which must be large enough to justify a connection."""
 
+BATCH_BYTES = 4 << 20
+"""The size of a batch of large rows. A worker holds several copies of it."""
+
 
 def load_table(
     write: Callable[..., Any],
-    find_schema: Callable[[], dict[str, type | None] | None],
+    find_schema: Callable[[], Schema],
     url: str,
     name: str,
     *,
     mode: str,
+    key: str | Sequence[str] | None = None,
     skips_bad_rows: bool,
 ) -> int:
-    """Implement ``Pipeline.to_sql``, given the pipeline's methods ``write`` and ``schema``."""
+    """Implement ``Pipeline.to_sql``, given the pipeline's method ``write`` and its schema."""
     if mode not in ("append", "overwrite"):
         raise ConfigError(f"mode must be 'append' or 'overwrite', got {shown(mode)}")
+    key_columns = _parse_key(key, mode)
     database = parse_database(url)
-    if database.backend not in (POSTGRESQL, MYSQL, SQLITE):
+    if database.rules.writer is None:
         raise ConfigError(
             f"to_sql() supports URLs that start with postgresql, mysql, mariadb or sqlite, but not "
             f"{database}. For other databases, use write() with a commit function"
         )
     database.check_driver()
     table = parse_table(database, name)
-    columns = _find_columns(table)
-    schema = find_schema() if columns is None else None
-    known_types = {str(column): kind for column, kind in (schema or {}).items()}
+    columns = _find_columns(table, key_columns)
+    known_types = summarize_schema(find_schema()) if columns is None else {}
     with open_staging(table) as staging:
-        stage = StageBatch(table, columns, staging, checks_nulls=skips_bad_rows)
-        commit = Commit(table, columns, staging, mode == "overwrite", known_types)
-        count: int = write(stage, size=BATCH_ROWS, commit=commit)
+        stage = StageBatch(table, columns, staging, checks_nulls=skips_bad_rows, key=key_columns)
+        commit = Commit(table, columns, staging, mode == "overwrite", key_columns, known_types)
+        count: int = write(stage, size=BATCH_ROWS, bytes_max=BATCH_BYTES, commit=commit)
     return count
 
 
-def _find_columns(table: Table) -> dict[str, Column] | None:
+def _parse_key(key: str | Sequence[str] | None, mode: str) -> tuple[str, ...]:
+    if key is None:
+        return ()
+    names = tuple(key) if isinstance(key, list | tuple) else (key,)
+    if not names or not all(isinstance(name, str) for name in names):
+        raise ConfigError(f"key must be a column's name or a list of names, got {shown(key)}")
+    if mode == "overwrite":
+        raise ConfigError(
+            "key updates existing rows, but mode='overwrite' deletes them all. Omit one of the two"
+        )
+    return tuple(dict.fromkeys(map(str, names)))
+
+
+def _find_columns(table: Table, key: tuple[str, ...]) -> dict[str, Column] | None:
     database = table.database
     # Connecting would create the file, even if the load then fails.
     if database.path and not os.path.exists(database.path):
         return None
-    context = f"the load of {table} in {database} cannot start"
-    with report_with_own_type(context), database.connect() as connection:
-        limit_lock_waits(connection, database.backend)
-        return table.find_columns(connection)
+
+    def inspect(connection: sa.Connection) -> dict[str, Column] | None:
+        database.rules.prepare_for_load(connection)
+        return table.find_columns(connection, key)
+
+    with report_with_own_type(f"the load of {table} in {database} cannot start"):
+        return run_watched(database, f"the load of {table}", inspect)

@@ -23,9 +23,9 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
 from map_reduce.errors import OutputError
-from map_reduce.sql.database import POSTGRESQL
+from map_reduce.sql.backends import get_server_backend
 from map_reduce.sql.failures import StagingError, report_as, report_with_own_type
-from map_reduce.sql.sessions import disable_idle_timeouts, limit_lock_waits, take_lock
+from map_reduce.sql.lock_waits import run_watched
 from map_reduce.sql.sqlite_file import CLUSTER_HINT
 from map_reduce.sql.table import Table
 from map_reduce.system.files import DELETABLE, discard_file, lock_file, remove_tree
@@ -50,14 +50,23 @@ class StagingTable:
 
     def define(self) -> sa.Table:
         binary = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
-        # An unlogged table is faster, and is not replicated.
-        is_unlogged = self.table.database.backend == POSTGRESQL
         return self.table.define(
             sa.Column("batch_id", sa.String(32), primary_key=True),
             sa.Column("start", sa.BigInteger, primary_key=True),
             sa.Column("data", binary, nullable=False),
-            prefixes=("UNLOGGED",) if is_unlogged else (),
+            prefixes=self.table.database.rules.staging_prefixes,
         )
+
+    def create(self, connection: sa.Connection) -> None:
+        self.table.database.rules.prepare_for_load(connection)
+        self.define().create(connection)
+        connection.commit()
+
+    def drop(self, connection: sa.Connection) -> None:
+        self.table.database.rules.prepare_for_load(connection)
+        for name in (self.table.name + NEW_TABLE_SUFFIX, self.table.name):
+            replace(self.table, name=name).define().drop(connection, checkfirst=True)
+        connection.commit()
 
     def put(self, batch_id: str, data: bytes) -> None:
         database = self.table.database
@@ -113,12 +122,11 @@ def _open_table(target: Table, name: str) -> Iterator[Staging]:
     staging = StagingTable(replace(target, name=name))
     _drop_abandoned_tables(target)
     with database.connect() as holder:
-        disable_idle_timeouts(holder, database.backend)
-        if not take_lock(holder, database.backend, name):
+        get_server_backend(holder).disable_idle_timeouts(holder)
+        if not database.rules.take_lock(holder, name):
             raise OutputError(f"{database} has not granted a lock for the load. Try again")
         try:
-            staging.define().create(holder)
-            holder.commit()
+            run_watched(database, f"the load of {target}", staging.create)
             yield staging
         finally:
             # A new connection works even if the idle one has been lost.
@@ -129,7 +137,7 @@ def _drop_abandoned_tables(target: Table) -> None:
     with target.database.connect() as connection:
         matches = map(_NAME.fullmatch, sa.inspect(connection).get_table_names(target.schema))
         for name in {match[1] for match in matches if match}:
-            if take_lock(connection, target.database.backend, name):
+            if target.database.rules.take_lock(connection, name):
                 _drop_tables(replace(target, name=name))
 
 
@@ -137,11 +145,8 @@ def _drop_tables(staging: Table) -> None:
     """Drop a load's tables. A failure only warns, because it does not change any load's outcome."""
     context = f"{staging} is no longer needed, but cannot be dropped"
     try:
-        with report_as(StagingError, context), staging.database.connect() as connection:
-            limit_lock_waits(connection, staging.database.backend)
-            for name in (staging.name + NEW_TABLE_SUFFIX, staging.name):
-                replace(staging, name=name).define().drop(connection, checkfirst=True)
-            connection.commit()
+        with report_as(StagingError, context):
+            run_watched(staging.database, f"the removal of {staging}", StagingTable(staging).drop)
     except StagingError as error:
         warn(f"{error}. A later load will try again")
 

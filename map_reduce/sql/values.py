@@ -29,8 +29,11 @@ class UnfitValue(Exception):
 
 def to_plain_values(values: list[Any]) -> list[Any]:
     """Apply :func:`to_plain` to a column's values."""
-    if _UNCHANGED.issuperset(map(type, values)):
+    others = {*map(type, values)} - _UNCHANGED
+    if not others:
         return values
+    if others == {float}:
+        return [value if value == value else None for value in values]
     return [*map(to_plain, values)]
 
 

@@ -4,36 +4,29 @@ import os
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import MagicMock
 
 import pytest
-from databases import on_sqlite
+from databases import on_servers, on_sqlite
 
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.sql import staging
-from map_reduce.sql.database import (
-    LOCK_WAIT_S_MAX,
-    MYSQL,
-    POSTGRESQL,
-    SQLITE,
-    Database,
-    parse_database,
-)
+from map_reduce.sql.backends import get_backend
+from map_reduce.sql.database import Database, parse_database
 from map_reduce.sql.failures import describe_error
 from map_reduce.sql.load import load_table
-from map_reduce.sql.sessions import take_lock
-from map_reduce.sql.table import check_name, parse_table
+from map_reduce.sql.table import parse_table
+from map_reduce.util.schema import Schema
 
 
 def load(db, *batches, meanwhile=lambda stage, receipts: None, mode="append", skips=False):
     """Load batches into the table t, and call ``meanwhile`` before the commit."""
 
-    def write(stage, size, commit):
+    def write(stage, size, bytes_max, commit):
         receipts = [*map(stage, batches)]
         meanwhile(stage, receipts)
         return commit(receipts)
 
-    return load_table(write, dict, db.url, "t", mode=mode, skips_bad_rows=skips)
+    return load_table(write, Schema, db.url, "t", mode=mode, skips_bad_rows=skips)
 
 
 @on_sqlite
@@ -129,31 +122,27 @@ def test_staging_table_returns_each_batch_whatever_its_number_of_chunks(db, monk
     assert db.run("select max(length(data)) from s") == [(3,)]
 
 
-def test_lock_waits_only_on_request_and_reports_whether_it_was_granted():
-    for backend, wait, function in [
-        (POSTGRESQL, False, "pg_try_advisory_lock("),
-        (POSTGRESQL, True, "pg_advisory_lock("),
-        (MYSQL, False, ", 0)"),
-        (MYSQL, True, f", {LOCK_WAIT_S_MAX})"),
-    ]:
-        for granted in 0, 1:
-            connection = MagicMock(**{"scalar.return_value": granted})
-            is_taken = take_lock(connection, backend, "t", wait=wait)
-            assert is_taken is (bool(granted) or (wait and backend == POSTGRESQL))
-            query, commit = connection.method_calls
-            assert function in str(query.args[0].compile(compile_kwargs={"literal_binds": True}))
-            assert commit[0] == "commit"
+@on_servers
+def test_lock_is_granted_to_one_connection_until_it_closes(db):
+    database = parse_database(db.url)
+    take_lock = database.rules.take_lock
+    with database.connect() as second:
+        with database.connect() as first:
+            assert take_lock(first, "t")
+            assert not take_lock(second, "t")
+            assert take_lock(second, "u")
+        assert take_lock(second, "t", wait=True)
 
 
 def test_names_are_quoted_and_checked_for_each_backend():
-    database = Database("db", POSTGRESQL, "")
-    assert parse_table(database, 's.a"`').quoted == '"s"."a""`"'
-    assert parse_table(replace(database, backend=MYSQL), 'a"`').quoted == '`a"```'
+    database = Database("db", "postgresql", "")
+    assert parse_table(database, 's.a"`').full_name.quoted == '"s"."a""`"'
+    assert parse_table(replace(database, backend="mysql"), 'a"`').full_name.quoted == '`a"```'
     for text in "", "a.", "a.b.c", SimpleNamespace():
         with pytest.raises(ConfigError, match="table must be"):
             parse_table(database, text)
-    check_name("a" * 63, POSTGRESQL)
-    check_name("a" * 64, SQLITE)
+    get_backend("postgresql").check_name("a" * 63)
+    get_backend("sqlite").check_name("a" * 64)
     for text in "é" * 32, "é" * 32 + ".t", "a\0":
         with pytest.raises(OutputError, match="Choose a"):
             parse_table(database, text)

@@ -1,17 +1,19 @@
 """How values are checked and encoded for each database, without a server."""
 
 import math
+import random
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID
 
 import pytest
 
+from map_reduce.sql.backends import get_backend
 from map_reduce.sql.columns import ANY_TYPE, ColumnType
-from map_reduce.sql.conversion import convert
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
-from map_reduce.sql.encoding import encode_cells, join_cells
+from map_reduce.sql.conversion import convert, convert_column
 from map_reduce.sql.values import UnfitValue
+
+POSTGRESQL, MYSQL, SQLITE = map(get_backend, ("postgresql", "mysql", "sqlite"))
 
 BYTE = ColumnType("int", ints=range(-128, 128))
 DAY = date(2026, 1, 2)
@@ -36,6 +38,13 @@ COLUMNS = {
         [(0.1, Decimal("0.1"))],
         [100, -100, Decimal("1.2510"), Decimal("1.2501"), Decimal("0.001"), math.inf],
     ),
+    "rounded float": (ColumnType("float", scale=2), [0.25, 1e20], [(3, 3.0)], [19.999, "0.001"]),
+    "money": (ColumnType("money", scale=2), [1, 0.25, "$1,000.50"], [], [0.125, "0.125", DAY]),
+    "year": (ColumnType("year"), [0, 2026], [("2026", 2026)], [26, 2026.5]),
+    "fixed bytes": (ColumnType("bytes", size=2), [b"ab"], [], [b"a", b"abc"]),
+    "days": (ColumnType("timedelta", unit=timedelta(1)), [timedelta(-2)], [], [timedelta(1.5)]),
+    "naive datetime": (ColumnType("datetime", scale=6), [MIDNIGHT], [], [AWARE]),
+    "other": (ANY_TYPE, [1, "a", DAY], [([], "[]")], []),
     "unlimited decimal": (ColumnType("Decimal"), [Decimal("1e-40")], [], ["x"]),
     "str": (
         ColumnType("str", 3),
@@ -90,13 +99,38 @@ COLUMNS = {
 }
 
 
+def store(value, column, backend):
+    converted = convert(value, column)
+    backend.check_values([converted])
+    return converted
+
+
 def test_columns_accept_only_values_that_they_store_unchanged():
     for name, (column, unchanged, converted, rejected) in COLUMNS.items():
         for value, expected in [*zip(unchanged, unchanged, strict=True), *converted]:
-            assert repr(convert(value, column, POSTGRESQL)) == repr(expected), name
+            assert repr(store(value, column, POSTGRESQL)) == repr(expected), name
         for value in rejected:
             with pytest.raises(UnfitValue):
-                pytest.fail(f"{name} has accepted {convert(value, column, POSTGRESQL)!r}")
+                pytest.fail(f"{name} has accepted {store(value, column, POSTGRESQL)!r}")
+
+
+def test_conversion_of_a_column_equals_a_loop_over_its_values():
+    def find_outcome(function, *arguments):
+        try:
+            return repr(function(*arguments))
+        except UnfitValue as error:
+            return str(error)
+
+    def convert_each(values, column):
+        return [None if value is None else convert(value, column) for value in values]
+
+    rng = random.Random(0)
+    for column, unchanged, converted, rejected in COLUMNS.values():
+        candidates = [None, *unchanged, *(value for value, _ in converted), *rejected]
+        for _ in range(200):
+            values = rng.choices(candidates, k=rng.randrange(4))
+            expected = find_outcome(convert_each, values, column)
+            assert find_outcome(convert_column, values, column) == expected
 
 
 def test_values_are_rejected_only_for_the_database_that_cannot_store_them():
@@ -105,9 +139,9 @@ def test_values_are_rejected_only_for_the_database_that_cannot_store_them():
         for value in ["\0", 1.5, MIDNIGHT, *for_mysql]:
             if value in rejected:
                 with pytest.raises(UnfitValue):
-                    convert(value, ANY_TYPE, backend)
+                    store(value, ANY_TYPE, backend)
             else:
-                assert convert(value, ANY_TYPE, backend) == value
+                assert store(value, ANY_TYPE, backend) == value
 
 
 def test_cells_for_postgresql_are_in_the_text_format_of_copy():
@@ -122,15 +156,15 @@ def test_cells_for_postgresql_are_in_the_text_format_of_copy():
         ((b"\1", "\\"), r'{"\\\\x01","\\\\"}'),
         ((timedelta(1),), '{"1 days +0.000000 seconds"}'),
     ]:
-        assert encode_cells([value], POSTGRESQL) == [expected]
-    assert join_cells([["a", "é"], ["", "b"]], POSTGRESQL) == "a\té\n\tb\n".encode()
+        assert POSTGRESQL.encode_cells([value]) == [expected]
+    assert POSTGRESQL.encode_rows([["a", ""], ["é", "b"]]) == ["a\té", "\tb"]
 
 
 def test_cells_for_other_databases_have_types_that_every_driver_binds():
     plain = [None, True, 0.5, "\t", b"\0", 2**63 - 1, -(2**63)]
-    assert encode_cells(plain, MYSQL) == plain
+    assert MYSQL.encode_cells(plain) == plain
     others = [2**63, DAY, timedelta(1, 62, 3), -timedelta(seconds=1.5), timedelta()]
-    assert encode_cells(others, MYSQL) == [
+    assert MYSQL.encode_cells(others) == [
         "9223372036854775808",
         "2026-01-02",
         "24:01:02.000003",

@@ -11,9 +11,11 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql
 
 from map_reduce.errors import OutputError
-from map_reduce.sql.columns import ColumnType, describe_column, describe_type
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
-from map_reduce.sql.inference import Summary, apply_known_type, choose_type, summarize
+from map_reduce.sql.backends import get_backend
+from map_reduce.sql.columns import ColumnType
+from map_reduce.sql.inference import Summary, apply_known_type, summarize
+
+POSTGRESQL, MYSQL, SQLITE = map(get_backend, ("postgresql", "mysql", "sqlite"))
 
 NAIVE = datetime(2026, 1, 2)
 AWARE = NAIVE.replace(tzinfo=timezone.utc)
@@ -53,13 +55,14 @@ def test_merged_summaries_do_not_depend_on_the_batches():
 
 def test_known_type_applies_only_if_the_values_fit():
     for values, known, kind in [
-        ([None], date, "date"),
-        ([1], float, "float"),
-        ([1], str, "int"),
+        ([None], date(2026, 1, 2), "date"),
+        ([1], 0.5, "float"),
+        ([1], "", "int"),
         ([1], None, "int"),
-        ([2**60], float, "int"),
+        ([2**60], 0.5, "int"),
     ]:
-        assert apply_known_type(summarize(values), known).common_kind == kind, (values, known)
+        widened = apply_known_type(summarize(values), summarize([known]))
+        assert widened.common_kind == kind, (values, known)
 
 
 def test_new_column_has_the_backends_lossless_type():
@@ -79,10 +82,10 @@ def test_new_column_has_the_backends_lossless_type():
         ([], "JSONB", "JSON"),
     ]:
         summary = summarize([value])
-        types = [choose_type("v", summary, name).compile(one) for name, one in dialects.items()]
+        types = [rules.choose_type("v", summary).compile(one) for rules, one in dialects.items()]
         assert types == expected
     with pytest.raises(OutputError, match="'v' has values of the types int and str"):
-        choose_type("v", summarize(["a", 1]), SQLITE)
+        SQLITE.choose_type("v", summarize(["a", 1]))
 
 
 def test_declared_types_are_described_with_their_limits():
@@ -118,7 +121,7 @@ def test_declared_types_are_described_with_their_limits():
         (mysql.LONGBLOB(), MYSQL, ColumnType("bytes")),
         (postgresql.INET(), POSTGRESQL, ColumnType("other")),
     ]:
-        assert describe_type(declared, backend) == expected, (declared, backend)
+        assert backend.describe_type(declared) == expected, (declared, backend)
 
 
 def test_column_has_default_or_accepts_null_if_the_database_generates_its_values():
@@ -137,7 +140,7 @@ def test_column_has_default_or_accepts_null_if_the_database_generates_its_values
         (SQLITE, {"primary_key": 1}, (False, False)),
         (SQLITE, {"primary_key": 1, "type": sa.Text()}, (False, True)),
     ]:
-        column = describe_column({"type": sa.Integer(), "nullable": False, **fields}, backend)
+        column = backend.describe_column({"type": sa.Integer(), "nullable": False, **fields})
         assert (column.has_default, column.rejects_null) == expected, (backend, fields)
 
 
@@ -160,5 +163,5 @@ def test_concurrently_created_column_must_hold_the_values_as_well_as_a_new_one()
         (AWARE, ColumnType("datetime", scale=6), False),
     ]:
         summary = summarize([value])
-        created = describe_type(choose_type("v", summary, POSTGRESQL), POSTGRESQL)
+        created = POSTGRESQL.describe_type(POSTGRESQL.choose_type("v", summary))
         assert existing.can_hold(summary, created) == expected, (value, existing)

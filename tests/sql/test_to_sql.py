@@ -16,7 +16,7 @@ from databases import (
     on_sqlite,
 )
 
-from map_reduce import Csv, Options
+from map_reduce import Csv, Options, Sql
 from map_reduce.errors import ConfigError, MapError, MapReduceWarning, OutputError
 from map_reduce.sql import load, staging
 
@@ -254,7 +254,6 @@ def test_mariadb_scheme_is_accepted(server, db):
         ("sqlite:///:memory:", "t", "append", "in memory"),
         ("sqlite:///file:a.db?uri=true", "t", "append", "plain path"),
         ("a.db", "t", "append", "not a database URL"),
-        ("postgres://127.0.0.1/a", "t", "append", "start with postgresql"),
         ("sqlite+aiosqlite:///a.db", "t", "append", "asynchronous"),
         ("sqlite:///a.db", "a.b.c", "append", "schema.name"),
         ("sqlite:///a.db", "t", "replace", "'append' or 'overwrite'"),
@@ -271,3 +270,117 @@ def test_missing_sqlalchemy_gives_pip_command(server, monkeypatch):
     monkeypatch.setitem(sys.modules, "sqlalchemy", None)
     with pytest.raises(ConfigError, match="pip install 'sqlalchemy"):
         server.read(numbered(1)).to_sql("sqlite:///a.db", "t")
+
+
+@on_every_driver
+@pytest.mark.parametrize("mode", ["append", "overwrite"])
+def test_autocommit_in_the_url_does_not_defeat_the_transaction(server, db, mode):
+    db.run("create table t (id int primary key)", "insert into t values (-1)")
+    parameters = {"isolation_level": ""} if db.kind == "sqlite" else {"autocommit": "true"}
+    if db.kind == "mysql":
+        parameters["init_command"] = "set autocommit = 1"
+    url = sa.make_url(db.url).update_query_dict(parameters)
+    with pytest.raises(OutputError, match="is unchanged"):
+        server.read([*numbered(9), {"id": 0}]).to_sql(url, "t", mode=mode)
+    assert server.read(Sql(url, "select * from t")).collect() == [{"id": -1}]
+
+
+@on_every_driver
+def test_connection_in_autocommit_mode_does_not_defeat_the_transaction(server, db):
+    def enable_autocommit(connection):
+        connection.dialect.set_isolation_level(connection.connection.dbapi_connection, "AUTOCOMMIT")
+
+    db.run("create table t (id int primary key)", "insert into t values (-1)")
+    sa.event.listen(sa.Engine, "engine_connect", enable_autocommit)
+    try:
+        with pytest.raises(OutputError, match="is unchanged"):
+            server.read([*numbered(9), {"id": 0}]).to_sql(db.url, "t", mode="overwrite")
+    finally:
+        sa.event.remove(sa.Engine, "engine_connect", enable_autocommit)
+    assert db.run("select * from t") == [(-1,)]
+
+
+@on("psycopg")
+@pytest.mark.parametrize("scheme", ["postgres", "postgres+pg8000"])
+def test_postgres_scheme_is_accepted(server, db, scheme):
+    url = db.url.replace("postgresql+psycopg", scheme)
+    server.read(numbered(2)).to_sql(url, "t")
+    assert server.read(Sql(url, "select * from t order by id")).collect() == numbered(2)
+
+
+@on("psycopg")
+def test_url_without_a_driver_uses_an_installed_one(server, db, monkeypatch):
+    monkeypatch.setitem(sys.modules, "psycopg2", None)
+    # With this parameter, no other test's engine is reused.
+    url = sa.make_url(db.url.replace("+psycopg", "")).update_query_dict({"application_name": "a"})
+    assert server.read(numbered(2)).to_sql(url, "t") == 2
+
+
+def create_tree(db):
+    db.run(
+        "create table teams (id int primary key)",
+        "create table t (id int primary key, parent int, team int, note varchar(9) default 'none', "
+        "foreign key (parent) references t (id), foreign key (team) references teams (id))",
+    )
+    return [
+        {"id": n, "parent": (n + 7) % 20, **({"note": "a"} if n % 3 else {})} for n in range(20)
+    ]
+
+
+@on_every_driver
+def test_rows_that_refer_to_each_other_load_in_any_order(server, db):
+    rows = create_tree(db)
+    expected = [(row["id"], row["parent"], None, row.get("note", "none")) for row in rows]
+    for mode in "append", "overwrite":
+        assert server.read(rows).to_sql(db.url, "t", mode=mode) == 20
+        assert db.run("select * from t order by id") == expected
+
+
+@on_every_database
+@pytest.mark.parametrize("orphan", [{"parent": 99}, {"team": 99}], ids=str)
+@pytest.mark.parametrize("key", [None, "id"])
+def test_orphan_among_rows_that_refer_to_each_other_fails_the_load(server, db, orphan, key):
+    rows = [*create_tree(db), {"id": 20, **orphan}]
+    with pytest.raises(OutputError, match=r"(?i)foreign key") as caught:
+        server.read(rows).to_sql(db.url, "t", key=key)
+    assert isinstance(caught.value, db.engine.dialect.dbapi.IntegrityError)
+    assert db.run("select * from t") == []
+
+
+@on_postgres
+def test_rows_that_omit_columns_get_every_kind_of_default(server, db):
+    db.run(
+        "create domain code as varchar(3) not null default 'dom'",
+        "create table t (n int, a int generated always as identity, b serial, c code, "
+        "d text default current_date, e char(3) default 'ab', f int[] default '{1}')",
+    )
+    given = {"n": 1, "a": 0, "b": 0, "c": "x", "d": None, "e": "xyz", "f": [2]}
+    server.read([{"n": 0}, given, {"n": 2}]).to_sql(db.url, "t")
+    [(today,)] = db.run("select max(d) from t where d like '2___-__-__'")
+    assert db.run("select * from t order by n") == [
+        (0, 1, 1, "dom", today, "ab ", [1]),
+        tuple(given.values()),
+        (2, 2, 2, "dom", today, "ab ", [1]),
+    ]
+
+
+@on_postgres
+def test_table_with_rules_gets_its_defaults_and_ignores_the_rules(server, db):
+    db.run(
+        "create table t (id int, a int default 9)",
+        "create rule discard as on insert to t do instead nothing",
+    )
+    server.read([{"id": 0}, {"id": 1, "a": None}, {"id": 2}]).to_sql(db.url, "t")
+    assert db.run("select * from t") == [(0, 9), (1, None), (2, 9)]
+
+
+@on_postgres
+@pytest.mark.parametrize("kind", ["serial", "int generated by default as identity"])
+def test_warning_about_a_sequence_has_the_statement_that_repairs_it(server, db, kind):
+    db.run(f'create table "My t" (id {kind} primary key, n int)')
+    with pytest.warns(MapReduceWarning, match="sequence") as caught:
+        server.read(numbered(2)).to_sql(db.url, "My t")
+    db.run(str(caught[0].message).partition("run: ")[2])
+    # Neither a generated id nor a lower one causes a warning.
+    server.read([{"n": 1}, {"id": -1}]).to_sql(db.url, "My t")
+    assert db.run('select id from "My t" order by id') == [(-1,), (0,), (1,), (2,)]

@@ -121,13 +121,7 @@ KILLED_SCRIPT = """
     from map_reduce import ServerInterface
     from map_reduce.sql import commit, load
 
-    def insert_and_die(*arguments):
-        insert(*arguments)
-        if arguments[-1].size < load.BATCH_ROWS:
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    insert = commit.insert_run
-    commit.insert_run = insert_and_die
+    commit.Commit._finish = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
     load.BATCH_ROWS = 10
     rows = ServerInterface(slots=1, quiet=True).read([{"n": n} for n in range(25)])
     rows.to_sql(os.environ["URL"], "t", mode="overwrite")

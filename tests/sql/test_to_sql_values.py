@@ -20,7 +20,8 @@ from databases import (
     on_sqlite,
 )
 
-from map_reduce.errors import OutputError
+from map_reduce import Options
+from map_reduce.errors import MapReduceWarning, OutputError
 from map_reduce.sql import load
 from map_reduce.sql.values import UnfitValue, to_plain
 
@@ -64,9 +65,8 @@ def round_trip(server, db):
         [b"", bytes(range(256))],
         [None, None, 1, 2, 2.5],
         [None, None, "late"],
-        [None],
     ],
-    ids=["str", "int", "float", "bool", "bytes", "late float", "late str", "None"],
+    ids=["str", "int", "float", "bool", "bytes", "late float", "late str"],
 )
 def test_basic_values_are_unchanged_in_new_table(round_trip, values):
     assert round_trip(values) == values
@@ -95,7 +95,7 @@ def test_batch_that_exceeds_the_packet_limit_is_stored(round_trip):
 
 
 @on_sqlite
-@pytest.mark.parametrize("value", [EXACT, 2**80, ID, MOMENT, AWARE, date(2024, 1, 2), time(1, 2)])
+@pytest.mark.parametrize("value", [ID, MOMENT, AWARE, date(2024, 1, 2), time(1, 2)])
 def test_sqlite_stores_other_types_as_strings(round_trip, value):
     assert round_trip([value]) == [str(value)]
 
@@ -241,3 +241,97 @@ def test_library_value_becomes_plain_value(value, expected):
 def test_nanoseconds_are_rejected(value):
     with pytest.raises(UnfitValue, match="nanoseconds"):
         to_plain(value)
+
+
+@on_every_database
+def test_column_of_only_none_is_text_and_causes_a_warning(round_trip):
+    with pytest.warns(MapReduceWarning, match="type text for 'v', because no row has a value"):
+        assert round_trip([None]) == [None]
+
+
+@on_sqlite
+@pytest.mark.parametrize("value", [EXACT, 2**80])
+def test_sqlite_stores_exact_numbers_as_text_and_warns(round_trip, value):
+    with pytest.warns(MapReduceWarning, match="'v' .* compares and sorts it as text"):
+        assert round_trip([value]) == [str(value)]
+
+
+@on_mysql_family
+@pytest.mark.parametrize(
+    ("definition", "good", "bad", "message"),
+    [
+        ("timestamp(6) not null", MOMENT, None, "is NOT NULL"),
+        ("double(8, 2)", 19.25, 19.999, "2 decimal places"),
+        ("year", 2026, 26, "without a century"),
+        ("binary(2)", b"ab", b"a", "exactly 2"),
+    ],
+)
+def test_value_that_mysql_would_replace_is_rejected(round_trip, definition, good, bad, message):
+    assert round_trip([good], definition) == [good]
+    with pytest.raises(OutputError, match=message):
+        round_trip([good, bad], definition)
+
+
+@on_postgres
+@pytest.mark.parametrize(
+    ("definition", "good", "bad"),
+    [
+        ("money", "$1.25", 0.125),
+        ("interval day", timedelta(2), timedelta(1.5)),
+        ("interval hour to minute", timedelta(minutes=2), timedelta(seconds=61)),
+    ],
+)
+def test_value_that_postgres_would_round_is_rejected(round_trip, definition, good, bad):
+    assert round_trip([good], definition) == [good]
+    with pytest.raises(OutputError, match="Round it"):
+        round_trip([good, bad], definition)
+
+
+def check_that_only_the_bad_value_is_skipped(server, db, definition, good, bad):
+    if definition:
+        db.run(f"create table t (id int, v {definition})")
+    rows = [{"id": number, "v": bad if number == 3 else good} for number in range(5)]
+    pipeline = server.read(rows, options=Options(on_bad_record="skip"))
+    with pytest.warns(MapReduceWarning, match="1 bad record"):
+        assert pipeline.to_sql(db.url, "t") == 4
+    assert db.run("select id from t order by id") == [(0,), (1,), (2,), (4,)]
+    assert db.contents() == ["t"]
+
+
+@on_postgres
+@pytest.mark.parametrize(
+    ("definition", "good", "bad"),
+    [
+        ("jsonb", {"a": "b"}, {"a": "\0"}),
+        (None, {"a": "b"}, {"a": "\0"}),
+        ("inet", "10.0.0.1", "10.0.0.256"),
+        ("real", 0.5, 1e300),
+        ("tsquery", "a & b", "a & & b"),
+    ],
+)
+def test_value_that_only_postgres_rejects_is_skipped(server, db, definition, good, bad):
+    check_that_only_the_bad_value_is_skipped(server, db, definition, good, bad)
+
+
+@on_mysql_family
+@pytest.mark.parametrize(
+    ("definition", "good", "bad"),
+    [
+        ("tinytext", "a", "😀" * 100),
+        ("varchar(9) character set latin1", "é", "😀"),
+        ("timestamp(6) null", MOMENT, datetime(1900, 1, 1)),
+        ("json", "{}", "{"),
+        ("set('a', 'b')", "a,b", "c"),
+        (None, timedelta(1), timedelta(100)),
+    ],
+)
+def test_value_that_only_mysql_rejects_is_skipped(server, db, definition, good, bad):
+    check_that_only_the_bad_value_is_skipped(server, db, definition, good, bad)
+
+
+@on_postgres
+def test_omitted_value_is_not_tried_as_null(server, db):
+    db.run("create domain code as int not null", "create table t (id int, v code default 7)")
+    rows = server.read([{"id": 0, "v": 1}, {"id": 1}], options=Options(on_bad_record="skip"))
+    assert rows.to_sql(db.url, "t") == 2
+    assert db.run("select * from t order by id") == [(0, 1), (1, 7)]

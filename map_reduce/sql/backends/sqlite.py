@@ -1,0 +1,91 @@
+"""SQLite's sessions, types and locks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, ClassVar
+
+import sqlalchemy as sa
+
+from map_reduce.errors import OutputError
+from map_reduce.sql.backends.base import (
+    LOCK_WAIT_S_MAX,
+    PORTABLE_TYPES,
+    Backend,
+    Reflected,
+    SqlType,
+    describe_int,
+)
+from map_reduce.sql.backends.sqlite_writer import SqliteWriter, find_unique_indexes
+from map_reduce.sql.backends.writer import TableName
+from map_reduce.sql.columns import ANY_TYPE, Column, ColumnType
+from map_reduce.sql.inference import Summary
+
+
+class Sqlite(Backend):
+    """SQLite, whose columns accept any value, and whose lock covers the whole file."""
+
+    writer = SqliteWriter
+    # A NUMERIC column would round a Decimal to a float.
+    new_types: ClassVar[Mapping[str, SqlType]] = PORTABLE_TYPES | {
+        "Decimal": sa.Text(),
+        "UUID": sa.Text(),
+        "timedelta": sa.Text(),
+    }
+
+    def get_default_parameters(self, driver: str) -> dict[str, Any]:
+        return {"timeout": LOCK_WAIT_S_MAX}
+
+    def begin_read(self, connection: sa.Connection) -> None:
+        connection.exec_driver_sql("PRAGMA query_only = ON")
+
+    def begin_write(self, connection: sa.Connection) -> None:
+        connection.exec_driver_sql("PRAGMA foreign_keys = ON")
+        # This is the transaction's only wait for a lock, so it can be retried before any change.
+        connection.exec_driver_sql("BEGIN EXCLUSIVE")
+        connection.exec_driver_sql("PRAGMA defer_foreign_keys = ON")
+        if not getattr(connection.connection.dbapi_connection, "in_transaction", True):
+            raise OutputError("the driver has not started a transaction. Use 'sqlite:///file.db'")
+
+    def _request_lock(self, connection: sa.Connection, digest: bytes, *, wait: bool) -> bool:
+        # The transaction will lock the whole file.
+        return True
+
+    def find_unique_keys(
+        self, connection: sa.Connection, table: TableName
+    ) -> Sequence[Collection[str]]:
+        return find_unique_indexes(connection, table)
+
+    def describe_new_key(self, table: TableName, columns: str) -> str:
+        index = self.quote(f"{table.name}_key")
+        return f"run: CREATE UNIQUE INDEX {index} ON {self.quote(table.name)} ({columns})"
+
+    def describe_column(self, reflected: Reflected) -> Column:
+        column = super().describe_column(reflected)
+        # SQLite generates a key in place of NULL.
+        is_rowid = column.type.kind == "int" and bool(reflected.get("primary_key"))
+        return replace(column, rejects_null=column.rejects_null and not is_rowid)
+
+    def describe_type(self, declared: Any) -> ColumnType:
+        # SQLite ignores all lengths and precisions.
+        if isinstance(declared, sa.String):
+            return ColumnType("str")
+        if isinstance(declared, sa.Integer):
+            return describe_int(64)
+        if isinstance(declared, sa.Numeric) and not isinstance(declared, sa.Float):
+            return ColumnType("affinity")
+        if isinstance(declared, sa.Date | sa.DateTime | sa.Time):
+            # SQLite has no such types. Applications store strings or numbers of their own choice.
+            return ANY_TYPE
+        return super().describe_type(declared)
+
+    def list_type_warnings(self, table: TableName, summaries: dict[str, Summary]) -> list[str]:
+        return [
+            f"the column {name!r} of {table} was created as text, because SQLite has no exact type "
+            "for Decimals or very large ints. SQLite compares and sorts it as text, so '9.50' is "
+            "above '100.00'. To compare numbers, convert the values to floats or to whole cents, "
+            "or create the table first, with a NUMERIC column"
+            for name, summary in summaries.items()
+            if summary.common_kind == "Decimal"
+        ]

@@ -1,0 +1,206 @@
+"""Writes staged batches into a table, as part of an open transaction.
+
+A load with a key first collects its rows in a temporary *work table*, and merges the rows of each
+key. It then updates the rows whose key exists, and inserts the others. The databases' own upserts
+do not fit: they check NOT NULL before they look for the key, and MySQL's matches any unique column.
+
+The work table has the columns c0, c1, ... for the loaded columns. If some rows omit c1, the column
+has1 says which rows have it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+
+from map_reduce.sql.columns import Column
+from map_reduce.sql.staged_batch import StagedBatch
+
+WORK_TABLE = "_map_reduce_rows"
+
+
+class TableName(NamedTuple):
+    """A table's name, and the form for a statement that is executed without parameters."""
+
+    schema: str | None
+    name: str
+    quoted: str
+
+    def __repr__(self) -> str:
+        prefix = "" if self.schema is None else f"{self.schema}."
+        return f"the table {prefix + self.name!r}"
+
+
+class LoadedColumn(NamedTuple):
+    """A column that at least one of a load's rows has.
+
+    Attributes:
+        number: the column's number in the work table.
+        is_optional: whether other rows omit the column.
+    """
+
+    name: str
+    quoted: str
+    number: int
+    described: Column
+    is_optional: bool
+    is_key: bool
+
+    @property
+    def cell(self) -> str:
+        return f"c{self.number}"
+
+    @property
+    def flag(self) -> str:
+        return f"has{self.number}"
+
+    def select_or(self, fallback: str, source: str = "given") -> str:
+        """Return the SQL for the value in a work table's row, or ``fallback`` if it is omitted."""
+        value = f"{source}.{self.cell}"
+        if not self.is_optional:
+            return value
+        return f"CASE WHEN {source}.{self.flag} THEN {value} ELSE {fallback} END"
+
+
+class Writer:
+    """Changes one table. Its statements call the table ``target``, and the work table ``given``.
+
+    Attributes:
+        position: the work table's column that numbers its rows in their order.
+        locking_read: the clause that makes a subquery see the latest rows, instead of a snapshot.
+        temporary_options: the options of a temporary table.
+    """
+
+    position = "position"
+    locking_read = ""
+    temporary_options = ""
+
+    def __init__(
+        self,
+        connection: sa.Connection,
+        quote: Callable[[str], str],
+        table: TableName,
+        columns: Sequence[LoadedColumn] = (),
+    ) -> None:
+        self._connection = connection
+        self._quote = quote
+        self._table = table
+        self._columns = columns
+        self._key = [column for column in columns if column.is_key]
+        self._others = [column for column in columns if not column.is_key]
+        self._optional = [column for column in columns if column.is_optional]
+
+    def delete_all(self) -> None:
+        # TRUNCATE would commit in MySQL, and show an empty table to PostgreSQL's snapshots.
+        self._run(f"DELETE FROM {self._table.quoted}")
+
+    def append(self, batches: Iterable[StagedBatch]) -> None:
+        """Insert all rows, in their order."""
+        for batch in batches:
+            self._insert(self._table.quoted, batch)
+
+    def upsert(self, batches: Iterable[StagedBatch]) -> None:
+        """Update the rows whose key exists, and insert the others."""
+        raise NotImplementedError
+
+    def list_warnings(self) -> list[str]:
+        """Return the warnings about the table's state after the commit."""
+        return []
+
+    def try_rows(self, declarations: Mapping[str, str], batch: StagedBatch) -> None:
+        """Insert rows into a temporary table whose columns have these types, and no constraints."""
+        columns = ", ".join(
+            f"{self._quote(name)} {declarations[name]} NULL" for name in batch.names
+        )
+        self._run(f"CREATE TEMPORARY TABLE {WORK_TABLE} ({columns}) {self.temporary_options}")
+        self._insert(WORK_TABLE, batch)
+
+    @staticmethod
+    def is_bad_value(error: BaseException) -> bool:
+        """Return whether a driver's error from :meth:`try_rows` rejects one of the values."""
+        return False
+
+    def _insert(self, table: str, batch: StagedBatch, suffix: str = "") -> None:
+        """Insert a batch's rows in their order. ``suffix`` is a clause after the values."""
+        raise NotImplementedError
+
+    def _run(self, statement: str, *parameters: Sequence[Any]) -> list[Any]:
+        """Execute a statement on the driver's own cursor, and return its rows."""
+        cursor: Any = self._connection.connection.cursor()
+        with closing(cursor):
+            cursor.execute(statement, *parameters)
+            return [*cursor.fetchall()] if cursor.description else []
+
+    def _fill_work_table(self, batches: Iterable[StagedBatch], suffix: str = "") -> None:
+        cells = {column.name: column.cell for column in self._columns}
+        flags = [column.flag for column in self._optional]
+        for batch in batches:
+            rows = batch.rows
+            if flags:
+                marks = {one: self._mark_given(batch, one) for one in set(batch.omitted)}
+                rows = [row + marks[one] for row, one in zip(rows, batch.omitted, strict=True)]
+            names = [*(cells[name] for name in batch.names), *flags]
+            self._insert(WORK_TABLE, StagedBatch.without_omissions(names, rows), suffix)
+
+    def _mark_given(self, batch: StagedBatch, omitted: tuple[int, ...]) -> Any:
+        """Return the flags to append to a row that omits these columns."""
+        given = {name for index, name in enumerate(batch.names) if index not in omitted}
+        return [int(column.name in given) for column in self._optional]
+
+    def _merge_repeated_key(self, new: str) -> str:
+        """Return the assignments that merge a row into an earlier row of the work table.
+
+        Args:
+            new: the template for a column of the new row.
+        """
+        assignments = []
+        for column in self._columns:
+            value = new.format(column.cell)
+            if column.is_optional:
+                flag = new.format(column.flag)
+                value = f"CASE WHEN {flag} THEN {value} ELSE {column.cell} END"
+                assignments.append(f"{column.flag} = {column.flag} OR {flag}")
+            assignments.append(f"{column.cell} = {value}")
+        return ", ".join(assignments)
+
+    def _match_key(self) -> str:
+        return " AND ".join(f"target.{one.quoted} = given.{one.cell}" for one in self._key)
+
+    def _is_new(self) -> str:
+        """Return the condition for a row of the work table whose key does not exist."""
+        existing = f"SELECT 1 FROM {self._table.quoted} AS target WHERE {self._match_key()}"
+        return f"NOT EXISTS ({existing} {self.locking_read})"
+
+    def _assign_given(self, prefix: str = "") -> str:
+        """Return the assignments of the update."""
+        return ", ".join(
+            f"{prefix}{column.quoted} = {column.select_or(f'target.{column.quoted}')}"
+            for column in self._others
+        )
+
+    def _list_inserts(self, verb: str = "INSERT") -> list[str]:
+        """Return a statement for each set of columns that the work table's new rows have."""
+        # For all other columns, the work table's NULL is as good as an omission.
+        decisive = [
+            column
+            for column in self._optional
+            if column.described.has_default or column.described.rejects_null
+        ]
+        new_rows = f"FROM {WORK_TABLE} AS given WHERE {self._is_new()}"
+        flags = "".join(f", {column.flag}" for column in decisive)
+        statements = []
+        for _, *are_given in self._run(f"SELECT DISTINCT 1{flags} {new_rows}"):
+            pairs = [*zip(decisive, are_given, strict=True)]
+            omitted = {column.name for column, is_given in pairs if not is_given}
+            present = [column for column in self._columns if column.name not in omitted]
+            names = ", ".join(column.quoted for column in present)
+            cells = ", ".join(column.cell for column in present)
+            same = "".join(f" AND {column.flag} = {is_given}" for column, is_given in pairs)
+            statements.append(
+                f"{verb} INTO {self._table.quoted} ({names}) "
+                f"SELECT {cells} {new_rows}{same} ORDER BY {self.position}"
+            )
+        return statements

@@ -1,0 +1,93 @@
+"""Creates the target table of a load, from the summaries of its values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import sqlalchemy as sa
+
+from map_reduce.errors import OutputError, did_you_mean
+from map_reduce.sql.backends import get_server_backend
+from map_reduce.sql.batches import Receipt
+from map_reduce.sql.columns import Column
+from map_reduce.sql.inference import Summary, apply_known_type, check_common_kind
+from map_reduce.sql.table import Table
+
+
+@dataclass(frozen=True)
+class NewTable:
+    """The definition of a table that did not exist when the load started.
+
+    Attributes:
+        values: the summary of each column's values.
+        types: these summaries, with the types that the pipeline's schema has added.
+    """
+
+    table: Table
+    key: Sequence[str]
+    values: dict[str, Summary]
+    types: dict[str, Summary]
+
+    @classmethod
+    def infer(
+        cls,
+        table: Table,
+        key: Sequence[str],
+        names: Sequence[str],
+        receipts: Sequence[Receipt],
+        known: Mapping[str, Summary],
+    ) -> NewTable:
+        """Merge the batches' summaries. Raise OutputError if no table can hold the values."""
+        values = dict.fromkeys(names or known, Summary())
+        for receipt in receipts:
+            for name, summary in receipt.summaries.items():
+                values[name] = values[name].merge(summary)
+        for name, summary in values.items():
+            table.database.rules.check_name(name)
+            check_common_kind(name, summary)
+        for name in key:
+            if values and name not in values:
+                raise OutputError(
+                    f"the key has the column {name!r}, but the rows do not"
+                    f"{did_you_mean(name, values)}"
+                )
+        types = {
+            name: apply_known_type(summary, known.get(name, Summary()))
+            for name, summary in values.items()
+        }
+        return cls(table, key, values, types)
+
+    def create(self, connection: sa.Connection, named: Table) -> None:
+        """Create the table, which can have a temporary name."""
+        backend = get_server_backend(connection)
+        types = {name: backend.choose_type(name, summary) for name, summary in self.types.items()}
+        types |= backend.choose_key_types({name: types[name] for name in self.key})
+        columns = [
+            sa.Column(name, kind, quote=True, autoincrement=False) for name, kind in types.items()
+        ]
+        constraints = [sa.PrimaryKeyConstraint(*self.key)] if self.key else []
+        named.define(*columns, *constraints).create(connection)
+
+    def fits(self, columns: Mapping[str, Column]) -> bool:
+        """Return whether a table that was created during the load can hold the rows as well."""
+        backend = self.table.database.rules
+        for name, summary in self.values.items():
+            created = backend.describe_type(backend.choose_type(name, summary))
+            if name not in columns or columns[name].has_default:
+                return False
+            if not columns[name].type.can_hold(summary, created):
+                return False
+        return True
+
+    def list_warnings(self) -> list[str]:
+        """Return the warnings about the created table."""
+        warnings = self.table.database.rules.list_type_warnings(self.table.full_name, self.types)
+        if untyped := [name for name, summary in self.types.items() if not summary.kinds]:
+            names = ", ".join(map(repr, untyped))
+            warnings.append(
+                f"{self.table} was created with the type text for {names}, because no row has a "
+                "value there. Later loads will store numbers and times in it as strings. For "
+                "another type, create the table first, or change it with ALTER TABLE"
+            )
+        return warnings

@@ -1,0 +1,51 @@
+"""The format in which a worker passes a batch of rows to the script."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Any, NamedTuple
+
+import msgspec
+
+
+class StagedBatch(NamedTuple):
+    """Encoded rows, in their order.
+
+    Attributes:
+        rows: the results of ``Backend.encode_rows``. Each row has a cell for each name.
+        omitted: for each row, the indexes of the columns that it omits. Their cells are NULL.
+    """
+
+    names: list[str]
+    rows: list[Any]
+    omitted: list[tuple[int, ...]]
+
+    def iter_runs(self) -> Iterator[tuple[list[int], list[Any]]]:
+        """Yield consecutive rows that omit the same columns, with the other columns' indexes."""
+        columns = range(len(self.names))
+        present = {one: [at for at in columns if at not in one] for one in set(self.omitted)}
+        start = 0
+        for omitted, group in groupby(self.omitted):
+            stop = start + len([*group])
+            yield present[omitted], self.rows[start:stop]
+            start = stop
+
+    def halve(self) -> tuple[StagedBatch, StagedBatch]:
+        middle = len(self.rows) // 2
+        first = StagedBatch(self.names, self.rows[:middle], self.omitted[:middle])
+        return first, StagedBatch(self.names, self.rows[middle:], self.omitted[middle:])
+
+    def to_bytes(self) -> bytes:
+        return zlib.compress(msgspec.msgpack.encode(self), 1)
+
+    @classmethod
+    def from_bytes(cls, staged: bytes) -> StagedBatch:
+        """Decode a batch. Raise zlib.error if it is incomplete or corrupt."""
+        names, rows, omitted = msgspec.msgpack.decode(zlib.decompress(staged))
+        return cls(names, rows, [*map(tuple, omitted)])
+
+    @classmethod
+    def without_omissions(cls, names: list[str], rows: list[Any]) -> StagedBatch:
+        return cls(names, rows, [()] * len(rows))

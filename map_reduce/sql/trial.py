@@ -1,0 +1,48 @@
+"""Asks the server whether it accepts a batch's values, so that a worker can skip a bad row.
+
+The batch is inserted into a temporary table with the same types. That table has no constraints
+and no triggers, and does not lock the target.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+from map_reduce.errors import OutputError
+from map_reduce.sql.columns import Column
+from map_reduce.sql.failures import describe_error, is_from_database
+from map_reduce.sql.inference import Summary
+from map_reduce.sql.staged_batch import StagedBatch
+from map_reduce.sql.table import Table
+
+log = logging.getLogger(__name__)
+
+
+def try_batch(table: Table, columns: Mapping[str, Column | Summary], batch: StagedBatch) -> None:
+    """Raise OutputError if the server rejects a value.
+
+    Args:
+        columns: each existing column, or the values from which a new one would be created.
+    """
+    backend = table.database.rules
+    assert backend.writer is not None
+    try:
+        with table.database.connect() as connection:
+            backend.prepare_for_load(connection)
+            declarations = {
+                name: column.declaration
+                if isinstance(column, Column)
+                else backend.choose_type(name, column).compile(connection.dialect)
+                for name, column in columns.items()
+            }
+            table.make_writer(connection).try_rows(declarations, batch)
+    except Exception as error:
+        if not is_from_database(error):
+            raise
+        reason = describe_error(error)
+        if backend.writer.is_bad_value(error):
+            # The remaining lines describe the temporary table.
+            raise OutputError(f"{table} cannot store a value: {reason.splitlines()[0]}") from None
+        # For example, the user cannot create temporary tables. The commit still checks the values.
+        log.debug("cannot try a batch for %s: %s", table, reason)

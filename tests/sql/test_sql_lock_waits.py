@@ -1,0 +1,76 @@
+"""A script that waits for a database's lock says so, and can be interrupted."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from databases import on_every_database, on_every_driver, on_sqlite
+from waiting import WAIT_S, eventually
+
+from map_reduce.errors import OutputError
+
+pytestmark = [pytest.mark.long, pytest.mark.posix]
+
+SCRIPT = """
+import os, signal
+from map_reduce import ServerInterface
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+server = ServerInterface(slots=1, quiet=True)
+server.read([{"id": 1, "n": 2}]).to_sql(os.environ["URL"], "t", key="id")
+"""
+
+WAITING_SESSIONS = {
+    "postgresql": "select 1 from pg_locks where not granted",
+    "mysql": "select 1 from information_schema.processlist where info like 'UPDATE%'",
+    "sqlite": "select 1 where false",
+}
+
+
+@contextlib.contextmanager
+def blocked_script(db, folder):
+    """Start a load that waits for a row's lock. Yield its process, and the lock's holder."""
+    db.run("create table t (id int primary key, n int)", "insert into t values (1, 0)")
+    log = folder / "log"
+    environment = os.environ | {"URL": db.url, "TMPDIR": str(folder)}
+    with db.engine.connect() as holder, log.open("wb") as output:
+        holder.exec_driver_sql("update t set n = 1")
+        script = subprocess.Popen([sys.executable, "-c", SCRIPT], env=environment, stderr=output)
+        try:
+            eventually(lambda: "is waiting for a lock" in log.read_text(), what="the notice")
+            yield script, holder
+        finally:
+            script.kill()
+            script.wait()
+    assert log.read_text().count("is waiting for a lock") == 1
+
+
+@on_every_driver
+def test_ctrl_c_ends_the_script_and_its_statement(db, tmp_path):
+    with blocked_script(db, tmp_path) as (script, holder):
+        script.send_signal(signal.SIGINT)
+        assert script.wait(WAIT_S) == -signal.SIGINT
+        assert db.run(WAITING_SESSIONS[db.kind]) == []
+        holder.commit()
+    assert db.run("select n from t") == [(1,)]
+    assert db.contents() == ["t"]
+
+
+@on_every_database
+def test_load_continues_when_the_lock_is_released(db, tmp_path):
+    with blocked_script(db, tmp_path) as (script, holder):
+        holder.commit()
+        assert script.wait(WAIT_S) == 0
+    assert db.run("select n from t") == [(2,)]
+
+
+@on_sqlite
+def test_timeout_in_the_url_limits_the_wait(server, db):
+    db.run("create table t (id int)")
+    with db.engine.connect() as holder:
+        holder.exec_driver_sql("insert into t values (1)")
+        with pytest.raises(OutputError, match="unchanged: database is locked"):
+            server.read([{"id": 2}]).to_sql(f"{db.url}?timeout=0.1", "t")
