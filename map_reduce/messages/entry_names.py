@@ -19,12 +19,18 @@ Map tasks sum integer values without a combiner if the reduce function is a plai
 """
 
 _NAME = re.compile(r"(\d+)-(\d+|end)\.(\d+)(?:\.(sums|[0-9a-f]{8,}))?(\.s)?(?:\.at-([0-9a-f]*))?")
-_RESULT_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3)?")
+_RESULT_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3|\.i)?")
 _JOURNAL = re.compile(r"\d+-\d+-[0-9a-f]+")
 _MEMBER = re.compile(r"[0-9a-f]{32,}")
 
 LAST_RUN_NOTE = "last-run"
 MADE_BY_NOTE = "made-by"
+
+USED_IDS_PREFIX = "used-"
+"""Starts the name of an entry that lists the ids of automatic results that have served an item."""
+
+REUSED_KEYS_PREFIX = "reused-"
+"""Starts the name of an entry that lists the keys of the splits that a run reuses."""
 
 EntryKind = Literal["answers", "note", "other"]
 
@@ -87,6 +93,8 @@ class ResultFileName(NamedTuple):
         index_bytes: the size of the index at the start of the file.
         unique: 16 hexadecimal digits.
         is_of_0_3: whether some of the results were stored by version 0.3.
+        is_automatic: whether ``Cache(per_item=True)`` stored the results. The other results, those
+            of steps with call limits, are called *paid*. Earlier releases ignore automatic files.
     """
 
     stored_at_us: int
@@ -94,9 +102,10 @@ class ResultFileName(NamedTuple):
     index_bytes: int
     unique: str
     is_of_0_3: bool = False
+    is_automatic: bool = False
 
     def __str__(self) -> str:
-        mark = ".v3" if self.is_of_0_3 else ""
+        mark = ".i" if self.is_automatic else ".v3" if self.is_of_0_3 else ""
         return f"a{self.stored_at_us:x}.{self.rows}.{self.index_bytes}.{self.unique}{mark}"
 
     @classmethod
@@ -105,12 +114,19 @@ class ResultFileName(NamedTuple):
         if (match := _RESULT_FILE.fullmatch(text)) is None:
             return None
         stored_at, rows, index_bytes, unique, mark = match.groups()
-        return cls(int(stored_at, 16), int(rows), int(index_bytes), unique, bool(mark))
+        return cls(
+            int(stored_at, 16), int(rows), int(index_bytes), unique, mark == ".v3", mark == ".i"
+        )
 
 
 def holds_call_results(name: str) -> bool:
     """Return whether an entry is a file of call results, or a journal of an older release."""
     return bool(_RESULT_FILE.fullmatch(name) or _JOURNAL.fullmatch(name))
+
+
+def holds_automatic_results(name: str) -> bool:
+    """Return whether an entry is a file of results that ``Cache(per_item=True)`` has stored."""
+    return name.endswith(".i") and bool(_RESULT_FILE.fullmatch(name))
 
 
 def call_results_age(name: str) -> int:

@@ -16,7 +16,12 @@ from map_reduce.cache.call_results.file_format import FileIndex, IndexRow, is_in
 from map_reduce.cache.call_results.files import FileBuilder, max_result_file_size, read_indexes
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.cache import CacheEntry, derive_key
-from map_reduce.messages.entry_names import ResultFileName, call_results_age, has_v0_3_call_results
+from map_reduce.messages.entry_names import (
+    ResultFileName,
+    call_results_age,
+    has_v0_3_call_results,
+    holds_automatic_results,
+)
 
 log = logging.getLogger("map_reduce.cache.answers.merging")
 
@@ -49,7 +54,7 @@ class Merger:
             batch
             for tier in tiers.values()
             if len(tier) >= FAN_IN
-            for own in self._group_by_label(tier)
+            for own in self._group_mergeable(tier)
             if len(own) >= FAN_IN
             for batch in _group_into_batches(own, bytes_max)
             if len(batch) > 1
@@ -60,12 +65,15 @@ class Merger:
             merges += 1
         return merges
 
-    def _group_by_label(self, entries: Sequence[CacheEntry]) -> Iterable[list[CacheEntry]]:
-        """Group files by job name, because users can clear the cache by name."""
-        by_label: defaultdict[str, list[CacheEntry]] = defaultdict(list)
+    def _group_mergeable(self, entries: Sequence[CacheEntry]) -> Iterable[list[CacheEntry]]:
+        """Group files by job name and kind.
+
+        Users can clear the cache by name, and automatic results are evicted before paid ones.
+        """
+        groups: defaultdict[tuple[str, bool], list[CacheEntry]] = defaultdict(list)
         for entry, label in self._store.read_labels(entries).items():
-            by_label[label].append(entry)
-        return by_label.values()
+            groups[label, holds_automatic_results(entry.name)].append(entry)
+        return groups.values()
 
     def merge(self, entries: Sequence[CacheEntry]) -> bool:
         """Replace files with a single file of their intact results. Return True on success."""
@@ -97,6 +105,7 @@ class Merger:
             # The names are in row order, so equal file names imply equal contents.
             derive_key(*names)[:16],
             any(map(has_v0_3_call_results, names)),
+            all(map(holds_automatic_results, names)),
         )
         return self._store.replace(parts, str(name), path)
 

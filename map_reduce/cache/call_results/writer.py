@@ -6,12 +6,19 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from map_reduce.cache.call_results.file_format import (
+    NEEDS_ORIGIN,
+    AnswerRow,
+    IndexRow,
     build_index_row,
     encode_row,
+    hash_item,
+    hash_origin,
     to_row,
     token_set_id,
 )
@@ -25,6 +32,8 @@ from map_reduce.messages.entry_names import ResultFileName
 
 log = logging.getLogger("map_reduce.cache.answers.writer")
 
+_EncodedRow = tuple[IndexRow, bytes]
+
 
 class CallResultWriter:
     """Stores call results under a cache key.
@@ -33,19 +42,36 @@ class CallResultWriter:
 
     Args:
         scratch: a folder for temporary files.
+        is_automatic: whether to mark the files as automatic (see ``ResultFileName``).
     """
 
-    def __init__(self, store: CacheStore, key: str, owner: EntryOwner, scratch: Path) -> None:
+    def __init__(
+        self,
+        store: CacheStore,
+        key: str,
+        owner: EntryOwner,
+        scratch: Path,
+        *,
+        is_automatic: bool = False,
+    ) -> None:
         self._store = store
         self._key = key
         self._owner = owner
         self._scratch = scratch
+        self._is_automatic = is_automatic
         self._merger = Merger(store, scratch)
         self._merging = threading.Lock()
         self._has_stored = False
 
     def add(self, tokens: ObjectTokens, rows: Sequence[JournalRow]) -> None:
         """Store the successful calls in ``rows``. After this returns, they survive a kill."""
+        self._store_rows(tokens, _encode_journal_rows(rows, token_set_id(tokens)))
+
+    def add_rows(self, tokens: ObjectTokens, rows: Sequence[AnswerRow]) -> None:
+        """Store rows that already have their ids. Their ``token_set`` is set from ``tokens``."""
+        self._store_rows(tokens, _encode_answer_rows(rows, token_set_id(tokens)))
+
+    def _store_rows(self, tokens: ObjectTokens, rows: Iterable[_EncodedRow]) -> None:
         files = [*map(self._put, self._pack_rows_into_files(tokens, rows))]
         # Merge at random instead of after a fixed count. This keeps the number of files low even if
         # there are many writers that each add only a few.
@@ -79,20 +105,16 @@ class CallResultWriter:
             log.debug("merged small files of call results")
 
     def _pack_rows_into_files(
-        self, tokens: ObjectTokens, rows: Iterable[JournalRow]
+        self, tokens: ObjectTokens, rows: Iterable[_EncodedRow]
     ) -> list[FileBuilder]:
         token_set = token_set_id(tokens)
         bytes_max = max_result_file_size(self._store)
         builders: list[FileBuilder] = []
-        for row in rows:
-            if row.has_failed:
-                continue
-            answer_id = row.answer_id or make_result_id(os.urandom(16))
-            data = encode_row(to_row(row, answer_id, token_set))
+        for described, data in rows:
             if not builders or builders[-1].size_bytes + len(data) > bytes_max:
                 builders.append(FileBuilder())
                 builders[-1].add_token_sets({token_set: tokens})
-            builders[-1].add(build_index_row(row, answer_id, len(data)), data)
+            builders[-1].add(described, data)
         return builders
 
     def _put(self, builder: FileBuilder) -> bool:
@@ -103,8 +125,25 @@ class CallResultWriter:
             self._store.last_failure.record(f"cannot write to {self._scratch}: {error.strerror}")
             return False
         now_us = time.time_ns() // 1000
-        name = ResultFileName(now_us, len(builder), index_bytes, os.urandom(8).hex())
+        name = ResultFileName(
+            now_us, len(builder), index_bytes, os.urandom(8).hex(), is_automatic=self._is_automatic
+        )
         is_stored = self._store.put(self._key, str(name), path, self._owner)
         if is_stored:
             self._has_stored = True
         return is_stored
+
+
+def _encode_journal_rows(rows: Iterable[JournalRow], token_set: int) -> Iterator[_EncodedRow]:
+    for row in rows:
+        if not row.has_failed:
+            answer_id = row.answer_id or make_result_id(os.urandom(16))
+            data = encode_row(to_row(row, answer_id, token_set))
+            yield build_index_row(row, answer_id, len(data)), data
+
+
+def _encode_answer_rows(rows: Iterable[AnswerRow], token_set: int) -> Iterator[_EncodedRow]:
+    for row in rows:
+        data = encode_row(replace(row, token_set=token_set))
+        item_hash = NEEDS_ORIGIN if row.needs_origin else hash_item(row.digest)
+        yield IndexRow(hash_origin(row.digest, row.origin), item_hash, row.id, 0, len(data)), data
