@@ -117,6 +117,9 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
             use, are then ignored until you change the version.
         take_over: a code, or a list of codes, from a warning about results that were cached before
             a move or another change. The step then reuses those results.
+        per_item: True to also store each slow call under its function and its item. A later run
+            then reuses the result wherever the item is, such as in an edited file. Use it only if
+            each function's result depends on nothing but its item.
 
     Raises:
         ConfigError: an argument has the wrong type.
@@ -126,6 +129,7 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
     values: Any = None
     version: str | int | None = None
     take_over: Sequence[str] | str = ()
+    per_item: bool = False
 
     def __post_init__(self) -> None:
         files = [self.files] if isinstance(self.files, str | os.PathLike) else self.files
@@ -151,6 +155,10 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
                 "code without making any calls"
             )
         force_setattr(self, "take_over", tuple(codes))
+        if type(self.per_item) is not bool:
+            raise ConfigError(
+                f"Cache(per_item={shown(self.per_item)}): per_item must be True or False"
+            )
 
 
 class _KeywordOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -352,12 +352,11 @@ class ValueDigester:
         if issubclass(kind, Broadcast) and make is load_broadcast:
             # Omit the id of the job that produced the broadcast.
             arguments = arguments[:1]
-        # ``take_over`` does not affect the output, and existing cache keys do not include it.
+        # These fields do not affect the output, and existing cache keys do not include them.
         if kind is Cache:
-            arguments = (
-                kind,
-                {name: field for name, field in arguments[1].items() if name != "take_over"},
-            )
+            del arguments[1]["take_over"]
+        if issubclass(kind, Cache) and kind.__reduce__ is Cache.__reduce__:
+            del arguments[1]["per_item"]
         if issubclass(kind, Options) and kind.__reduce__ is Options.__reduce__:
             # Functions can refer to Options, and existing cache keys do not include these fields
             # either.

@@ -19,7 +19,7 @@ from map_reduce._legacy import original_name_of
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
 from map_reduce.fingerprints.values import FirstSeen, ValueDigester, without_docstring
-from map_reduce.job import KEYWORD_OPTIONS, Options
+from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.identifiers import DIGEST_BYTES
 from map_reduce.pickling import markers
@@ -515,10 +515,11 @@ def _describe_struct(kind: Any) -> Iterator[Any]:
     encoded = [*kind.__struct_encode_fields__]
     defaults = [getattr(default, "factory", default) for default in kind.__struct_defaults__]
     # Existing cache keys do not include these fields.
-    if issubclass(kind, Options):
-        for option in KEYWORD_OPTIONS:
-            from_end = names.index(option) - len(names)
-            del names[from_end], encoded[from_end], defaults[from_end]
+    for base, fields in ((Options, KEYWORD_OPTIONS), (Cache, ("per_item",))):
+        if issubclass(kind, base):
+            for field in fields:
+                from_end = names.index(field) - len(names)
+                del names[from_end], encoded[from_end], defaults[from_end]
     yield from (tuple(names), tuple(encoded), defaults)
     config = kind.__struct_config__
     yield {name: getattr(config, name) for name in dir(config) if not name.startswith("_")}

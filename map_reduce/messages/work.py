@@ -588,6 +588,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
         extra_items: if each record is a batch for a call, the number of items minus ``records_in``.
         items_reused: the number of items whose call results came from the cache.
         seek_s: the part of ``wall_s`` spent reading the split up to the attempt's first record.
+        results_reused: the number of call results that were reused by item
+            (``Cache(per_item=True)``).
     """
 
     records_in: Count = 0
@@ -610,6 +612,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     extra_items: Count = 0
     items_reused: Count = 0
     seek_s: float = 0.0
+    results_reused: Count = 0
 
 
 class Cause(Enum):

@@ -176,6 +176,7 @@ def test_details_that_cannot_affect_results_are_ignored(monkeypatch):
         (StepLabel(1, "job.py:1"), StepLabel(1, "job.py:2")),
         (Cache(version="1"), Cache(version="1", take_over="0123abcd")),
         (Options(), Options(divide_by_time=True, separate_items=True)),
+        (Options(cache=Cache()), Options(cache=Cache(per_item=True, take_over="ab"))),
         (Tags([0, 8]), Tags([8, 0])),
     ]:
         assert digest(first) == digest(second)
