@@ -14,7 +14,8 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from map_reduce.sql.database import MYSQL, SQLITE
+from map_reduce.sql.backends import get_backend
+from map_reduce.sql.backends.base import Backend
 from map_reduce.sql.failures import ReadError
 
 RANGES_MIN = 8
@@ -41,8 +42,8 @@ def find_boundaries(
     ranges = min(max(RANGES_MIN, count // ROWS_PER_RANGE), RANGES_MAX, count)
     if type(low) is type(high) is int and count <= high - low + 1 <= 2 * count:
         return [low + (high - low + 1) * number // ranges for number in range(1, ranges)]
-    if connection.dialect.name == SQLITE:
-        # Dates are strings here, and a column can mix types, which only SQLite can compare.
+    if get_backend(connection.dialect.name).has_mixed_columns:
+        # Dates are strings here, and only the database can compare values of different types.
         boundaries = [*dict.fromkeys(_find_quantiles(connection, column, params, ranges))]
         is_mixed = isinstance(low, int | float) != isinstance(high, int | float)
         # If a UNION mixes numbers and strings, each of its branches orders them differently.
@@ -59,7 +60,7 @@ def find_boundaries(
 
 
 def select_range(
-    column: sa.ColumnElement[Any], start: Any, stop: Any, backend: str
+    column: sa.ColumnElement[Any], start: Any, stop: Any, backend: Backend
 ) -> sa.ColumnElement[bool]:
     """Return the condition for a range's rows. Without any boundary, it selects NULL."""
     conditions: list[sa.ColumnElement[bool]] = []
@@ -67,10 +68,7 @@ def select_range(
         conditions.append(column >= sa.bindparam(_START, start, type_=_UNTYPED))
     if stop is not None:
         conditions.append(column < sa.bindparam(_STOP, stop, type_=_UNTYPED))
-    if conditions:
-        return sa.and_(*conditions)
-    # In MySQL, IS NULL also matches the date 0000-00-00, which belongs to the first range.
-    return column.is_not_distinct_from(None) if backend == MYSQL else column.is_(None)
+    return sa.and_(*conditions) if conditions else backend.match_null(column)
 
 
 def _count_in_ranges(
@@ -79,10 +77,11 @@ def _count_in_ranges(
     params: dict[str, Any],
     boundaries: list[Any],
 ) -> int:
-    """Return the total number of rows that SQLite finds in the ranges between the boundaries."""
+    """Return the total number of rows that the database finds in the boundaries' ranges."""
+    backend = get_backend(connection.dialect.name)
     total = 0
     for start, stop in pairwise([None, *boundaries, None]):
-        rows = sa.select(sa.func.count()).where(select_range(column, start, stop, SQLITE))
+        rows = sa.select(sa.func.count()).where(select_range(column, start, stop, backend))
         total += connection.execute(rows, params).scalar_one()
     return total
 

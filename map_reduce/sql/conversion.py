@@ -54,7 +54,8 @@ def _are_unchanged(values: list[Any], column: ColumnType) -> bool:
             return fits and not column.labels
         case "datetime":
             fits = column.has_zone or not any(value.tzinfo is not None for value in values)
-            return fits and column.scale == MICROSECOND_DIGITS
+            unit = 10 ** (MICROSECOND_DIGITS - (column.scale or 0))
+            return fits and (unit == 1 or not any(value.microsecond % unit for value in values))
         case _:
             return False
 

@@ -22,10 +22,6 @@ from map_reduce.sql.failures import describe_error
 from map_reduce.util import hints
 from map_reduce.util.sealed_text import SealedText, seal
 
-POSTGRESQL = "postgresql"
-MYSQL = "mysql"
-SQLITE = "sqlite"
-
 _DRIVER_PACKAGES = {
     "psycopg": "'psycopg[binary]'",
     "psycopg2": "psycopg2-binary",
@@ -44,7 +40,7 @@ class Database:
 
     Attributes:
         name: the URL without its credentials and parameters, for messages.
-        backend: SQLAlchemy's name for the kind of database. It is ``MYSQL`` for MariaDB too.
+        backend: SQLAlchemy's name for the kind of database. It is "mysql" for MariaDB too.
         url: the whole URL, which is sealed if it can contain a password.
         path: the absolute path of a SQLite file, or "" for other databases.
     """
@@ -91,9 +87,9 @@ class Database:
 def parse_database(given: str | sa.URL) -> Database:
     """Parse a URL without connecting. Raise ConfigError if the URL is invalid."""
     url = _parse_url(given)
-    backend = url.get_backend_name().replace("mariadb", MYSQL)
+    backend = url.get_backend_name().replace("mariadb", "mysql")
     path = ""
-    if backend == SQLITE:
+    if backend == "sqlite":
         path = _find_sqlite_file(url)
         url = url.set(database=path)
     public = sa.URL.create(url.drivername, host=url.host, port=url.port, database=url.database)
@@ -122,7 +118,7 @@ def _parse_url(given: str | sa.URL) -> sa.URL:
         raise ConfigError("url has more than one @. Write %40 for all but the one before the host")
     # Hosting services and libpq use this scheme, which SQLAlchemy does not know.
     if url.get_backend_name() == "postgres":
-        return url.set(drivername=url.drivername.replace("postgres", POSTGRESQL, 1))
+        return url.set(drivername=url.drivername.replace("postgres", "postgresql", 1))
     return url
 
 

@@ -28,11 +28,11 @@ class QueryColumn(Column, frozen=True):
 
     Attributes:
         kind: the type's name in ``driver_facts.py``, or "" if the type is unknown.
-        scale: the declared number of decimal places of a Decimal.
+        scale: the number of decimal places of a Decimal, or None if it is not declared.
     """
 
     kind: str = ""
-    scale: int = 0
+    scale: int | None = None
 
 
 def describe_query(connection: sa.Connection, text: sa.TextClause, params: Any) -> Schema:
@@ -46,13 +46,13 @@ def describe_query(connection: sa.Connection, text: sa.TextClause, params: Any) 
     return schema if len(schema.by_name) == len(schema.columns) else UNKNOWN
 
 
-def _make_column(name: str, kind: str, scale: int = 0) -> QueryColumn:
+def _make_column(name: str, kind: str, scale: int | None = None) -> QueryColumn:
     return QueryColumn(
         name,
         kind.removesuffix(facts.AWARE),
         has_zone=kind.endswith(facts.AWARE),
         kind=kind,
-        scale=scale if kind == "Decimal" else 0,
+        scale=scale if kind == "Decimal" else None,
     )
 
 
@@ -71,13 +71,13 @@ def _describe_in_postgresql(connection: sa.Connection, statement: Any) -> Iterat
             yield _make_column(name, kind, _find_postgresql_scale(cursor, index))
 
 
-def _find_postgresql_scale(cursor: Any, index: int) -> int:
+def _find_postgresql_scale(cursor: Any, index: int) -> int | None:
     scale = cursor.description[index][5]
     # pg8000 omits the scale from its description.
     if fields := getattr(getattr(cursor, "_context", None), "columns", None):
         scale = (fields[index]["type_modifier"] - 4) & 0xFFFF
     # Larger numbers encode a negative scale, or none.
-    return scale if scale in range(1001) else 0
+    return scale if scale in range(1001) else None
 
 
 def _describe_in_mysql(connection: sa.Connection, statement: Any) -> Iterator[QueryColumn]:
@@ -99,7 +99,7 @@ def _describe_in_mysql(connection: sa.Connection, statement: Any) -> Iterator[Qu
         is_binary = field.charsetnr == facts.MYSQL_BINARY_CHARSET
         if kind == "str" and is_binary and field.type_code != facts.MYSQL_JSON:
             kind = "bytes"
-        yield _make_column(field.name, kind, min(field.scale, facts.MYSQL_SCALE_MAX))
+        yield _make_column(field.name, kind, field.scale)
 
 
 def _describe_in_sqlite(connection: sa.Connection, statement: Any) -> Iterator[QueryColumn]:

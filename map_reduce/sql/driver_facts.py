@@ -1,4 +1,4 @@
-"""Tables of the differences between databases and drivers that matter for reading a query.
+"""Tables of the parameters that drivers accept, and of the values that they return.
 
 A kind is the name of a value's type, as in ``Summary.kinds``. A database type is listed only if all
 supported drivers return values of that kind for it.
@@ -6,34 +6,7 @@ supported drivers return values of that kind for it.
 
 from __future__ import annotations
 
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
-
 AWARE = " with a time zone"
-
-DESCRIPTION_WAIT_S = 10
-"""Maximum time to wait for a lock, when only the columns of a query are needed."""
-
-LIMIT_DESCRIPTION_WAIT = {
-    POSTGRESQL: f"SET LOCAL statement_timeout = '{DESCRIPTION_WAIT_S}s'",
-    MYSQL: f"SET SESSION lock_wait_timeout = {DESCRIPTION_WAIT_S}",
-    SQLITE: f"PRAGMA busy_timeout = {DESCRIPTION_WAIT_S * 1000}",
-}
-
-FORBID_WRITES = {
-    POSTGRESQL: "SET TRANSACTION READ ONLY",
-    MYSQL: "SET TRANSACTION READ ONLY",
-    SQLITE: "PRAGMA query_only = ON",
-}
-
-STOP_WITH_CLIENT = {
-    POSTGRESQL: (
-        "SELECT set_config(name, '1s', false) FROM pg_settings "
-        "WHERE name = 'client_connection_check_interval' AND setting = '0'"
-    )
-}
-"""Makes the server abort a query whose client is gone. MySQL and MariaDB have no such setting."""
-
-BACKENDS_WITH_NAN = (POSTGRESQL,)
 
 ACCEPTED_NUMPY_KINDS = {"psycopg": "biuf", "pg8000": "biufM", "pymysql": "iufM"}
 """The values of ``dtype.kind`` that a driver accepts. Converting them could select other rows.
@@ -79,8 +52,6 @@ MYSQL_KINDS = {number: kind for kind, ids in _MYSQL_TYPE_IDS.items() for number 
 MYSQL_JSON = 245
 MYSQL_BINARY_CHARSET = 63
 """With this character set, any string type other than JSON has bytes as values."""
-
-MYSQL_SCALE_MAX = 30
 
 SQLITE_KINDS = {
     "INT": "int",

@@ -87,12 +87,6 @@ def summarize(values: list[Any]) -> Summary:
     return summary
 
 
-def apply_known_type(summary: Summary, known: Summary) -> Summary:
-    """Add the type that the pipeline's schema has for a column, if the values fit that type."""
-    widened = summary.merge(known)
-    return summary if widened.common_kind is None else widened
-
-
 def check_common_kind(name: str, summary: Summary) -> str:
     """Return the kind that holds all values of a column, or raise OutputError."""
     kind = summary.common_kind

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from map_reduce.sql.description import QueryColumn
+from map_reduce.sql.driver_facts import AWARE
 from map_reduce.sql.inference import Summary
 from map_reduce.util.schema import Column, Schema
+
+SCALE_MAX = 30
+"""MySQL's maximum number of decimal places. A Decimal of unknown scale gets all of them."""
 
 _KINDS = {
     **{name: name for name in ("bool", "int", "float", "Decimal", "str", "bytes")},
@@ -21,7 +25,15 @@ def summarize_schema(schema: Schema) -> dict[str, Summary]:
 
 
 def _summarize_column(column: Column) -> Summary:
-    if isinstance(column, QueryColumn) and column.kind:
-        return Summary(frozenset([_KINDS.get(column.kind, column.kind)]), scale=column.scale)
     kind = _KINDS.get(column.type)
+    scale = None
+    if isinstance(column, QueryColumn) and column.kind:
+        kind = _KINDS.get(column.kind, column.kind)
+        scale = column.scale
+    elif kind == "datetime" and column.has_zone:
+        kind += AWARE
+    if kind == "Decimal":
+        return Summary(
+            frozenset([kind]), scale=SCALE_MAX if scale is None else min(scale, SCALE_MAX)
+        )
     return Summary() if kind is None else Summary(frozenset([kind]))

@@ -34,8 +34,8 @@ from map_reduce.sql.staging import open_staging
 from map_reduce.sql.table import Table, parse_table
 from map_reduce.util.schema import Schema
 
-BATCH_ROWS = 5000
-"""The size of a batch, which must be large enough to justify a connection."""
+BATCH_ROWS = 20_000
+"""The size of a batch. It must justify a connection, which costs PyMySQL 15 ms of CPU time."""
 
 BATCH_BYTES = 4 << 20
 """The size of a batch of large rows. A worker holds several copies of it."""

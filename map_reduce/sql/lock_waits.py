@@ -1,4 +1,4 @@
-"""Runs the script's statements so that a wait for a lock is reported, and Ctrl-C ends it.
+"""Runs statements so that a wait for a lock is reported, and Ctrl-C ends it.
 
 Some drivers block signals while they wait, and a server continues a statement after its client has
 gone. So the statements run in another thread, and the calling thread watches their session through
@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from contextlib import AbstractContextManager
 from typing import Generic, TypeVar
 
 import sqlalchemy as sa
@@ -28,33 +29,40 @@ ABORT_S_MAX = 5.0
 """Maximum time to wait for the statements to fail after their session has been terminated."""
 
 _Result = TypeVar("_Result")
+_Connect = Callable[[], AbstractContextManager[sa.Connection]]
 
 
 def run_watched(
-    database: Database, subject: str, work: Callable[[sa.Connection], _Result]
+    database: Database,
+    subject: str,
+    work: Callable[[sa.Connection], _Result],
+    *,
+    connect: _Connect | None = None,
 ) -> _Result:
     """Call a function with a new connection, and return its result.
 
     Args:
         subject: the activity for the message about a wait, such as "the load of the table 't'".
         work: executes the statements. In SQLite, it is repeated if the file is locked.
+        connect: opens the connection, instead of ``database.connect``.
     """
     notice = (
         f"{subject} in {database} is waiting for a lock that another connection holds. Commit or "
         "close that connection, or press Ctrl-C to stop"
     )
+    connect = connect or database.connect
     if database.path:
-        return _retry_while_locked(database, notice, work)
-    return _WatchedCall(database, work).run(notice)
+        return _retry_while_locked(connect, notice, work)
+    return _WatchedCall(database, connect, work).run(notice)
 
 
 def _retry_while_locked(
-    database: Database, notice: str, work: Callable[[sa.Connection], _Result]
+    connect: _Connect, notice: str, work: Callable[[sa.Connection], _Result]
 ) -> _Result:
     start_s = time.monotonic()
     is_reported = False
     while True:
-        with database.connect() as connection:
+        with connect() as connection:
             timeout_ms = connection.exec_driver_sql("PRAGMA busy_timeout").scalar_one()
             attempt_ms = min(timeout_ms, int(POLL_S * 1000))
             connection.exec_driver_sql(f"PRAGMA busy_timeout = {attempt_ms}")
@@ -70,8 +78,11 @@ def _retry_while_locked(
 
 
 class _WatchedCall(Generic[_Result]):
-    def __init__(self, database: Database, work: Callable[[sa.Connection], _Result]) -> None:
+    def __init__(
+        self, database: Database, connect: _Connect, work: Callable[[sa.Connection], _Result]
+    ) -> None:
         self._database = database
+        self._connect = connect
         self._work = work
         self._outcome: Future[_Result] = Future()
         self._session_id: int | None = None
@@ -95,12 +106,12 @@ class _WatchedCall(Generic[_Result]):
 
     def _call(self) -> None:
         try:
-            with self._database.connect() as connection:
+            with self._connect() as connection:
                 # Even if the session cannot be terminated, an interrupted load must not commit.
                 sa.event.listen(connection, "commit", self._check_not_aborted)
+                # A commit after this query would end a transaction that connect() has started.
                 if query := self._database.rules.session_id_query:
                     self._session_id = connection.exec_driver_sql(query).scalar_one()
-                    connection.commit()
                 result = self._work(connection)
         except BaseException as error:  # noqa: BLE001 - the calling thread raises it
             self._outcome.set_exception(error)

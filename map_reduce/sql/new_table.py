@@ -11,7 +11,7 @@ from map_reduce.errors import OutputError, did_you_mean
 from map_reduce.sql.backends import get_server_backend
 from map_reduce.sql.batches import Receipt
 from map_reduce.sql.columns import Column
-from map_reduce.sql.inference import Summary, apply_known_type, check_common_kind
+from map_reduce.sql.inference import Summary, check_common_kind
 from map_reduce.sql.table import Table
 
 
@@ -21,7 +21,7 @@ class NewTable:
 
     Attributes:
         values: the summary of each column's values.
-        types: these summaries, with the types that the pipeline's schema has added.
+        types: these summaries, with the schema's type for each column that has only None.
     """
 
     table: Table
@@ -53,7 +53,7 @@ class NewTable:
                     f"{did_you_mean(name, values)}"
                 )
         types = {
-            name: apply_known_type(summary, known.get(name, Summary()))
+            name: summary if summary.kinds else known.get(name, summary)
             for name, summary in values.items()
         }
         return cls(table, key, values, types)

@@ -6,28 +6,16 @@ A value is converted only if a driver would reject or misread it.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from datetime import date, time, timedelta
-from decimal import Decimal
+from datetime import timedelta
 from typing import Any
-from uuid import UUID
 
 import sqlalchemy as sa
 
 from map_reduce.sql import driver_facts as facts
-from map_reduce.sql.conversion import format_scalar
-from map_reduce.sql.database import SQLITE
+from map_reduce.sql.backends import get_backend
 from map_reduce.sql.query_text import find_count_parameters, find_list_parameters
 from map_reduce.sql.values import UnfitValue, to_plain
 from map_reduce.util.library_values import is_arrow_scalar, is_null_marker
-
-
-def to_sqlite_parameter(value: Any) -> Any:
-    """Convert a value that SQLite has no type for. Times become the strings that a load stores."""
-    if is_null_marker(value):
-        return None
-    if isinstance(value, Decimal):
-        return float(value)
-    return str(value) if isinstance(value, date | time | UUID) else value
 
 
 def convert_parameters(
@@ -61,13 +49,7 @@ def _to_list(values: Any) -> Any:
 def _convert(value: Any, dialect: sa.Dialect) -> Any:
     if type(value) in (list, tuple):
         return type(value)(_convert(element, dialect) for element in value)
-    plain = _from_library(value, dialect)
-    if dialect.name != SQLITE:
-        return plain
-    driver: Any = dialect.dbapi
-    if (type(plain), driver.PrepareProtocol) in driver.adapters:
-        return plain
-    return format_scalar(plain) if type(plain) is timedelta else to_sqlite_parameter(plain)
+    return get_backend(dialect.name).adapt_parameter(_from_library(value, dialect), dialect)
 
 
 def _from_library(value: Any, dialect: sa.Dialect) -> Any:
@@ -88,7 +70,7 @@ def _from_numpy(value: Any, dialect: sa.Dialect) -> Any:
     kind = value.dtype.kind
     # Only NaN and NaT differ from themselves.
     is_missing = value != value
-    if is_missing and not (kind == "f" and dialect.name in facts.BACKENDS_WITH_NAN):
+    if is_missing and not (kind == "f" and get_backend(dialect.name).has_nan):
         return None
     if kind in facts.ACCEPTED_NUMPY_KINDS.get(dialect.driver, ""):
         return value

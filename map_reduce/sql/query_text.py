@@ -11,20 +11,14 @@ from collections.abc import Collection
 from itertools import pairwise
 
 from map_reduce.errors import ConfigError
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE
+from map_reduce.sql.backends import get_backend
+from map_reduce.sql.backends.base import Backend
 
-_COMMENT = r"--[^\n]*|/\*.*?\*/"
-_COMMENTS = {MYSQL: r"--(?=\s|\Z)[^\n]*|\#[^\n]*|/\*(?!M?!).*?\*/"}
-
-_QUOTED = "'[^']*'|\"[^\"]*\""
-_QUOTED_FORMS = {
-    POSTGRESQL: rf"[eE]'(?:[^'\\]|\\.|'')*'|\$(?P<tag>\w*)\$.*?\$(?P=tag)\$|{_QUOTED}",
-    MYSQL: r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`""",
-    SQLITE: rf"{_QUOTED}|`[^`]*`|\[[^\]]*\]",
-}
+_POSTGRESQL = get_backend("postgresql")
+_SQLITE = get_backend("sqlite")
 
 
-def prepare_query(query: str, names: Collection[str], backend: str) -> str:
+def prepare_query(query: str, names: Collection[str], backend: Backend) -> str:
     """Return the argument of ``sqlalchemy.text``, without a trailing semicolon or comment.
 
     Args:
@@ -67,22 +61,22 @@ def find_count_parameters(prepared: str) -> set[str]:
 
 def double_percent_operators(query: str) -> str:
     """Escape each ``%`` outside of the literals and comments of a query for PostgreSQL."""
-    return "".join("%%" if token[0] == "%" else token[0] for token in _tokenize(query, POSTGRESQL))
+    return "".join("%%" if token[0] == "%" else token[0] for token in _tokenize(query, _POSTGRESQL))
 
 
 def replace_sqlite_placeholders(query: str, replacement: str) -> str:
     """Replace each ``?`` outside of the literals and comments of a query for SQLite."""
-    tokens = (token[0] for token in _tokenize(query, SQLITE))
+    tokens = (token[0] for token in _tokenize(query, _SQLITE))
     return "".join(replacement if token == "?" else token for token in tokens)
 
 
 def list_sqlite_words(query: str) -> list[str]:
     """Return the tokens of a query for SQLite, in lower case."""
-    return [token[0].lower() for token in _tokenize(query, SQLITE)]
+    return [token[0].lower() for token in _tokenize(query, _SQLITE)]
 
 
-def _tokenize(query: str, backend: str) -> list[re.Match[str]]:
-    comment = _COMMENTS.get(backend, _COMMENT)
-    quoted = _QUOTED_FORMS.get(backend, _QUOTED)
+def _tokenize(query: str, backend: Backend) -> list[re.Match[str]]:
+    comment = backend.comment_pattern
+    quoted = backend.quoted_pattern
     pattern = rf"(?s)(?P<blank>\s+|{comment})|{quoted}|::|:(?P<name>\w+)|[\w$]+|."
     return [*re.finditer(pattern, query)]

@@ -15,18 +15,21 @@ from typing import Any
 import sqlalchemy as sa
 
 from map_reduce.errors import InputError
-from map_reduce.sql import driver_facts as facts
+from map_reduce.sql.backends import get_server_backend
 from map_reduce.sql.boundaries import find_boundaries, select_range
-from map_reduce.sql.database import MYSQL, Database
+from map_reduce.sql.database import Database
 from map_reduce.sql.description import DESCRIBERS, describe_query
 from map_reduce.sql.failures import ReadError, report_as
 from map_reduce.sql.fetching import fetch_batches
+from map_reduce.sql.lock_waits import run_watched
 from map_reduce.sql.parameters import convert_parameters
 from map_reduce.sql.query_text import double_percent_operators, find_list_parameters
-from map_reduce.sql.sessions import disable_idle_timeouts
 from map_reduce.sql.sqlite_file import SqliteFile
 from map_reduce.util.native import compiled
 from map_reduce.util.schema import UNKNOWN, Schema
+
+DESCRIPTION_WAIT_S = 10
+"""Maximum time to wait for a lock, when only the columns of a query are needed."""
 
 _SUBQUERY = "map_reduce_rows"
 
@@ -90,6 +93,8 @@ class Query:
         """Yield the rows of one range."""
         if part.file is not None:
             part.file.check_visible()
+            # The query would also wait for a writer's lock, but silently.
+            run_watched(self.database, "the query", _read_file_header, connect=self._connect)
         with self._connect() as connection:
             connection.execution_options(stream_results=True)
             result = self._select(connection, part)
@@ -99,11 +104,11 @@ class Query:
                 for rows in fetch_batches(result):
                     yield from _to_dicts(names, rows)
             finally:
-                _discard_rest(result, self.database.backend)
+                self.database.rules.discard_rest(result)
 
     def describe(self) -> Schema:
         """Return the result's columns without running the query, or ``UNKNOWN``."""
-        if self.database.backend not in facts.LIMIT_DESCRIPTION_WAIT:
+        if not self.database.rules.can_describe:
             return UNKNOWN
         # Not every valid statement can be described. A run reports the errors that matter.
         with suppress(InputError):
@@ -112,17 +117,18 @@ class Query:
                 SqliteFile.find(self.database.path)
             with self._connect() as connection:
                 if connection.dialect.driver in DESCRIBERS:
-                    connection.exec_driver_sql(facts.LIMIT_DESCRIPTION_WAIT[self.database.backend])
+                    self.database.rules.limit_lock_wait(connection, DESCRIPTION_WAIT_S)
                     text = self._get_text(connection, has_bounds=False)
                     return describe_query(connection, text, self._get_params(connection))
         return UNKNOWN
 
     def _find_boundaries(self, name: str) -> list[Any]:
+        def find(connection: sa.Connection) -> list[Any]:
+            column = _as_subquery_column(self._get_text(connection, has_bounds=False), name)
+            return find_boundaries(connection, column, self._get_params(connection))
+
         try:
-            with self._connect() as connection:
-                text = self._get_text(connection, has_bounds=False)
-                column = _as_subquery_column(text, name)
-                return find_boundaries(connection, column, self._get_params(connection))
+            return run_watched(self.database, "the query", find, connect=self._connect)
         except ReadError as error:
             # The database reports a missing column under our own name for the subquery.
             if f"{_SUBQUERY}.{name}" not in str(error):
@@ -133,14 +139,13 @@ class Query:
 
     @contextmanager
     def _connect(self) -> Iterator[sa.Connection]:
-        backend = self.database.backend
         context = f"the query on {self.database} failed"
         with report_as(ReadError, context), self.database.connect() as connection:
+            backend = get_server_backend(connection)
             # A cursor is idle while the pipeline's later steps process its rows.
-            disable_idle_timeouts(connection, backend)
-            _stop_with_client(connection, backend)
-            if backend in facts.FORBID_WRITES:
-                connection.exec_driver_sql(facts.FORBID_WRITES[backend])
+            backend.disable_idle_timeouts(connection)
+            backend.stop_with_client(connection)
+            backend.begin_read(connection)
             if connection.dialect.driver == "psycopg2":
                 _receive_bytes(connection)
             yield connection
@@ -165,7 +170,7 @@ class Query:
         if part.column is None:
             return connection.execute(text, params)
         column = _as_subquery_column(text, part.column)
-        condition = select_range(column, part.start, part.stop, self.database.backend)
+        condition = select_range(column, part.start, part.stop, self.database.rules)
         # The condition adds the subquery to the FROM clause.
         return connection.execute(sa.select(sa.text("*")).where(condition), params)
 
@@ -176,18 +181,8 @@ def _as_subquery_column(text: sa.TextClause, name: str) -> sa.ColumnElement[Any]
     return text.columns(column).subquery(_SUBQUERY).c[name]
 
 
-def _stop_with_client(connection: sa.Connection, backend: str) -> None:
-    """Make the server abort the query if this process is killed, as a cancelled job's worker is."""
-    if backend not in facts.STOP_WITH_CLIENT:
-        return
-    try:
-        connection.exec_driver_sql(facts.STOP_WITH_CLIENT[backend])
-    except sa.exc.DBAPIError as error:
-        # A server rejects the setting if its system cannot detect a closed socket, as on Windows.
-        if error.connection_invalidated:
-            raise
-        connection.rollback()
-    connection.commit()
+def _read_file_header(connection: sa.Connection) -> None:
+    connection.exec_driver_sql("PRAGMA schema_version").close()
 
 
 def _to_dicts(names: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> Iterable[dict[str, Any]]:
@@ -210,17 +205,6 @@ def _check_names(names: Sequence[str], *, is_renamed: bool) -> None:
                 f"the query has several columns named {stem if was_renamed else name!r}, but a row "
                 "is a dict. Give them different names with AS"
             )
-
-
-def _discard_rest(result: sa.CursorResult[Any], backend: str) -> None:
-    """Release a result without receiving its remaining rows."""
-    if backend != MYSQL:
-        result.close()
-        return
-    # Only closing the connection stops MySQL. PyMySQL's finalizers must not read from it later.
-    pending: Any = getattr(result.cursor, "_result", None)
-    if hasattr(pending, "unbuffered_active"):
-        pending.unbuffered_active = False
 
 
 def _receive_bytes(connection: sa.Connection) -> None:

@@ -50,17 +50,15 @@ class Sql(Source[dict[str, Any]]):
         _check_type("split_by", split_by, str | None, "the name of a column")
         require_sqlalchemy("Sql()")
         # Imported lazily, because SQLAlchemy is optional.
-        from map_reduce.sql.database import SQLITE, parse_database
-        from map_reduce.sql.parameters import to_sqlite_parameter
+        from map_reduce.sql.database import parse_database
         from map_reduce.sql.query_text import prepare_query
         from map_reduce.sql.reading import Query
 
         self._database = parse_database(url)
         self._database.check_driver()
-        values = dict(params or {})
-        text = prepare_query(query, values, self._database.backend)
-        if self._database.backend == SQLITE:
-            values = {name: to_sqlite_parameter(value) for name, value in values.items()}
+        backend = self._database.rules
+        values = {name: backend.normalize_parameter(one) for name, one in (params or {}).items()}
+        text = prepare_query(query, values, backend)
         prepared = Query(self._database, text, values, split_by)
         super().__init__(prepared, prepared.read)
 

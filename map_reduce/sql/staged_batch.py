@@ -9,6 +9,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+# Rows are decoded as tuples, because the garbage collector would keep scanning lists.
+_DECODER = msgspec.msgpack.Decoder(
+    tuple[list[str], list[tuple[Any, ...] | str], list[tuple[int, ...]]]
+)
+
 
 class StagedBatch(NamedTuple):
     """Encoded rows, in their order.
@@ -43,8 +48,7 @@ class StagedBatch(NamedTuple):
     @classmethod
     def from_bytes(cls, staged: bytes) -> StagedBatch:
         """Decode a batch. Raise zlib.error if it is incomplete or corrupt."""
-        names, rows, omitted = msgspec.msgpack.decode(zlib.decompress(staged))
-        return cls(names, rows, [*map(tuple, omitted)])
+        return cls(*_DECODER.decode(zlib.decompress(staged)))
 
     @classmethod
     def without_omissions(cls, names: list[str], rows: list[Any]) -> StagedBatch:

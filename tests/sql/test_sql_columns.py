@@ -18,7 +18,7 @@ from pyarrow import parquet
 
 from map_reduce import Sql, reducers
 from map_reduce.client.pipeline.planning.known_columns import find_schema
-from map_reduce.sql import driver_facts
+from map_reduce.sql import reading
 from map_reduce.sql.inference import Summary
 from map_reduce.sql.known_types import summarize_schema
 from map_reduce.sql.reading import Query
@@ -241,8 +241,7 @@ def test_procedure_is_not_called_for_its_columns(server, db):
 @on("psycopg", "mariadb", "mysql")
 def test_schema_stops_waiting_for_a_lock(server, db, monkeypatch):
     db.fill("int", [1])
-    statement = driver_facts.LIMIT_DESCRIPTION_WAIT[db.kind].replace("10", "1")
-    monkeypatch.setitem(driver_facts.LIMIT_DESCRIPTION_WAIT, db.kind, statement)
+    monkeypatch.setattr(reading, "DESCRIPTION_WAIT_S", 1)
     with db.engine.begin() as holder:
         holder.exec_driver_sql("lock table t write" if db.kind == "mysql" else "lock table t")
         # MySQL and MariaDB can prepare a query despite this lock.
@@ -269,7 +268,7 @@ def test_summaries_have_zones_and_scales(server, db):
     assert summarize_schema(find_schema(step, with_queries=True)) == {
         "a": Summary(frozenset(["datetime with a time zone"])),
         "b": Summary(frozenset(["Decimal"]), scale=2),
-        "c": Summary(frozenset(["Decimal"])),
+        "c": Summary(frozenset(["Decimal"]), scale=30),
         "d": Summary(frozenset(["UUID"])),
         "e": Summary(frozenset(["JSON"])),
         "f": Summary(),

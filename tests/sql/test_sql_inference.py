@@ -1,7 +1,7 @@
 """The column types of new tables, and the descriptions of existing columns, without a server."""
 
 import random
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import reduce
 from uuid import UUID
@@ -13,7 +13,7 @@ from sqlalchemy.dialects import mysql, postgresql
 from map_reduce.errors import OutputError
 from map_reduce.sql.backends import get_backend
 from map_reduce.sql.columns import ColumnType
-from map_reduce.sql.inference import Summary, apply_known_type, summarize
+from map_reduce.sql.inference import Summary, summarize
 
 POSTGRESQL, MYSQL, SQLITE = map(get_backend, ("postgresql", "mysql", "sqlite"))
 
@@ -51,18 +51,6 @@ def test_merged_summaries_do_not_depend_on_the_batches():
         rng.shuffle(values)
         batches = (values[start : start + size] for start in range(0, 10, size))
         assert reduce(Summary.merge, map(summarize, batches)) == expected
-
-
-def test_known_type_applies_only_if_the_values_fit():
-    for values, known, kind in [
-        ([None], date(2026, 1, 2), "date"),
-        ([1], 0.5, "float"),
-        ([1], "", "int"),
-        ([1], None, "int"),
-        ([2**60], 0.5, "int"),
-    ]:
-        widened = apply_known_type(summarize(values), summarize([known]))
-        assert widened.common_kind == kind, (values, known)
 
 
 def test_new_column_has_the_backends_lossless_type():

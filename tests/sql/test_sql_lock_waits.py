@@ -7,10 +7,11 @@ import subprocess
 import sys
 
 import pytest
-from databases import on_every_database, on_every_driver, on_sqlite
+from databases import on_every_database, on_every_driver, on_servers, on_sqlite
 from waiting import WAIT_S, eventually
 
-from map_reduce.errors import OutputError
+from map_reduce import Sql
+from map_reduce.errors import InputError, OutputError
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
@@ -23,22 +24,38 @@ server = ServerInterface(slots=1, quiet=True)
 server.read([{"id": 1, "n": 2}]).to_sql(os.environ["URL"], "t", key="id")
 """
 
+READING_SCRIPT = """
+import os, signal
+from map_reduce import ServerInterface, Sql
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+server = ServerInterface(slots=1, quiet=True)
+rows = server.read(Sql(os.environ["URL"], "select * from t", split_by={split_by!r}))
+assert rows.collect() == [dict(id=1, n=0)]
+"""
+
+LOCK_TABLE = {
+    "postgresql": "lock table t",
+    "mysql": "lock table t write",
+    "sqlite": "begin exclusive",
+}
+
 WAITING_SESSIONS = {
     "postgresql": "select 1 from pg_locks where not granted",
-    "mysql": "select 1 from information_schema.processlist where info like 'UPDATE%'",
+    "mysql": "select 1 from information_schema.processlist where info rlike '^UPDATE|^SELECT min'",
     "sqlite": "select 1 where false",
 }
 
 
 @contextlib.contextmanager
-def blocked_script(db, folder):
-    """Start a load that waits for a row's lock. Yield its process, and the lock's holder."""
+def blocked_script(db, folder, program=SCRIPT, lock="update t set n = 1"):
+    """Start a script that waits for a lock. Yield its process, and the lock's holder."""
     db.run("create table t (id int primary key, n int)", "insert into t values (1, 0)")
     log = folder / "log"
     environment = os.environ | {"URL": db.url, "TMPDIR": str(folder)}
     with db.engine.connect() as holder, log.open("wb") as output:
-        holder.exec_driver_sql("update t set n = 1")
-        script = subprocess.Popen([sys.executable, "-c", SCRIPT], env=environment, stderr=output)
+        holder.exec_driver_sql(lock)
+        script = subprocess.Popen([sys.executable, "-c", program], env=environment, stderr=output)
         try:
             eventually(lambda: "is waiting for a lock" in log.read_text(), what="the notice")
             yield script, holder
@@ -65,6 +82,35 @@ def test_load_continues_when_the_lock_is_released(db, tmp_path):
         holder.commit()
         assert script.wait(WAIT_S) == 0
     assert db.run("select n from t") == [(2,)]
+
+
+@on_every_driver
+def test_ctrl_c_ends_the_search_for_ranges(db, tmp_path):
+    program = READING_SCRIPT.format(split_by="id")
+    with blocked_script(db, tmp_path, program, LOCK_TABLE[db.kind]) as (script, _):
+        script.send_signal(signal.SIGINT)
+        assert script.wait(WAIT_S) == -signal.SIGINT
+        assert db.run(WAITING_SESSIONS[db.kind]) == []
+
+
+@on_sqlite
+@pytest.mark.parametrize("split_by", ["id", None])
+def test_read_continues_when_the_file_is_unlocked(db, tmp_path, split_by):
+    program = READING_SCRIPT.format(split_by=split_by)
+    with blocked_script(db, tmp_path, program, LOCK_TABLE[db.kind]) as (script, holder):
+        holder.commit()
+        assert script.wait(WAIT_S) == 0
+
+
+@on_servers
+def test_search_for_ranges_cannot_write(db):
+    db.run("create table t (id int)")
+    function = "language sql as 'insert into t values (1) returning 1'"
+    if db.kind == "mysql":
+        function = "deterministic begin insert into t values (1); return 1; end"
+    db.run(f"create function add_row() returns int {function}")
+    with pytest.raises(InputError, match=r"(?i)read.only"):
+        [*Sql(db.url, "select add_row() as v", split_by="v")._parts]
 
 
 @on_sqlite

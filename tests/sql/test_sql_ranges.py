@@ -12,18 +12,21 @@ import sqlalchemy as sa
 from databases import on_sqlite
 
 from map_reduce.errors import ConfigError
+from map_reduce.sql.backends import get_backend
 from map_reduce.sql.boundaries import RANGES_MAX, RANGES_MIN, ROWS_PER_RANGE, find_boundaries
-from map_reduce.sql.database import MYSQL, POSTGRESQL, SQLITE, parse_database
+from map_reduce.sql.database import parse_database
 from map_reduce.sql.failures import ReadError
 from map_reduce.sql.query_text import double_percent_operators, find_list_parameters, prepare_query
 from map_reduce.sql.reading import Query, Range
 from map_reduce.sql.sqlite_file import SqliteFile
 
+POSTGRESQL, MYSQL, SQLITE = map(get_backend, ("postgresql", "mysql", "sqlite"))
+
 
 def find_on_server(low, high, count, tile_starts=()):
     """Return the boundaries for a PostgreSQL column with this extent and these quantiles."""
     connection = SimpleNamespace(
-        dialect=SimpleNamespace(name=POSTGRESQL),
+        dialect=SimpleNamespace(name="postgresql"),
         execute=lambda *_: SimpleNamespace(one=lambda: (low, high, count)),
         scalars=lambda *_: tile_starts,
     )

@@ -2,8 +2,10 @@
 
 import sys
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import NamedTuple
 
+import pyarrow as pa
 import pytest
 import sqlalchemy as sa
 from databases import (
@@ -15,8 +17,9 @@ from databases import (
     on_postgres,
     on_sqlite,
 )
+from pyarrow import parquet
 
-from map_reduce import Csv, Options, Sql
+from map_reduce import Csv, Options, Parquet, Sql
 from map_reduce.errors import ConfigError, MapError, MapReduceWarning, OutputError
 from map_reduce.sql import load, staging
 
@@ -232,6 +235,31 @@ def test_empty_pipeline_creates_table_only_from_known_columns(server, db, tmp_pa
     assert rows.filter(lambda row: False).to_sql(db.url, "t") == 0
     columns = sa.inspect(db.engine).get_columns("t")
     assert [type(column["type"]).__name__[:6] for column in columns] == ["BIGINT", "DOUBLE"]
+
+
+@on_sqlite
+def test_values_outrank_the_known_type(server, db):
+    db.run("create table a (v int)", "create table b (v real)", "insert into a values (1)")
+    ints, floats = (server.read(Sql(db.url, f"select v from {name}")) for name in "ab")
+    for number, rows in enumerate([ints.concat(floats), floats.concat(ints)]):
+        rows.to_sql(db.url, f"t{number}")
+        assert db.run(f"select type from pragma_table_info('t{number}')") == [("BIGINT",)]
+
+
+@on_mysql_family
+def test_empty_column_of_unknown_scale_accepts_later_decimals(server, db, database_servers):
+    source = database_servers.reset("psycopg")
+    source.fill("numeric", [None])
+    server.read(Sql(source.url, "select * from t")).to_sql(db.url, "t")
+    server.read([{"id": 1, "v": Decimal("1.125")}]).to_sql(db.url, "t")
+    assert db.run("select v from t order by id") == [(None,), (Decimal("1.125"),)]
+
+
+@on("psycopg")
+def test_empty_parquet_column_keeps_its_time_zone(server, db, tmp_path):
+    parquet.write_table(pa.table({"v": pa.nulls(1, pa.timestamp("us", "UTC"))}), tmp_path / "a")
+    server.read(Parquet(tmp_path / "a")).to_sql(db.url, "t")
+    assert sa.inspect(db.engine).get_columns("t")[0]["type"].timezone
 
 
 @on_mysql_family

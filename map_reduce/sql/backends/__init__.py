@@ -1,6 +1,6 @@
 """The differences between databases, in one object for each.
 
-A ``Backend`` describes a database's sessions, types and locks, and its ``Writer`` has the
+A ``Backend`` describes a database's sessions, syntax, types and locks, and its ``Writer`` has the
 statements that change a table. Start with ``base.py`` and ``writer.py``.
 """
 

@@ -48,6 +48,11 @@ class Backend:
     """A kind of database. This class itself stands for the databases that can only be read.
 
     Attributes:
+        comment_pattern: the regular expression for a comment in a query.
+        quoted_pattern: the regular expression for a string literal or a quoted name.
+        can_describe: whether ``description.py`` can find a query's columns, with some drivers.
+        has_nan: whether NaN is a number that differs from NULL.
+        has_mixed_columns: whether a column can have values of several types.
         writer: the class that changes a table, or None if ``to_sql`` is not supported.
         drivers: the drivers to try if a URL names none, and SQLAlchemy's default is missing.
         ignored_parameters: the parameters of a URL that are not passed to the driver.
@@ -58,6 +63,11 @@ class Backend:
         session_id_query: selects the id for :meth:`waits_for_lock` and :meth:`end_session`.
     """
 
+    comment_pattern = r"--[^\n]*|/\*.*?\*/"
+    quoted_pattern = "'[^']*'|\"[^\"]*\""
+    can_describe = False
+    has_nan = False
+    has_mixed_columns = False
     writer: type[Writer] | None = None
     drivers: tuple[str, ...] = ()
     ignored_parameters: tuple[str, ...] = ()
@@ -75,6 +85,12 @@ class Backend:
 
     def disable_idle_timeouts(self, connection: sa.Connection) -> None:
         """Keep the server from closing a connection that waits for the pipeline."""
+
+    def stop_with_client(self, connection: sa.Connection) -> None:
+        """Make the server abort a query whose client is killed, as a cancelled job's worker is."""
+
+    def limit_lock_wait(self, connection: sa.Connection, seconds: int) -> None:
+        """Limit the waits for locks in a transaction whose statements are otherwise quick."""
 
     def prepare_for_load(self, connection: sa.Connection) -> None:
         """Limit the session's waits for locks, and make the session reject invalid values."""
@@ -108,6 +124,24 @@ class Backend:
     def end_session(self, connection: sa.Connection, session_id: int) -> None:
         """Abort the statement and the transaction of another of the user's sessions."""
         raise NotImplementedError
+
+    # Queries
+
+    def normalize_parameter(self, value: Any) -> Any:
+        """Return the form in which a query stores a parameter, in the script."""
+        return value
+
+    def adapt_parameter(self, value: Any, dialect: sa.Dialect) -> Any:
+        """Convert a parameter, or an element of one, if the database has no type for it."""
+        return value
+
+    def match_null(self, column: sa.ColumnElement[Any]) -> sa.ColumnElement[bool]:
+        """Return the condition that only NULL meets."""
+        return column.is_(None)
+
+    def discard_rest(self, result: sa.CursorResult[Any]) -> None:
+        """Release a result without receiving its remaining rows, before its connection closes."""
+        result.close()
 
     # Names and existing tables
 

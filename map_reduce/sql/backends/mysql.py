@@ -60,6 +60,9 @@ class MySql(Backend):
         exact_collation: the collation under which only identical strings are equal.
     """
 
+    comment_pattern = r"--(?=\s|\Z)[^\n]*|\#[^\n]*|/\*(?!M?!).*?\*/"
+    quoted_pattern = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`"""
+    can_describe = True
     writer = MySqlWriter
     ignored_parameters = ("autocommit",)
     new_types: ClassVar[Mapping[str, SqlType]] = PORTABLE_TYPES | {
@@ -85,6 +88,9 @@ class MySql(Backend):
     def disable_idle_timeouts(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql(f"SET SESSION {', '.join(self.idle_settings)}")
         connection.commit()
+
+    def limit_lock_wait(self, connection: sa.Connection, seconds: int) -> None:
+        connection.exec_driver_sql(f"SET SESSION lock_wait_timeout = {seconds}")
 
     def prepare_for_load(self, connection: sa.Connection) -> None:
         current, timeout_s = _run(connection, "SELECT @@sql_mode, @@lock_wait_timeout").one()
@@ -122,6 +128,16 @@ class MySql(Backend):
 
     def end_session(self, connection: sa.Connection, session_id: int) -> None:
         connection.exec_driver_sql(f"KILL {session_id}")
+
+    def match_null(self, column: sa.ColumnElement[Any]) -> sa.ColumnElement[bool]:
+        # IS NULL also matches the date 0000-00-00.
+        return column.is_not_distinct_from(None)
+
+    def discard_rest(self, result: sa.CursorResult[Any]) -> None:
+        # Only closing the connection stops MySQL. PyMySQL's finalizers must not read from it later.
+        pending: Any = getattr(result.cursor, "_result", None)
+        if hasattr(pending, "unbuffered_active"):
+            pending.unbuffered_active = False
 
     def quote(self, name: str) -> str:
         return "`" + name.replace("`", "``") + "`"
@@ -210,7 +226,7 @@ class MySql(Backend):
             raise UnfitValue("is infinite, which MySQL and MariaDB cannot store")
         if kinds & {datetime, time}:
             for value in values:
-                if type(value) in (datetime, time):
+                if type(value) in (datetime, time) and value.tzinfo is not None:
                     reject_zone(value)
 
 

@@ -61,6 +61,11 @@ _UNIQUE_COLUMNS = sa.text(
 class PostgreSql(Backend):
     """PostgreSQL, with psycopg, psycopg2 or pg8000."""
 
+    quoted_pattern = (
+        rf"[eE]'(?:[^'\\]|\\.|'')*'|\$(?P<tag>\w*)\$.*?\$(?P=tag)\$|{Backend.quoted_pattern}"
+    )
+    can_describe = True
+    has_nan = True
     writer = PostgreSqlWriter
     drivers = ("psycopg", "psycopg2", "pg8000")
     ignored_parameters = ("autocommit",)
@@ -84,6 +89,22 @@ class PostgreSql(Backend):
             "WHERE name IN ('idle_session_timeout', 'idle_in_transaction_session_timeout')"
         )
         connection.commit()
+
+    def stop_with_client(self, connection: sa.Connection) -> None:
+        try:
+            connection.exec_driver_sql(
+                "SELECT set_config(name, '1s', false) FROM pg_settings "
+                "WHERE name = 'client_connection_check_interval' AND setting = '0'"
+            )
+        except sa.exc.DBAPIError as error:
+            # A server rejects the setting if it cannot detect a closed socket, as on Windows.
+            if error.connection_invalidated:
+                raise
+            connection.rollback()
+        connection.commit()
+
+    def limit_lock_wait(self, connection: sa.Connection, seconds: int) -> None:
+        connection.exec_driver_sql(f"SET LOCAL statement_timeout = '{seconds}s'")
 
     def prepare_for_load(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql(

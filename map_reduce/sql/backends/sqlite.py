@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from datetime import date, time, timedelta
+from decimal import Decimal
 from typing import Any, ClassVar
+from uuid import UUID
 
 import sqlalchemy as sa
 
@@ -20,12 +23,17 @@ from map_reduce.sql.backends.base import (
 from map_reduce.sql.backends.sqlite_writer import SqliteWriter, find_unique_indexes
 from map_reduce.sql.backends.writer import TableName
 from map_reduce.sql.columns import ANY_TYPE, Column, ColumnType
+from map_reduce.sql.conversion import format_scalar
 from map_reduce.sql.inference import Summary
+from map_reduce.util.library_values import is_null_marker
 
 
 class Sqlite(Backend):
     """SQLite, whose columns accept any value, and whose lock covers the whole file."""
 
+    quoted_pattern = rf"{Backend.quoted_pattern}|`[^`]*`|\[[^\]]*\]"
+    can_describe = True
+    has_mixed_columns = True
     writer = SqliteWriter
     # A NUMERIC column would round a Decimal to a float.
     new_types: ClassVar[Mapping[str, SqlType]] = PORTABLE_TYPES | {
@@ -36,6 +44,9 @@ class Sqlite(Backend):
 
     def get_default_parameters(self, driver: str) -> dict[str, Any]:
         return {"timeout": LOCK_WAIT_S_MAX}
+
+    def limit_lock_wait(self, connection: sa.Connection, seconds: int) -> None:
+        connection.exec_driver_sql(f"PRAGMA busy_timeout = {seconds * 1000}")
 
     def begin_read(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql("PRAGMA query_only = ON")
@@ -51,6 +62,20 @@ class Sqlite(Backend):
     def _request_lock(self, connection: sa.Connection, digest: bytes, *, wait: bool) -> bool:
         # The transaction will lock the whole file.
         return True
+
+    def normalize_parameter(self, value: Any) -> Any:
+        if is_null_marker(value):
+            return None
+        if isinstance(value, Decimal):
+            return float(value)
+        # Times become the strings that a load stores.
+        return str(value) if isinstance(value, date | time | UUID) else value
+
+    def adapt_parameter(self, value: Any, dialect: sa.Dialect) -> Any:
+        driver: Any = dialect.dbapi
+        if (type(value), driver.PrepareProtocol) in driver.adapters:
+            return value
+        return format_scalar(value) if type(value) is timedelta else self.normalize_parameter(value)
 
     def find_unique_keys(
         self, connection: sa.Connection, table: TableName

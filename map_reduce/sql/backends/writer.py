@@ -148,7 +148,7 @@ class Writer:
     def _mark_given(self, batch: StagedBatch, omitted: tuple[int, ...]) -> Any:
         """Return the flags to append to a row that omits these columns."""
         given = {name for index, name in enumerate(batch.names) if index not in omitted}
-        return [int(column.name in given) for column in self._optional]
+        return tuple(int(column.name in given) for column in self._optional)
 
     def _merge_repeated_key(self, new: str) -> str:
         """Return the assignments that merge a row into an earlier row of the work table.
