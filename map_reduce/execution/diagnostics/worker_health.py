@@ -27,10 +27,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from map_reduce.execution.diagnostics.rollback_watch import RollbackWatch
 from map_reduce.execution.diagnostics.symptoms import (
     Diagnosis,
     Symptom,
@@ -41,6 +41,9 @@ from map_reduce.execution.diagnostics.symptoms import (
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
 from map_reduce.util.job_local import is_in_script
+
+if TYPE_CHECKING:
+    from map_reduce.execution.diagnostics.rollback_watch import RollbackWatch
 
 
 class WorkerState(Enum):
@@ -241,6 +244,9 @@ class WorkerHealth:
         if is_inconclusive:
             self._inconclusive.append(error)
         elif aborted:
+            # Imported lazily, because few errors abort a transaction.
+            from map_reduce.execution.diagnostics.rollback_watch import RollbackWatch
+
             self._rollback_watch = RollbackWatch(aborted, partial(self._advance, _Event.ROLLBACK))
 
     def _find_aborted(self, error: BaseException | None) -> list[Callable[[], bool]]:
