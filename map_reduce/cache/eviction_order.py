@@ -3,11 +3,12 @@
 The least recently used entries are evicted first, with two exceptions. Call results that a run is
 using are kept longer than other entries, because the calls can cost money. Notes, the small entries
 that help a run to find its call results, are kept longest, as long as they use little space.
+
+Everything that ``Cache(per_item=True)`` has added is evicted before any paid result.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Generic, NamedTuple, TypeVar
 
 from map_reduce.messages.entry_names import EntryKind
@@ -25,6 +26,7 @@ class _Usage(NamedTuple):
     used_at_s: float
     age: int
     size_bytes: int
+    automatic_bytes: int
 
 
 class EvictionOrder(Generic[Target]):
@@ -34,30 +36,69 @@ class EvictionOrder(Generic[Target]):
         self._units: list[tuple[_Usage, Target]] = []
 
     def add(
-        self, target: Target, kind: EntryKind, used_at_s: float, size_bytes: int, age: int = 0
+        self,
+        target: Target,
+        kind: EntryKind,
+        used_at_s: float,
+        size_bytes: int,
+        age: int = 0,
+        *,
+        record_bytes: int = 0,
     ) -> None:
         """Add a unit of eviction.
 
         Each file of call results is a separate unit. For such a file, pass the time at which its
         key was last used, and its ``call_results_age``.
-        """
-        self._units.append((_Usage(kind, used_at_s, age, size_bytes), target))
 
-    def sort(self, now_s: float, used_bytes: int) -> Iterable[tuple[Target, EntryKind, int]]:
-        """Return ``(target, kind, size)`` for each unit, starting with the first to evict."""
-        has_answers = any(usage.kind == "answers" for usage, _ in self._units)
-        notes_quota = NOTES_FRACTION_MAX * used_bytes if has_answers else 0.0
+        Args:
+            record_bytes: the part of the unit's size that use records take (``is_use_record``).
+        """
+        automatic_bytes = size_bytes if kind == "automatic" else record_bytes
+        self._units.append((_Usage(kind, used_at_s, age, size_bytes, automatic_bytes), target))
+
+    def is_excess_automatic(self, excess_bytes: int) -> bool:
+        """Return whether the cache exceeds its limit only because of automatic results."""
+        automatic_bytes = self._count_automatic_bytes()
+        return automatic_bytes > 0 and automatic_bytes >= excess_bytes
+
+    def sort(
+        self, now_s: float, used_bytes: int, *, keeps_paid: bool = False
+    ) -> list[tuple[Target, EntryKind, int]]:
+        """Return ``(target, kind, size)`` for each unit, starting with the first to evict.
+
+        Args:
+            keeps_paid: whether to omit paid results and protected notes.
+        """
+        has_results = any(usage.kind in ("answers", "automatic") for usage, _ in self._units)
+        ordinary_bytes = used_bytes - self._count_automatic_bytes()
+        notes_quota = NOTES_FRACTION_MAX * ordinary_bytes if has_results else 0.0
+        automatic_until = max(
+            (_rank(usage) for usage, _ in self._units if usage.automatic_bytes), default=None
+        )
+        before_paid = []
         others = []
         answers_in_use = []
         notes = []
-        latest_first = sorted(self._units, key=lambda unit: (unit[0].used_at_s, unit[0].age))[::-1]
-        for usage, target in latest_first:
+        for usage, target in sorted(self._units, key=lambda unit: _rank(unit[0]))[::-1]:
             unit = target, usage.kind, usage.size_bytes
+            is_paid = usage.kind == "answers"
             if usage.kind == "note" and usage.size_bytes <= notes_quota:
                 notes_quota -= usage.size_bytes
                 notes.append(unit)
-            elif usage.kind == "answers" and usage.used_at_s > now_s - IN_USE_S:
+            elif is_paid and usage.used_at_s > now_s - IN_USE_S:
                 answers_in_use.append(unit)
+            elif not is_paid and automatic_until is not None and _rank(usage) <= automatic_until:
+                before_paid.append(unit)
             else:
                 others.append(unit)
-        return reversed([*notes, *answers_in_use, *others])
+        if keeps_paid:
+            return [unit for unit in reversed([*others, *before_paid]) if unit[1] != "answers"]
+        return [*notes, *answers_in_use, *others, *before_paid][::-1]
+
+    def _count_automatic_bytes(self) -> int:
+        return sum(usage.automatic_bytes for usage, _ in self._units)
+
+
+def _rank(usage: _Usage) -> tuple[float, int]:
+    """Return a unit's sort key. Automatic results outlast the split entries of the same run."""
+    return usage.used_at_s + (IN_USE_S if usage.kind == "automatic" else 0.0), usage.age

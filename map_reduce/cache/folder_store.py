@@ -1,6 +1,7 @@
 """Stores the cache in a per-user folder, which hosts can share (``docs/internals/cache.md``).
 
     entries-1/keys/KEY/NAME   an entry; the mtime of the folder KEY is the time of its last use
+    entries-1/keys/KEY.i/     the key's automatic results, with their own time of last use
     entries-1/new/            entries that are being written
     entries-1/joined-outputs  an empty marker (``legacy_layout.py``)
 
@@ -25,6 +26,7 @@ from typing import BinaryIO, TypeVar
 from map_reduce.cache.delayed_sync import DelayedSync
 from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
 from map_reduce.cache.folder_eviction import (
+    AUTOMATIC_SUFFIX,
     MISSING_ERRNOS,
     FolderSpace,
     StoredKey,
@@ -47,6 +49,7 @@ from map_reduce.cache.store import (
 from map_reduce.dht.blocks.disk_space import DiskSpace, measure
 from map_reduce.errors import ConfigError
 from map_reduce.messages.cache import CacheEntry
+from map_reduce.messages.entry_names import holds_automatic_results, is_use_record
 from map_reduce.system.files import (
     DELETABLE,
     delete_file,
@@ -104,17 +107,20 @@ class FolderStore:
         self._has_swept = False
         self.last_failure = LastFailure()
 
-    def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
-        found = {}
+    def find(
+        self, keys: Iterable[str], *, is_automatic: bool = False
+    ) -> dict[str, list[CacheEntry]]:
+        found: dict[str, list[CacheEntry]] = {}
         try:
             for folder in (self._root, self._folder, self._keys):
                 # Opening a folder makes NFS discard its cached lookups of missing names.
                 os.scandir(folder).close()
             self._check_private()
             for key in filter(is_key, keys):
-                with suppress_missing():
-                    if entries := self._list_key_entries(key):
-                        found[key] = entries
+                for suffix, is_use in (("", not is_automatic), (AUTOMATIC_SUFFIX, True)):
+                    with suppress_missing():
+                        if entries := self._list_key_entries(key, suffix, is_use):
+                            found.setdefault(key, []).extend(entries)
         except FileNotFoundError:
             # Nothing has been stored yet.
             return {}
@@ -122,20 +128,23 @@ class FolderStore:
             self._warn("read", error)
         return found
 
-    def _list_key_entries(self, key: str, listings_left: int = 8) -> list[CacheEntry]:
-        folder = os.path.join(self._keys, key)
+    def _list_key_entries(
+        self, key: str, suffix: str, is_use: bool, listings_left: int = 8
+    ) -> list[CacheEntry]:
+        folder = os.path.join(self._keys, key + suffix)
         names = sorted(filter(is_entry_name, os.listdir(folder)))
-        # Record the use of the key. A read-only cache is still usable, so errors are ignored.
-        with suppress(OSError):
-            # An explicit time is more precise than the file system's own clock.
-            os.utime(folder, (time.time(),) * 2)
+        if is_use:
+            # A read-only cache is still usable, so errors are ignored.
+            with suppress(OSError):
+                # An explicit time is more precise than the file system's own clock.
+                os.utime(folder, (time.time(),) * 2)
         sizes = {}
         for name in names:
             with suppress_missing():
                 sizes[name] = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
         if len(sizes) < len(names) and listings_left:
             # A merged file has replaced some of the listed entries, so list the folder again.
-            return self._list_key_entries(key, listings_left - 1)
+            return self._list_key_entries(key, suffix, is_use, listings_left - 1)
         return [CacheEntry(key, name, size) for name, size in sizes.items() if size >= 0]
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
@@ -176,7 +185,7 @@ class FolderStore:
     def _path_of(self, entry: CacheEntry) -> str:
         if not (is_key(entry.key) and is_entry_name(entry.name)):
             raise FileNotFoundError(errno.ENOENT, "no entry can have this name")
-        return os.path.join(self._keys, entry.key, entry.name)
+        return os.path.join(self._keys, _folder_name(entry.key, entry.name), entry.name)
 
     def read_ranges(
         self, ranges: EntryRanges, *, best_copy: bool = False
@@ -231,8 +240,10 @@ class FolderStore:
 
     def _store(self, key: str, name: str, path: Path, label: str) -> None:
         self._prepare()
-        folder = self._keys / key
-        self._space.reserve(HEADER_BYTES + path.stat().st_size, is_new_key=not folder.exists())
+        folder = self._keys / _folder_name(key, name)
+        self._space.reserve(
+            HEADER_BYTES + path.stat().st_size, is_new_key=not folder.exists(), name=name
+        )
         with self._write_temporary_entry(key, name, path, label) as new:
             folder.mkdir(mode=0o700, exist_ok=True)
             replace_equal_file(new, folder / name)
@@ -373,7 +384,8 @@ class FolderStore:
                     # Close the entry first, because Windows keeps a deleted file while it is open.
                     with open(os.path.join(key.path, name), "rb", opener=DELETABLE) as file:
                         label = read_label(file)
-                    yield key, name, JobUsage(label, 1, disk_bytes, key.used_at_s)
+                    entries = 0 if is_use_record(name) else 1
+                    yield key, name, JobUsage(label, entries, disk_bytes, key.used_at_s)
 
     @contextmanager
     def _wrap_os_errors(self, verb: str) -> Iterator[None]:
@@ -385,6 +397,10 @@ class FolderStore:
             raise ConfigError(
                 f"cannot {verb} the cache in {self._root}: {error.strerror}"
             ) from error
+
+
+def _folder_name(key: str, name: str) -> str:
+    return key + AUTOMATIC_SUFFIX if holds_automatic_results(name) else key
 
 
 def diagnose_folder(folder: Path, probe: str = "") -> str:

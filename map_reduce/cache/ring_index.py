@@ -20,7 +20,7 @@ from map_reduce.messages import (
     FindCached,
     names,
 )
-from map_reduce.messages.entry_names import holds_call_results
+from map_reduce.messages.entry_names import entry_kind, is_use_record
 
 DISK_BLOCK_BYTES = 4096
 
@@ -30,9 +30,21 @@ class _Group:
     blocks: int = 0
     entries: int = 0
     result_files: int = 0
+    automatic_files: int = 0
     size_bytes: int = 0
     used_at_s: float = 0.0
     label: str = ""
+
+    def count_entry(self, name: str, sign: int) -> None:
+        kind = entry_kind(name)
+        self.entries += sign * (not is_use_record(name))
+        self.result_files += sign * (kind == "answers")
+        self.automatic_files += sign * (kind == "automatic")
+
+
+def disk_bytes(ref: BlockRef) -> int:
+    """Return the disk space that a block occupies."""
+    return max(1, -(-ref.size_bytes // DISK_BLOCK_BYTES)) * DISK_BLOCK_BYTES
 
 
 class CacheIndex:
@@ -68,7 +80,9 @@ class CacheIndex:
             latest = (ref for key in message.keys for ref in self._list_latest_blocks(key))
             refs = tuple(islice(latest, message.skip, message.skip + CACHE_ROWS_MAX + 1))
             for ref in refs:
-                self._groups[names.get_job_id(ref.name)].used_at_s = now_s
+                group = self._groups[names.get_job_id(ref.name)]
+                if group.automatic_files or not message.is_automatic:
+                    group.used_at_s = now_s
             self.uses += bool(refs)
         return CachedBlocks(refs[:CACHE_ROWS_MAX], more=len(refs) > CACHE_ROWS_MAX)
 
@@ -83,6 +97,7 @@ class CacheIndex:
                     group.size_bytes,
                     group.used_at_s,
                     group.result_files,
+                    group.automatic_files,
                 )
                 for id, group in self._groups.items()
             ]
@@ -127,8 +142,7 @@ class CacheIndex:
         self._count(group, ref, +1)
         if entry := names.parse_cache_entry(ref.name):
             self._keys.setdefault(entry.key, {})[ref.name] = entry
-            group.entries += 1
-            group.result_files += holds_call_results(entry.name)
+            group.count_entry(entry.name, +1)
             group.used_at_s = max(group.used_at_s, entry.stored_at_us / 1e6)
         else:
             group.label = self._read_label(ref.name)
@@ -139,8 +153,7 @@ class CacheIndex:
         del self._refs[ref.name]
         self._count(group, ref, -1)
         if entry := names.parse_cache_entry(ref.name):
-            group.entries -= 1
-            group.result_files -= holds_call_results(entry.name)
+            group.count_entry(entry.name, -1)
             del self._keys[entry.key][ref.name]
             if not self._keys[entry.key]:
                 del self._keys[entry.key]
@@ -148,10 +161,9 @@ class CacheIndex:
             del self._groups[id]
 
     def _count(self, group: _Group, ref: BlockRef, sign: int) -> None:
-        disk_bytes = max(1, -(-ref.size_bytes // DISK_BLOCK_BYTES)) * DISK_BLOCK_BYTES
         group.blocks += sign
-        group.size_bytes += sign * disk_bytes
-        self._size_bytes += sign * disk_bytes
+        group.size_bytes += sign * disk_bytes(ref)
+        self._size_bytes += sign * disk_bytes(ref)
 
     def _read_label(self, name: str) -> str:
         try:

@@ -47,11 +47,12 @@ class CacheRequests:
         self._members = members
         self._parallel = ParallelRequester(peers, "map-reduce-cache-ask", threads_max=32)
 
-    def find(self, keys: Sequence[str]) -> Iterator[BlockRef]:
+    def find(self, keys: Sequence[str], *, is_automatic: bool = False) -> Iterator[BlockRef]:
         """Yield the blocks of the entries under the given keys, once per copy."""
         members = list(self._members())
         for start in range(0, len(keys), CACHE_KEYS_MAX):
-            request = partial(FindCached, tuple(keys[start : start + CACHE_KEYS_MAX]))
+            batch = tuple(keys[start : start + CACHE_KEYS_MAX])
+            request = partial(FindCached, batch, is_automatic=is_automatic)
             replies = self._fetch_pages(members, request, CachedBlocks)
             members = list(replies)
             yield from (ref for pages in replies.values() for page in pages for ref in page.rows)

@@ -155,12 +155,14 @@ class CacheService:
         counts = [state.result_evictions for state in self._requests.states().values()]
         next_count = max([self._result_evictions, *counts]) + 1
         now_s = time.time()
+        used_bytes = self._index.size_bytes()
         units = list_ring_eviction_units(
             self._index.groups(), self._index.entries(), elsewhere, now_s
         )
+        keeps_paid = units.is_excess_automatic(used_bytes - (self._limit_mb << 20))
         groups = []
         blocks = []
-        for name, kind, _ in units.sort(now_s, self._index.size_bytes()):
+        for name, kind, _ in units.sort(now_s, used_bytes, keeps_paid=keeps_paid):
             if self._index.size_bytes() <= FRACTION_AFTER_EVICTION * (self._limit_mb << 20):
                 break
             if names.is_cache_group(name):

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from map_reduce.messages.cache import CacheEntry
+from map_reduce.messages.entry_names import is_use_record
 
 LABEL_BYTES_MAX = 112
 
@@ -55,10 +56,16 @@ class CacheStore(Protocol):
     def last_failure(self) -> LastFailure:
         """The latest failed write, which running scripts report to their users."""
 
-    def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
+    def find(
+        self, keys: Iterable[str], *, is_automatic: bool = False
+    ) -> dict[str, list[CacheEntry]]:
         """Return the entries under each key, and mark them as used. Keys without any are omitted.
 
         Each name is listed once. If a name was stored several times, the latest entry is returned.
+
+        Args:
+            is_automatic: mark only the files of automatic results as used. Marking a key's paid
+                results would move the paid results of other keys forward in the eviction order.
         """
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
@@ -109,7 +116,7 @@ class CacheStore(Protocol):
         """Return the cache size at which eviction starts."""
 
     def count_result_evictions(self) -> int:
-        """Return a counter that increases whenever any process evicts call results."""
+        """Return a counter that increases whenever any process evicts paid call results."""
 
     def list_full_disks(self) -> list[str]:
         """Return the folder or the nodes whose disks are too full for :meth:`put` to succeed."""
@@ -140,6 +147,15 @@ class ManagedStore(CacheStore, Protocol):
 
     def clear(self, label: str | None = None) -> None:
         """Delete the entries of the jobs with this label, or all entries."""
+
+
+def find_results(store: CacheStore, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
+    """Like :meth:`CacheStore.find`, but omit use records, which can exist without any result."""
+    return {
+        key: results
+        for key, entries in store.find(keys).items()
+        if (results := [entry for entry in entries if not is_use_record(entry.name)])
+    }
 
 
 def is_key(text: str) -> bool:

@@ -23,10 +23,14 @@ CACHE_ROWS_MAX = 8192
 
 
 class FindCached(ClientRequest, frozen=True):
-    """List a node's entries under these keys, and mark them as used. Response: CachedBlocks."""
+    """List a node's entries under these keys, and mark them as used. Response: CachedBlocks.
+
+    With ``is_automatic``, only the files of automatic results are marked.
+    """
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=CACHE_KEYS_MAX)]
     skip: Count = 0
+    is_automatic: bool = False
 
 
 class FindJournals(NodeRequest, frozen=True):
@@ -53,7 +57,8 @@ class CacheGroup(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         label: the group's label, or "" if it is stored on other nodes.
         used_at_s: the Unix time of the last use.
-        result_files: the number of entries that contain call results.
+        result_files: the number of entries that contain paid call results.
+        automatic_files: the number of entries that contain automatic results.
     """
 
     id: str
@@ -62,6 +67,7 @@ class CacheGroup(msgspec.Struct, frozen=True, array_like=True):
     size_bytes: Count
     used_at_s: float
     result_files: Count = 0
+    automatic_files: Count = 0
 
 
 class CacheGroups(Response, frozen=True):

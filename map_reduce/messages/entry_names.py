@@ -32,7 +32,7 @@ USED_IDS_PREFIX = "used-"
 REUSED_KEYS_PREFIX = "reused-"
 """Starts the name of an entry that lists the keys of the splits that a run reuses."""
 
-EntryKind = Literal["answers", "note", "other"]
+EntryKind = Literal["answers", "automatic", "note", "other"]
 
 
 class OutputName(NamedTuple):
@@ -129,6 +129,11 @@ def holds_automatic_results(name: str) -> bool:
     return name.endswith(".i") and bool(_RESULT_FILE.fullmatch(name))
 
 
+def is_use_record(name: str) -> bool:
+    """Return whether an entry only records which automatic results a split or a run has used."""
+    return name.startswith((USED_IDS_PREFIX, REUSED_KEYS_PREFIX))
+
+
 def call_results_age(name: str) -> int:
     """Return a sort key that orders entries with call results from oldest to newest.
 
@@ -150,11 +155,11 @@ def has_v0_3_call_results(name: str) -> bool:
 
 
 def entry_kind(name: str) -> EntryKind:
-    """Classify a cache entry as call results ("answers"), a "note" or "other".
+    """Classify a cache entry as paid results ("answers"), "automatic" ones, a "note" or "other".
 
     A note is metadata that points to stored results. The notes of a function family are named by a
     digest (``client/cache/renamed_functions.py``).
     """
     if holds_call_results(name):
-        return "answers"
+        return "automatic" if holds_automatic_results(name) else "answers"
     return "note" if name in (LAST_RUN_NOTE, MADE_BY_NOTE) or _MEMBER.fullmatch(name) else "other"

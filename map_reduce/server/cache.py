@@ -118,8 +118,10 @@ class LazyCache:
     def last_failure(self) -> LastFailure:
         return self._get_store().last_failure
 
-    def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
-        return self._get_store().find(keys)
+    def find(
+        self, keys: Iterable[str], *, is_automatic: bool = False
+    ) -> dict[str, list[CacheEntry]]:
+        return self._get_store().find(keys, is_automatic=is_automatic)
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
         return self._get_store().fetch(entry, path)

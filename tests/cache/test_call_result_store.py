@@ -385,7 +385,7 @@ class MemoryStore:
     def __init__(self):
         self.entries, self.files_max, self.written_bytes = {}, 0, 0
 
-    def find(self, keys):
+    def find(self, keys, is_automatic=False):
         return {KEY: [*self.entries]}
 
     def put(self, key, name, data, owner):

@@ -175,7 +175,7 @@ def test_entry_replaced_during_lookup_is_found(folder, monkeypatch):
     put(store, folder, A)
     with monkeypatch.context() as patch:
         listings = iter([["part"], ["n"]])
-        patch.setattr(os, "listdir", lambda _: next(listings))
+        patch.setattr(os, "listdir", lambda _: next(listings, []))
         assert [entry.name for entry in store.find([A])[A]] == ["n"]
 
 
@@ -339,7 +339,15 @@ def test_lookup_refreshes_nfs_folders_from_the_root_down(folder, monkeypatch):
         patch.setattr(os, "scandir", lambda path: opened.append(path) or scandir(path))
         patch.setattr(os, "listdir", lambda path: opened.append(path) or listdir(path))
         assert [*store.find([B, A])] == [A]
-    assert [Path(path).name for path in opened] == ["cache", "entries-1", "keys", B, A]
+    assert [Path(path).name for path in opened] == [
+        "cache",
+        "entries-1",
+        "keys",
+        B,
+        f"{B}.i",
+        A,
+        f"{A}.i",
+    ]
 
 
 @pytest.mark.posix

@@ -30,8 +30,8 @@ DISK_BLOCK = ring_index.DISK_BLOCK_BYTES
 TENTH_MB = 25 * DISK_BLOCK
 
 
-def result_name(age):
-    return str(ResultFileName(age, 1, 1, "0" * 16))
+def result_name(age, is_automatic=False):
+    return str(ResultFileName(age, 1, 1, "0" * 16, is_automatic=is_automatic))
 
 
 def adopt(blocks, name, data):
@@ -419,6 +419,41 @@ def test_evicted_call_results_raise_the_counter_on_all_nodes(make_ring):
     assert ring.store.count_result_evictions() == 6
     ring.down = {*ring.members}
     assert ring.store.count_result_evictions() == 6
+
+
+@pytest.mark.parametrize("key", KEYS[:2])
+def test_old_paid_results_above_the_eviction_target_survive_automatic_ones(make_ring, key):
+    ring = make_ring(size=2)
+    for age in range(10):
+        ring.add(KEYS[0], result_name(age), b"x" * TENTH_MB)
+    ring.add(key, result_name(20, is_automatic=True), b"x" * TENTH_MB, after_s=9999)
+    ring.services[ring.me].step()
+    assert [entry.name for entry in ring.entries()] == [*map(result_name, range(10))]
+    assert ring.store.count_result_evictions() == 0
+
+
+def test_use_of_automatic_results_does_not_protect_paid_results_of_their_key(make_ring):
+    ring = make_ring(size=2)
+    for age, key in enumerate(KEYS[:2]):
+        ring.add(key, result_name(age), b"x" * 4 * TENTH_MB, job=key)
+    ring.add(KEYS[0], result_name(5, is_automatic=True), job=KEYS[0])
+    assert len(ring.store.find(KEYS[:1], is_automatic=True)[KEYS[0]]) == 2
+    ring.add(KEYS[2], result_name(2), b"x" * 4 * TENTH_MB)
+    ring.services[ring.me].step()
+    assert {entry.name for entry in ring.entries()} == {result_name(1), result_name(2)}
+
+
+def test_output_never_outlasts_the_use_record_that_precedes_it(ring):
+    ring.store = ring.open_store(group_bytes_max=5)
+    ring.add(KEYS[0], "used-1")
+    ring.add(KEYS[1], "0-end.1")
+    ring.add(KEYS[0], "0-5.1")
+    assert len({names.get_job_id(entry.ref.name) for entry in ring.entries(KEYS[:1])}) == 1
+    assert [job.entries for job in ring.store.listing().jobs] == [2]
+    ring.requests.delete([ring.group_of(KEYS[0])])
+    assert not ring.add(KEYS[0], "5-end.1")
+    assert ring.add(KEYS[0], "used-2")
+    assert ring.add(KEYS[0], "5-end.1")
 
 
 def test_time_of_last_use_survives_restart(make_ring):

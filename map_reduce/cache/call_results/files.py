@@ -48,9 +48,13 @@ def max_result_file_size(store: CacheStore) -> int:
     return min(FILE_BYTES_MAX, store.limit_bytes() // FILES_IN_LIMIT_MIN)
 
 
-def list_files(store: CacheStore, key: str) -> list[CacheEntry]:
-    """Return the result files and journals that are stored under a cache key."""
-    return [entry for entry in store.find([key]).get(key, ()) if holds_call_results(entry.name)]
+def list_files(store: CacheStore, key: str, *, is_automatic: bool = False) -> list[CacheEntry]:
+    """Return the journals and the result files of both kinds that are stored under a cache key.
+
+    With ``is_automatic``, the listing does not count as a use of the key's paid results.
+    """
+    found = store.find([key], is_automatic=is_automatic)
+    return [entry for entry in found.get(key, ()) if holds_call_results(entry.name)]
 
 
 def read_indexes(

@@ -28,7 +28,8 @@ from map_reduce.cache.call_results.merging import FAN_IN, Merger
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
-from map_reduce.messages.entry_names import ResultFileName
+from map_reduce.messages.cache import CacheEntry
+from map_reduce.messages.entry_names import ResultFileName, holds_automatic_results
 
 log = logging.getLogger("map_reduce.cache.answers.writer")
 
@@ -101,8 +102,12 @@ class CallResultWriter:
 
     def _merge(self) -> None:
         # Repeat, because a merge can fill the next tier.
-        while self._merger.merge_tiers(list_files(self._store, self._key)):
+        while self._merger.merge_tiers(self._list_own_kind()):
             log.debug("merged small files of call results")
+
+    def _list_own_kind(self) -> list[CacheEntry]:
+        entries = list_files(self._store, self._key, is_automatic=self._is_automatic)
+        return [one for one in entries if holds_automatic_results(one.name) == self._is_automatic]
 
     def _pack_rows_into_files(
         self, tokens: ObjectTokens, rows: Iterable[_EncodedRow]
