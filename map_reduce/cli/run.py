@@ -284,6 +284,7 @@ def _retry_from_flags(options: argparse.Namespace) -> Retry | int | None:
 def _cache_from_flags(options: argparse.Namespace) -> Cache | None:
     files = options.depends_on or ()
     codes = options.cache_take_over or ()
-    if options.cache or files or codes or options.cache_version is not None:
-        return Cache(files=files, version=options.cache_version, take_over=codes)
+    per_item = options.cache_per_item
+    if options.cache or per_item or files or codes or options.cache_version is not None:
+        return Cache(files=files, version=options.cache_version, take_over=codes, per_item=per_item)
     return None

@@ -256,6 +256,12 @@ def _add_call_flags(add: Any) -> None:
 def _add_cache(add: Any) -> None:
     add("--cache", action="store_true", help="cache map results, and reuse them in later runs")
     add(
+        "--cache-per-item",
+        action="store_true",
+        help="use the cache, and also reuse each slow call's result wherever its record is; the "
+        "result must depend only on the record",
+    )
+    add(
         "--cache-version",
         action=StoreOnce,
         metavar="V",

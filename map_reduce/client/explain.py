@@ -191,6 +191,9 @@ def describe_cache(figures: Figures) -> str:
     if needed:
         calls = f"reused {figures.calls_reused:,} of {needed:,} call{'' if needed == 1 else 's'}"
         text = f"{calls}. {text}" if text else calls
+    if figures.results_reused:
+        results = f"reused {format_count(figures.results_reused, 'result')} by item"
+        text = f"{text}; {results}" if text else results
     if not figures.entries_unusable:
         return text
     entries = (

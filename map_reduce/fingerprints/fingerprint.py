@@ -63,6 +63,7 @@ class Fingerprint(NamedTuple):
         has_constants: whether the code or data contains an installed package's constant, which
             releases up to 0.10.0 copied. This does not affect ``digest``. It is false if the code
             has a version, because edits must not change its keys.
+        namespaces: the names of the parts for globals that hold several settings.
     """
 
     digest: bytes
@@ -73,6 +74,7 @@ class Fingerprint(NamedTuple):
     is_taken_over: bool = False
     released: tuple[bytes, ...] = ()
     has_constants: bool = False
+    namespaces: frozenset[str] = frozenset()
 
     @property
     def digests(self) -> tuple[bytes, ...]:
@@ -133,8 +135,13 @@ def fingerprint_code(
 
 
 def _assemble(parts: Mapping[str, bytes], walk: Walk) -> Fingerprint:
-    digest = combine_parts(parts)
-    return Fingerprint(digest, parts, walk.list_tokens(), has_constants=walk.has_constants)
+    return Fingerprint(
+        combine_parts(parts),
+        parts,
+        walk.list_tokens(),
+        has_constants=walk.has_constants,
+        namespaces=frozenset(walk.namespace_parts),
+    )
 
 
 def _digest_code(walk: Walk, functions: Mapping[str, Any], is_inline: bool) -> dict[str, bytes]:

@@ -7,6 +7,7 @@ it by name. Recursion therefore needs no special handling, and an edit changes o
 from __future__ import annotations
 
 import abc
+import enum
 import os
 import pickle
 import sys
@@ -105,6 +106,8 @@ class Walk(ValueDigester):
         """Whether the walk has seen a class generated at run time (``generated_classes.py``)."""
         self.has_constants = False
         """Whether the walk has seen a constant of ``pickling/installed_constants.py``."""
+        self.namespace_parts: set[str] = set()
+        """Names of the parts for globals that hold several settings, such as parsed arguments."""
         self._is_input = is_input
         self._parts: dict[str, bytes] = {}
         self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
@@ -399,6 +402,8 @@ class Walk(ValueDigester):
         if key not in self._variables:
             part = self._make_name(_qualified_name(str(namespace.get("__name__")), name))
             self._variables[key] = part
+            if _is_namespace(type(value)):
+                self.namespace_parts.add(part)
             self.add_part(part, reseed_generator(value) or value)
         return self._variables[key]
 
@@ -508,6 +513,13 @@ def read_cells(function: types.FunctionType) -> dict[str, Any]:
         except ValueError:
             continue
     return values
+
+
+def _is_namespace(kind: type) -> bool:
+    """Return whether a type's instances have several fields, of which code may read only some."""
+    if issubclass(kind, dict | types.SimpleNamespace) or kind.__module__ == "argparse":
+        return True
+    return is_user_class(kind) and not issubclass(kind, enum.Enum | str | int | float)
 
 
 def _describe_struct(kind: Any) -> Iterator[Any]:

@@ -92,6 +92,8 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
         copied_bytes: the size of the additional copies of the uploads and of all stages' outputs.
         shuffle_moved_bytes: ``shuffled_bytes`` after compression.
         items_reused: like ``calls_reused``, but counting each item of a batch.
+        results_reused: the number of call results that were reused by item
+            (``Cache(per_item=True)``).
     """
 
     cpu_s: float = 0.0
@@ -127,6 +129,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     copied_bytes: int = 0
     shuffle_moved_bytes: int = 0
     items_reused: int = 0
+    results_reused: int = 0
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

@@ -142,11 +142,17 @@ def test_input_flags_are_converted_to_reader_arguments(monkeypatch):
         assert run_input.choose_input(options, run_input.load_query(options)) == (format, arguments)
 
 
+def test_cache_per_item_implies_the_cache():
+    assert run._cache_from_flags(parse("a.log --cache-per-item")) == Cache(per_item=True)
+    assert run._cache_from_flags(parse("a.log --cache")) == Cache()
+
+
 def test_conflicting_flags_are_rejected(query):
     for flags, message in {
         "--on inline --address embedded": "use only one",
         "--bad-records bad": "skipping is not enabled",
         "--mapper cat --cache": "the cache cannot see",
+        "--mapper cat --cache-per-item": "the cache cannot see",
         "--combiner cat --seed 0": "--seed has no effect",
         "--reducer cat --retry 0": "do not work with it",
         "--key 1 --calls-max 1": "apply only to calls",

@@ -10,6 +10,7 @@ code that maps it.
 - ``call_keys.py`` computes the keys under which call results are stored.
 - ``renamed_functions.py`` finds the results of a versioned function under its former name.
 - ``summary.py`` reports what is reused, and ``last_run.py`` what has changed since the last run.
+- ``changed_input.py`` determines whether results by item would have saved work.
 - ``code_warnings.py`` warns about code that prevents reuse, and changes that a version hides.
 - ``unknown_inputs.py`` warns about inputs that prevent reuse.
 - ``edited_files.py`` warns if a reused item is the path of a file that has been edited.

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from map_reduce._version import PYTHON
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code_warnings import (
+    NAMESPACE_HINT,
     CachedCode,
     list_changed_parts,
     warn_about_invalidated_results,
@@ -118,7 +119,8 @@ class CachedCalls(NamedTuple):
         if (changed := _list_unexpected_changes(before, now, is_sweep=is_sweep)) and store.find(
             last_keys
         ):
-            warn_about_invalidated_results(job_name, before, now, changed)
+            hints = [NAMESPACE_HINT] if self.fingerprint.namespaces.issuperset(changed) else []
+            warn_about_invalidated_results(job_name, before, now, changed, *hints)
 
     def _derive_key(self, last: FeedRun) -> str:
         """Reconstruct the last run's key, assuming that the declared dependencies were the same."""

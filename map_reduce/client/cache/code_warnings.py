@@ -26,6 +26,12 @@ from map_reduce.util.user_warnings import warn
 KEYS_AT_EACH_END = 32
 """Number of keys to sample from the start, and from the end, of a run's cache keys."""
 
+NAMESPACE_HINT = (
+    "The whole object counts, even if a function reads only one of its fields. To keep the results "
+    "when other fields change, copy the field to its own variable and use that in the function, or "
+    "pass the field with functools.partial"
+)
+
 
 class CachedCode(NamedTuple):
     """A code fingerprint, with the cache keys under which a job stores or reuses the results.

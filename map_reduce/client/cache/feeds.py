@@ -17,6 +17,9 @@ from map_reduce.messages.entry_names import OutputName
 ENTRY_FORMAT = 1
 """Version of the cache entry format. Increment it if entries or the key partitioning change."""
 
+JOIN_PART = "the other side of the join"
+"""Name of the fingerprint part for the broadcasts that a feed is joined with."""
+
 _COMBINED = "stored for another reduce or combine function"
 _MOVED = "moved, and its origins or bad records refer to the old location"
 _HAS_SKIPPED = "stored without its bad records, which this run does not skip"

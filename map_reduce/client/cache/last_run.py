@@ -43,12 +43,15 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
         keys: a sample of the keys of the results. Empty if release 0.5.0 or earlier wrote the
             record.
         is_passed_over: whether a later run has already warned that it does not use these results.
+        digest: the digest of the feed's fingerprint. Empty if release 0.10.0 or earlier wrote the
+            record.
     """
 
     parts: dict[str, bytes]
     files: dict[bytes, list[bytes]]
     keys: list[str] = []
     is_passed_over: bool = False
+    digest: bytes = b""
 
     @classmethod
     def of(cls, feed: CachedFeed, keys: Sequence[str] = ()) -> FeedRun:
@@ -57,7 +60,7 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
         for content in filter(None, feed.contents):
             for name in content.files or ("",):
                 files[encode_name(name)].append(content.digest)
-        return cls(parts, dict(files), [*keys])
+        return cls(parts, dict(files), [*keys], digest=feed.fingerprint.digest)
 
 
 def encode_name(name: str) -> bytes:

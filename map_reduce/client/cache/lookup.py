@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.code_warnings import (
+    NAMESPACE_HINT,
     CachedCode,
     list_changed_parts,
     sample_keys,
@@ -35,6 +36,9 @@ from map_reduce.session.cluster import Session
 FEWER_PARTITIONS_MAX = 4
 """Maximum factor by which a job reduces its partition count to match its cached entries."""
 
+_KEYS_RUN_IN_PROCESS: set[str] = set()
+"""One key of each feed that this process has run."""
+
 
 class FeedLookupResult(NamedTuple):
     """The result of looking up one feed: its cached entries, and the record of its last run.
@@ -42,6 +46,7 @@ class FeedLookupResult(NamedTuple):
     Attributes:
         obstacles: for each split key, the reason why this job cannot use some of the split's
             entries.
+        is_sweep: whether the last run also happened in this process, as in a parameter sweep.
     """
 
     feed: CachedFeed
@@ -49,6 +54,7 @@ class FeedLookupResult(NamedTuple):
     run: FeedRun
     last_run: FeedRun | None
     obstacles: Mapping[str, str]
+    is_sweep: bool
 
     def summary(self, *, is_forecast: bool = False) -> str:
         history = FeedHistory(self.run, self.last_run, self.obstacles)
@@ -138,11 +144,12 @@ class CacheLookup:
         warn_about_uncacheable_code(self.store, owner, codes)
         for found in use.feeds:
             if found.run != found.last_run:
-                self._warn_about_changed_env_vars(found)
+                self._warn_about_unnoticed_changes(found)
                 save_run(self.store, owner, found.feed, found.run)
+            _KEYS_RUN_IN_PROCESS.update(found.run.keys[:1])
 
-    def _warn_about_changed_env_vars(self, found: FeedLookupResult) -> None:
-        """Warn if changed environment variables are the only reason why nothing is reused.
+    def _warn_about_unnoticed_changes(self, found: FeedLookupResult) -> None:
+        """Warn if nothing is reused only because of environment variables, or of namespaces.
 
         Other changes, such as code edits, need no warning: the user knows about them, and the
         report lists them.
@@ -152,9 +159,20 @@ class CacheLookup:
         if last is None or any(split and split.ranges for split in found.cached.splits):
             return
         changed = list_changed_parts(last.parts, run.parts)
-        is_unnoticed = changed and all(name.startswith(VARIABLE_PART) for name in changed)
-        if is_unnoticed and self.store.find(last.keys):
+        if not changed:
+            return
+        if all(name.startswith(VARIABLE_PART) for name in changed):
             hint = 'To keep results across such changes, pass Options(cache=Cache(version="1"))'
+            keys = last.keys
+        elif found.feed.fingerprint.namespaces.issuperset(changed) and not found.is_sweep:
+            hint = NAMESPACE_HINT
+            # Look for this run's input under the last run's code, since the input can differ too.
+            code = found.feed.fingerprint._replace(digest=last.digest, released=())
+            earlier = found.feed._replace(fingerprint=code)
+            keys = sample_keys([key for own in earlier.list_keys() for key in own])
+        else:
+            return
+        if self.store.find(keys):
             warn_about_invalidated_results(self.job_name, last.parts, run.parts, changed, hint)
 
     def _look_up_feed(self, feed: CachedFeed) -> FeedLookupResult:
@@ -193,4 +211,5 @@ class CacheLookup:
         cached = CachedInput(feed.stage, feed.input, tuple(splits), combiner=feed.combining.tag)
         last_run = load_last_run(self.store, self.job_name, feed)
         run = FeedRun.of(feed, sample_keys([split.key for split in filter(None, splits)]))
-        return FeedLookupResult(feed, cached, run, last_run, obstacles)
+        is_sweep = last_run is not None and not _KEYS_RUN_IN_PROCESS.isdisjoint(last_run.keys)
+        return FeedLookupResult(feed, cached, run, last_run, obstacles, is_sweep)

@@ -104,6 +104,7 @@ class JobControl(StoredInput):
         self._keeper = keeper
         self._combines = combines
         self._inferred_types = submitted.inferred_types
+        self._suggests_per_item = submitted.suggests_per_item
         self._outlives = outlives
         self._job = job
         # Makes a concurrent call of result() wait for the first one.
@@ -544,6 +545,10 @@ class JobControl(StoredInput):
         bar = self._monitor.new_bar()
         if self._summarize is None:
             bar.summarize(status, time_s, noun, rows, self._session)
+            if self._suggests_per_item and bar.is_shown and status.failure is None:
+                from map_reduce.client.reporting import per_item_hint
+
+                per_item_hint.print_per_item_hint(per_item_hint.measure_mapping(status, time_s))
         else:
             self._summarize(status, time_s)
         if log.isEnabledFor(logging.INFO) and not bar.is_due(time_s):

@@ -70,6 +70,7 @@ from map_reduce.errors import (
     InputError,
 )
 from map_reduce.job import Job
+from map_reduce.maps import is_ready_made
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     BlockRef,
@@ -146,6 +147,7 @@ class SubmittedJob(NamedTuple):
         inferred_types: the inferred column types of the inputs, as ``explain`` shows them.
         evictions: watches for cache evictions, if the job writes to the cache.
         file_watch: tracks the files that a cached job's items name.
+        suggests_per_item: whether the job repeats work that ``Cache(per_item=True)`` could reuse.
     """
 
     job_id: str
@@ -154,6 +156,7 @@ class SubmittedJob(NamedTuple):
     evictions: EvictionWatch | None = None
     idle_watch: IdleWatch | None = None
     file_watch: FileWatch | None = None
+    suggests_per_item: bool = False
 
 
 class PipelineStages(NamedTuple):
@@ -301,7 +304,7 @@ def submit(
             return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
-            from map_reduce.client.cache import unknown_inputs
+            from map_reduce.client.cache import changed_input, unknown_inputs
 
             use = cached_jobs.look_up_job(lookup, job, sources, split_input)
             feed = use.feeds[0].feed
@@ -316,7 +319,9 @@ def submit(
             )
             file_watch = cached_jobs.watch_files(use)
             submitted = submission.submit(functions, split_input, partitions, cache=use.plan())
-            return submitted._replace(file_watch=file_watch)
+            can_gain = not (lookup.cache.per_item or is_ready_made(job.map))
+            suggests_per_item = can_gain and changed_input.repeats_changed_input(use.feeds)
+            return submitted._replace(file_watch=file_watch, suggests_per_item=suggests_per_item)
 
         partitions = _count_partitions(job, split_input, slots)
         bounds = b""

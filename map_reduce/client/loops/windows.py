@@ -32,6 +32,7 @@ from map_reduce.client.pipeline import pipeline
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.progress import extrapolate_progress
+from map_reduce.client.reporting.per_item_hint import measure_mapping, print_per_item_hint
 from map_reduce.client.reporting.progress_bar import ProgressBar, print_line
 from map_reduce.client.reporting.summary import RunSummary
 from map_reduce.errors import BadRecordsError, ConfigError
@@ -126,6 +127,9 @@ class WindowBar(ProgressBar):
         self._start_s = time.monotonic()
         self._summary = RunSummary()
         self._last_job_id = ""
+        self.suggests_per_item = False
+        """Whether a window has repeated work that ``Cache(per_item=True)`` could reuse."""
+        self._remapping_s = 0.0
 
     def show(self, progress: Progress) -> None:
         window = self.window
@@ -143,6 +147,8 @@ class WindowBar(ProgressBar):
         """Add a window's finished job to the summary."""
         self._summary = self._summary.plus(RunSummary.of(job, time_s))
         self._last_job_id = job.job_id
+        if self.suggests_per_item:
+            self._remapping_s += measure_mapping(job, time_s)
         if job.failure is not None:
             self.summarize_all(is_done=False)
 
@@ -150,6 +156,8 @@ class WindowBar(ProgressBar):
         if self.is_due(time_s := time.monotonic() - self._start_s):
             print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
             self._print_import_hint(self._session, self._last_job_id)
+            if is_done:
+                print_per_item_hint(self._remapping_s)
 
 
 class WindowLoop:
@@ -261,6 +269,7 @@ class WindowLoop:
             handle = self._start(data, options, self._had_gpus)
         handle._share_warnings(self._warned)
         handle._summarize = bar.add_job
+        bar.suggests_per_item |= handle._suggests_per_item
         try:
             yield from handle._stream(handle._stream_parts(None, ordered, bar))
             self._skipped += handle.skipped_total

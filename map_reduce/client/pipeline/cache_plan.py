@@ -11,9 +11,10 @@ from msgspec.structs import replace
 from map_reduce.cache.stages import StageStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.call_keys import CachedCalls, describe_steps
+from map_reduce.client.cache.changed_input import repeats_changed_input
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.edited_files import FileWatch
-from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
+from map_reduce.client.cache.feeds import JOIN_PART, CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.key_forms import PlanPart
 from map_reduce.client.cache.last_run import warn_of_changed_limits
@@ -24,7 +25,7 @@ from map_reduce.client.cache.restoring import restore_bad_records, restore_outpu
 from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
 from map_reduce.client.inputs.kinds import AnyInput
 from map_reduce.client.inputs.splitter import SplitInput
-from map_reduce.client.inputs.stable.contents import SplitContent
+from map_reduce.client.inputs.stable.contents import SplitContent, without_paths
 from map_reduce.client.jobs.reusable_work import list_map_keys
 from map_reduce.client.pipeline.path_readers import PathReaders
 from map_reduce.client.pipeline.planning.planner import CallColumns
@@ -74,6 +75,7 @@ class PipelineCache:
 
     Attributes:
         file_watch: tracks the files that the items name. :meth:`prepare` sets it.
+        suggests_per_item: as in ``SubmittedJob``. :meth:`prepare` sets it.
 
     Raises:
         ConfigError: the session has no cache, or a declared dependency is missing.
@@ -90,6 +92,7 @@ class PipelineCache:
         call_columns: CallColumns = (),
     ) -> None:
         self.file_watch: FileWatch | None = None
+        self.suggests_per_item = False
         self._call_columns = call_columns
         self._session = session
         self._plan = pipeline
@@ -183,6 +186,9 @@ class PipelineCache:
         store = self._lookup.store
         readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)
         self.file_watch = readers.watch(sources)
+        calls_functions = any(has_functions(stage.operations) for stage in self._plan.stages)
+        if calls_functions and not (self._calls or self._lookup.cache.per_item):
+            self.suggests_per_item = repeats_changed_input(use.feeds)
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
@@ -350,14 +356,15 @@ class PipelineCache:
         fingerprint = code.fingerprint
         if read.broadcasts:
             editions = " ".join(lineage.stages[number].edition for number in read.broadcasts)
-            fingerprint = add_fingerprint_part(fingerprint, "the other side of the join", editions)
+            fingerprint = add_fingerprint_part(fingerprint, JOIN_PART, editions)
         feed = CachedFeed(stage, index, fingerprint, (), (), code.combining)
         if not read.stage:
             splits, contents = sources[read.source]
             return feed._replace(
                 splits=splits,
                 contents=[
-                    content and _with_derived_seed_path(content, code) for content in contents
+                    content and _with_derived_seed_path(content, code)
+                    for content in without_paths(contents)
                 ],
                 name=self._names[read.source] if len(self._names) > 1 else "",
                 reading=digest_formats([self._inputs[read.source]]),

@@ -21,6 +21,7 @@ class RunSummary(NamedTuple):
             the number of rows whose outputs did.
         failed: the number of failed rows and keys. If a whole batch failed, all its rows are
             counted.
+        results_reused: the number of call results that were reused by item.
     """
 
     rows: int = 0
@@ -28,6 +29,7 @@ class RunSummary(NamedTuple):
     calls: int = 0
     reused: int = 0
     failed: int = 0
+    results_reused: int = 0
 
     @classmethod
     def of(cls, job: JobStatus | PastJob, time_s: float, rows: int | None = None) -> RunSummary:
@@ -36,7 +38,7 @@ class RunSummary(NamedTuple):
         # Every stage counts its reused records, so their sum can exceed the number of rows.
         reused = figures.items_reused if figures.calls_needed else min(rows, figures.records_reused)
         failed = job.tally.records_skipped + job.tally.keys_skipped + job.tally.extra_failed
-        return cls(rows, time_s, figures.calls_started, reused, failed)
+        return cls(rows, time_s, figures.calls_started, reused, failed, figures.results_reused)
 
     def plus(self, other: RunSummary) -> RunSummary:
         return RunSummary(*map(operator.add, self, other))
@@ -56,6 +58,7 @@ class RunSummary(NamedTuple):
         parts = (
             self.calls and calls,
             self.reused and f"{self.reused:,} from the cache",
+            self.results_reused and f"{format_count(self.results_reused, 'result')} reused by item",
             self.failed and f"{self.failed:,} failed",
         )
         details = ", ".join(part for part in parts if part)

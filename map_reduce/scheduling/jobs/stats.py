@@ -92,6 +92,7 @@ def compute_metrics(
         cache=input_figures.cache,
         records_reused=sum(count.records_reused for count in maps),
         items_reused=sum(count.items_reused for count in maps),
+        results_reused=sum(count.results_reused for count in counts),
         entries_unusable=sum(count.entries_unusable for count in maps),
         calls_started=sum(count.calls_started for count in maps),
         calls_retried=sum(count.calls_retried for count in maps),

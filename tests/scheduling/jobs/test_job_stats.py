@@ -195,6 +195,7 @@ def test_each_metric_sums_its_own_count_over_the_right_tasks():
         "grouping_s",
         "writing_s",
         "spilled_bytes",
+        "results_reused",
     ):
         assert getattr(result, name) == 1111 * unit[name], name
     for name in (

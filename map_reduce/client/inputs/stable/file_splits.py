@@ -53,13 +53,15 @@ class _FilePart(NamedTuple):
     """A file or file part, with the digests that identify it in the cache.
 
     ``digest`` is as in ``SplitContent``, or empty if the part has none. ``released`` holds the
-    digests that releases 0.6.0, 0.5.0 and 0.4.0 computed for the same records.
+    digests that releases 0.6.0, 0.5.0 and 0.4.0 computed for the same records. ``pathless`` is
+    as in ``SplitContent``.
     """
 
     text: FileText
     digest: bytes
     released: tuple[bytes, ...]
     stamp: ContentStamp | None
+    pathless: bytes = b""
 
 
 def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent | None, ...]]:
@@ -96,13 +98,15 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
 
 def describe_block(block: TextBlock) -> SplitContent:
     """Return the ``SplitContent`` that identifies a block of text in the cache."""
-    key = "" if get_record_kind(block.format).unit else block.path
+    is_whole = not get_record_kind(block.format).unit
     data = hash_bytes(block.data)
-    format = get_format_key_fields(block.format)
-    digest = digest_values("block", data, format, block.first_line, block.start > 0, key)
+    reading = get_format_key_fields(block.format), block.first_line, block.start > 0
+    digest = digest_values("block", data, *reading, block.path if is_whole else "")
     if folders := _list_folders(block.path, block.format):
         digest = digest_values(digest, *folders)
-    return SplitContent(digest, location_digest(block.path, block.start), (block.path,))
+    pathless = digest_values("whole block", data, *reading) if is_whole else b""
+    place = location_digest(block.path, block.start)
+    return SplitContent(digest, place, (block.path,), pathless=pathless)
 
 
 def _list_folders(path: str, format: TextFormat) -> list[str | None]:
@@ -147,7 +151,12 @@ def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Ite
         if scan.stamp is not None:
             start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
             stamp = ContentStamp(text.path, start, end, data, scan.changed_ns, scan.stamp.inode)
-        yield _FilePart(text, digest, released, stamp)
+        pathless = b""
+        # A remote file has only a version, which need not identify its contents without the path.
+        if not kind.unit and scan.stamp is not None:
+            unpacking = UNPACKING_VERSION if scan.is_archive else None
+            pathless = digest_values("whole file", data, reading[0], unpacking)
+        yield _FilePart(text, digest, released, stamp, pathless)
 
 
 def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
@@ -189,10 +198,12 @@ def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
         return None
     digest = digest_values(*(part.digest for part in group))
     released = tuple(map(digest_values, *(part.released for part in group)))
+    pathless = [part.pathless for part in group]
     return SplitContent(
         digest,
         location_digest(*((part.text.path, part.text.start) for part in group)),
         tuple(part.text.path for part in group),
         tuple(part.stamp for part in group if part.stamp is not None),
         released=() if {*released} == {digest} else released,
+        pathless=digest_values(*pathless) if all(pathless) else b"",
     )
