@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.cache.store import CacheStore, EntryOwner, find_results
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.last_run import load_run_metadata, save_run_metadata
 from map_reduce.fingerprints import Fingerprint, describe_change, describe_unknown
@@ -122,7 +122,7 @@ def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode
     if name is not None and code.fingerprint.is_taken_over:
         key = derive_key(key, name.digest)
     note = load_run_metadata(store, key, _Note)
-    if note is not None and store.find(note.keys):
+    if note is not None and find_results(store, note.keys):
         # Release 0.4.0 included the values of secrets in its notes, so convert such parts.
         recorded = {
             label: parts.get(label, digest) if digest == exact.get(label) else digest
@@ -134,6 +134,6 @@ def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode
     keys = set(sample_keys(code.keys))
     # Write the note only if this run can store new results. That requires an unused key, except for
     # managed calls, which also add results to existing keys.
-    if code.kind == "calls" or keys - store.find(keys).keys():
+    if code.kind == "calls" or keys - find_results(store, keys).keys():
         save_run_metadata(store, owner, key, MADE_BY_NOTE, _Note(dict(parts), sorted(keys)))
     return ""

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.cache.store import CacheStore, EntryOwner, find_results
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.errors import ConfigError
 from map_reduce.messages import CacheEntry, derive_key
@@ -92,7 +92,7 @@ def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFee
         return
     names = (parts if has_limits else last.parts).keys() - {_READING_PART}
     is_same_function = all(parts.get(name) == last.parts.get(name) for name in names)
-    if is_same_function and (not last.keys or store.find(last.keys)):
+    if is_same_function and (not last.keys or find_results(store, last.keys)):
         had, remedy = ("no", "remove them") if has_limits else ("such", "pass one, such as retry=1")
         warn(
             f"{owner.label} cannot use the results of an earlier run, and calls those items again. "

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from map_reduce.cache.store import EntryOwner
+from map_reduce.cache.store import EntryOwner, find_results
 from map_reduce.client.cache.code_warnings import (
     NAMESPACE_HINT,
     CachedCode,
@@ -172,19 +172,19 @@ class CacheLookup:
             keys = sample_keys([key for own in earlier.list_keys() for key in own])
         else:
             return
-        if self.store.find(keys):
+        if find_results(self.store, keys):
             warn_about_invalidated_results(self.job_name, last.parts, run.parts, changed, hint)
 
     def _look_up_feed(self, feed: CachedFeed) -> FeedLookupResult:
         keys = feed.list_keys()
-        entries = self.store.find({key for own in keys for key in own})
+        entries = find_results(self.store, {key for own in keys for key in own})
         others: set[str] = set()
         for content, own_keys in zip(feed.contents, keys, strict=True):
             if content is not None and entries.keys().isdisjoint(own_keys):
                 others.update(more := feed.derive_keys(content.list_other_digests()))
                 own_keys += more
         if others:
-            entries = {**entries, **self.store.find(others)}
+            entries = {**entries, **find_results(self.store, others)}
         splits: list[CachedSplit | None] = []
         obstacles = {}
         for content, own_keys in zip(feed.contents, keys, strict=True):

@@ -31,7 +31,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.cache.store import CacheStore, EntryOwner, find_results
 from map_reduce.client.cache.code_warnings import CachedCode, sample_keys
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.last_run import decode_run_metadata, encode_name, save_run_metadata
@@ -169,13 +169,13 @@ class NameResolver:
                 return _Choice(name, other.digest, is_taken_over=True, member=own)
         if own is not None and own.is_taken_over:
             return _Choice(name, own.digest, is_taken_over=True, member=own)
-        if self._store.find(set(keys)) or self._has_results(own):
+        if find_results(self._store, set(keys)) or self._has_results(own):
             return _Choice(name, name.exact, is_taken_over=False, member=own)
         others = [other for other in list_reuse_candidates() if other.digest != name.exact]
         return _Choice(name, name.exact, is_taken_over=False, member=own, others=others)
 
     def _has_results(self, member: Namesake | None) -> bool:
-        return member is not None and bool(self._store.find(member.keys))
+        return member is not None and bool(find_results(self._store, member.keys))
 
     def _save(self, owner: EntryOwner, name: Name, digest: bytes, member: Namesake) -> None:
         save_run_metadata(self._store, owner, _family_key(name), digest.hex(), member)

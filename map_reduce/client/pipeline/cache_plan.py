@@ -17,7 +17,7 @@ from map_reduce.client.cache.edited_files import FileWatch
 from map_reduce.client.cache.feeds import JOIN_PART, CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.key_forms import PlanPart
-from map_reduce.client.cache.last_run import warn_of_changed_limits
+from map_reduce.client.cache.last_run import STEPS_PART, warn_of_changed_limits
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
@@ -180,7 +180,9 @@ class PipelineCache:
         use = JobLookupResult(tuple(feed.found for feed in feeds))
         owner = EntryOwner(job_id, self._job_name)
         for feed in self._list_uncached_feeds(use):
-            warn_of_changed_limits(self._lookup.store, owner, feed)
+            # With per_item, a step whose call limits were removed still finds its results.
+            if not (self._lookup.cache.per_item and STEPS_PART in feed.fingerprint.parts):
+                warn_of_changed_limits(self._lookup.store, owner, feed)
         warn_about_pipeline_inputs(self._plan, sources)
         self._lookup.record_run(use, job_id, self._list_code(lineage))
         store = self._lookup.store
