@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import threading
+
 from map_reduce.client.reporting.progress_bar import print_line
 from map_reduce.messages.jobs import JobStatus
 
 MAPPING_S_MIN = 10.0
 """Minimum time that a run must have spent mapping for the hint to be shown."""
 
-_has_printed = False
+_printed = threading.Event()
 
 
 def measure_mapping(job: JobStatus, time_s: float) -> float:
@@ -18,9 +20,8 @@ def measure_mapping(job: JobStatus, time_s: float) -> float:
 
 def print_per_item_hint(mapping_s: float) -> None:
     """Print the hint if mapping changed input took long. A script gets this line only once."""
-    global _has_printed
-    if mapping_s > MAPPING_S_MIN and not _has_printed:
-        _has_printed = True
+    if mapping_s > MAPPING_S_MIN and not _printed.is_set():
+        _printed.set()
         print_line(
             "! the input has changed, so this run also mapped unchanged items again. If each "
             "result depends only on its item, pass Options(cache=Cache(per_item=True)), or "

@@ -1,5 +1,6 @@
 """A run reports the results that it reused by item, or suggests the option that would."""
 
+import time
 import uuid
 
 import pytest
@@ -47,6 +48,23 @@ def test_reused_results_are_summed_over_stages_and_windows():
     assert window.plus(window).describe().endswith(": 1,996 results reused by item")
 
 
+def shout_slowly(line):
+    time.sleep(0.02)
+    return line.upper()
+
+
+@pytest.mark.long
+def test_report_and_explanation_count_the_results_reused_by_item(server, tmp_path):
+    options = Options(cache=Cache(values=uuid.uuid4().hex, per_item=True))
+    file = tmp_path / "a.txt"
+    for text in "a\nb\nc\n", "a\nb\nc\nd\n":
+        file.write_text(text)
+        job = server.read(file, options=options).map(shout_slowly).start()
+        job.result()
+    assert job.report.cache.endswith("; reused 3 results by item")
+    assert "reused 3 results by item" in str(job.explain())
+
+
 @pytest.mark.long
 class TestHint:
     @pytest.fixture
@@ -60,7 +78,7 @@ class TestHint:
         monkeypatch.setattr(progress_bar, "BAR_DELAY_S", 0.0)
 
         def count(script):
-            monkeypatch.setattr(per_item_hint, "_has_printed", False)
+            per_item_hint._printed.clear()
             lookup._KEYS_RUN_IN_PROCESS.clear()
             script()
             return capsys.readouterr().err.count("Cache(per_item=True)")
