@@ -14,9 +14,6 @@ from map_reduce.errors import ConfigError
 from map_reduce.sql.backends import get_backend
 from map_reduce.sql.backends.base import Backend
 
-_POSTGRESQL = get_backend("postgresql")
-_SQLITE = get_backend("sqlite")
-
 
 def prepare_query(query: str, names: Collection[str], backend: Backend) -> str:
     """Return the argument of ``sqlalchemy.text``, without a trailing semicolon or comment.
@@ -61,18 +58,19 @@ def find_count_parameters(prepared: str) -> set[str]:
 
 def double_percent_operators(query: str) -> str:
     """Escape each ``%`` outside of the literals and comments of a query for PostgreSQL."""
-    return "".join("%%" if token[0] == "%" else token[0] for token in _tokenize(query, _POSTGRESQL))
+    tokens = (token[0] for token in _tokenize(query, get_backend("postgresql")))
+    return "".join("%%" if token == "%" else token for token in tokens)
 
 
 def replace_sqlite_placeholders(query: str, replacement: str) -> str:
     """Replace each ``?`` outside of the literals and comments of a query for SQLite."""
-    tokens = (token[0] for token in _tokenize(query, _SQLITE))
+    tokens = (token[0] for token in _tokenize(query, get_backend("sqlite")))
     return "".join(replacement if token == "?" else token for token in tokens)
 
 
 def list_sqlite_words(query: str) -> list[str]:
     """Return the tokens of a query for SQLite, in lower case."""
-    return [token[0].lower() for token in _tokenize(query, _SQLITE)]
+    return [token[0].lower() for token in _tokenize(query, get_backend("sqlite"))]
 
 
 def _tokenize(query: str, backend: Backend) -> list[re.Match[str]]:

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from map_reduce.messages.base import msgpack_decoder
+
 # Rows are decoded as tuples, because the garbage collector would keep scanning lists.
-_DECODER = msgspec.msgpack.Decoder(
-    tuple[list[str], list[tuple[Any, ...] | str], list[tuple[int, ...]]]
-)
+_FIELDS: Any = tuple[list[str], list[tuple[Any, ...] | str], list[tuple[int, ...]]]
 
 
 class StagedBatch(NamedTuple):
@@ -48,7 +48,7 @@ class StagedBatch(NamedTuple):
     @classmethod
     def from_bytes(cls, staged: bytes) -> StagedBatch:
         """Decode a batch. Raise zlib.error if it is incomplete or corrupt."""
-        return cls(*_DECODER.decode(zlib.decompress(staged)))
+        return cls(*msgpack_decoder(_FIELDS).decode(zlib.decompress(staged)))
 
     @classmethod
     def without_omissions(cls, names: list[str], rows: list[Any]) -> StagedBatch:

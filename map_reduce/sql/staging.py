@@ -20,7 +20,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import mysql
 
 from map_reduce.errors import OutputError
 from map_reduce.sql.backends import get_server_backend
@@ -49,12 +48,12 @@ class StagingTable:
     table: Table
 
     def define(self) -> sa.Table:
-        binary = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
+        backend = self.table.database.rules
         return self.table.define(
             sa.Column("batch_id", sa.String(32), primary_key=True),
             sa.Column("start", sa.BigInteger, primary_key=True),
-            sa.Column("data", binary, nullable=False),
-            prefixes=self.table.database.rules.staging_prefixes,
+            sa.Column("data", backend.new_types["bytes"], nullable=False),
+            prefixes=backend.staging_prefixes,
         )
 
     def create(self, connection: sa.Connection) -> None:

@@ -40,7 +40,7 @@ def test_sealed_text_can_be_read_only_with_its_key(monkeypatch):
         f"postgresql://u:a@{WORD}@127.0.0.1/a",
         f"postgresql://u:a@b/{WORD}@127.0.0.1/a",
         f"postgresql://u:a@{WORD}?b@127.0.0.1/a",
-        f"postgres://u:{WORD}@127.0.0.1/a",
+        f"postgre://u:{WORD}@127.0.0.1/a",
         f"mssql+pyodbc:///?odbc_connect=PWD%3D{WORD}",
     ],
 )

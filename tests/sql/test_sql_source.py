@@ -322,7 +322,7 @@ def test_other_machines_file_of_the_same_name_is_not_read(db):
         ("sqlite:///a.db", "select ':a'", {"a": 1}, "does not contain :a"),
         ("sqlite:///a.db", "select 1 where 1 = :n", None, "params has no 'n'"),
         ("select 1", "sqlite:///a.db", None, "the first argument, is not a database URL"),
-        ("postgres://127.0.0.1/a", "select 1", None, "no dialect.*postgresql"),
+        ("postgre://127.0.0.1/a", "select 1", None, "no dialect.*postgresql"),
         ("mssql+pyodbc://127.0.0.1/a", "select 1", None, "pip install pyodbc"),
     ],
 )

@@ -6,19 +6,30 @@ statements that change a table. Start with ``base.py`` and ``writer.py``.
 
 from __future__ import annotations
 
+import functools
+
 import sqlalchemy as sa
 
 from map_reduce.sql.backends.base import Backend
-from map_reduce.sql.backends.mysql import MariaDb, MySql
-from map_reduce.sql.backends.postgresql import PostgreSql
-from map_reduce.sql.backends.sqlite import Sqlite
-
-_BACKENDS = {"postgresql": PostgreSql(), "mysql": MySql(), "mariadb": MariaDb(), "sqlite": Sqlite()}
 
 
+@functools.cache
 def get_backend(name: str) -> Backend:
-    """Return the backend for a dialect's name. That of any other database can only read."""
-    return _BACKENDS.get(name) or Backend()
+    """Return the backend for a dialect's name. Any other database's backend can only read."""
+    # Imported lazily, because each of SQLAlchemy's dialects slows down the start of a worker.
+    if name == "postgresql":
+        from map_reduce.sql.backends.postgresql import PostgreSql
+
+        return PostgreSql()
+    if name in ("mysql", "mariadb"):
+        from map_reduce.sql.backends.mysql import MariaDb, MySql
+
+        return MySql() if name == "mysql" else MariaDb()
+    if name == "sqlite":
+        from map_reduce.sql.backends.sqlite import Sqlite
+
+        return Sqlite()
+    return Backend()
 
 
 def get_server_backend(connection: sa.Connection) -> Backend:
