@@ -49,6 +49,8 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
         pickled: the pickled result, with secrets concealed (``util/secret_values.py``).
         tokens: the object tokens of the run that pickled the result (``pickling/aliases.py``).
         changes_item: whether the call is known to have changed its item.
+        edit: the pickled change, if it can be applied again (``execution/cache/by_item/edits.py``).
+        duration_s: how long the call took, or 0 if its step has call limits.
     """
 
     id: int
@@ -57,6 +59,8 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     needs_origin: bool
     tokens: ObjectTokens
     changes_item: bool = False
+    edit: bytes = b""
+    duration_s: float = 0.0
 
 
 FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]

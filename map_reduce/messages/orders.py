@@ -216,6 +216,33 @@ class AttemptsRunning(NodeRequest, frozen=True):
     running: tuple[Running, ...]
 
 
+class FindResultOwner(NodeRequest, frozen=True):
+    """Ask a job's registry which node grants a chunk of cached results. Response: ResultOwner.
+
+    If the chunk has no owner yet, the sender becomes its owner (``runner/result_claims.py``).
+    """
+
+    job_id: str
+    receiver: Member
+    chunk: int
+    sender: Member
+
+
+class ResultOwner(Response, frozen=True):
+    """Response: the node that grants a chunk of cached results."""
+
+    owner: Member
+
+
+class ClaimResult(NodeRequest, frozen=True):
+    """Ask for a cached result, for one item of an attempt. Response: Done or Rejected."""
+
+    job_id: str
+    receiver: Member
+    attempt: AttemptId
+    result_id: int
+
+
 class DeleteStageData(NodeRequest, frozen=True):
     """Ask every node to delete stage data that no later stage needs. Response: Done.
 

@@ -10,6 +10,7 @@ from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.cache import CacheWork
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.item_cache import ItemCachePlan
 from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split
 from map_reduce.messages.tally import Failures, Handover, Skipping, Suspect, Tally
 
@@ -450,6 +451,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
         workers_per_node: 0 means no limit.
         avoided_nodes: the nodes that get no tasks because their packages do not match.
         sends_lines: whether printed lines are sent to the loop's script instead of being stored.
+        item_cache: set if the results of slow calls are cached by item.
     """
 
     skips: bool = False
@@ -466,6 +468,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     avoided_nodes: tuple[Member, ...] = ()
     divide_by_time: bool = False
     sends_lines: bool = False
+    item_cache: ItemCachePlan | None = None
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

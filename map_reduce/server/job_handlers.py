@@ -30,6 +30,7 @@ from map_reduce.messages import (
     SubmitJob,
     WatchJobs,
 )
+from map_reduce.messages.orders import ClaimResult, FindResultOwner
 from map_reduce.messages.timeouts import MASTER_LOOKUP_INTERVAL_S
 from map_reduce.scheduling.effects import Steps, as_steps
 from map_reduce.scheduling.master.master import reported_job_id
@@ -86,6 +87,8 @@ class JobHandlers(NamedTuple):
             AdoptJob: attempts.adopt,
             GetRestoredWork: attempts.restored_work,
             DeleteStageData: attempts.delete_stage_data,
+            FindResultOwner: attempts.handle_claim,
+            ClaimResult: attempts.handle_claim,
             CheckFunctions: attempts.check,
             GetCheck: lambda m: attempts.verdict(m.check_id),
         }

@@ -18,7 +18,29 @@ from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.timeouts import QUOTA_TRANSIT_S
 
 
-class CallLink:
+class ReplyLink:
+    """Passes the replies to an attempt's requests for cached results. Thread-safe.
+
+    Attributes:
+        reply_parts: the chunks of a lookup reply that have not yet been sent to the worker.
+    """
+
+    def __init__(self) -> None:
+        self.reply_parts: deque[bytes] = deque()
+        self._on_change: Callable[[], None] | None = None
+
+    def reply(self, parts: Iterable[bytes]) -> None:
+        """Queue the reply to the worker's request for cached call results."""
+        self.reply_parts.extend(parts)
+        if (on_change := self._on_change) is not None:
+            on_change()
+
+    def connect(self, on_change: Callable[[], None]) -> None:
+        """Attach the link to a worker."""
+        self._on_change = on_change
+
+
+class CallLink(ReplyLink):
     """Passes quotas and lookup replies to an attempt, and tracks its call status. Thread-safe.
 
     The link exists from the moment that the node receives the attempt, including while the attempt
@@ -26,20 +48,16 @@ class CallLink:
 
     Args:
         now_s: a monotonic clock, in seconds.
-
-    Attributes:
-        reply_parts: the chunks of a lookup reply that have not yet been sent to the worker.
     """
 
     def __init__(self, allowance: Allowance, now_s: Callable[[], float]) -> None:
-        self.reply_parts: deque[bytes] = deque()
+        super().__init__()
         self._now_s = now_s
         self._lock = threading.Lock()
         self._quota = allowance
         self._received_s = now_s()
         self._is_new = True
         self._status = CallStatus(allowance)
-        self._on_change: Callable[[], None] | None = None
 
     def update_quota(self, allowance: Allowance) -> None:
         """Set a new or renewed quota, unless a newer version has already been received."""
@@ -53,12 +71,6 @@ class CallLink:
                 # No worker has seen an earlier quota, so the new one needs no confirmation.
                 self._status = CallStatus(allowance)
         if on_change is not None:
-            on_change()
-
-    def reply(self, parts: Iterable[bytes]) -> None:
-        """Queue the reply to the worker's request for cached call results."""
-        self.reply_parts.extend(parts)
-        if (on_change := self._on_change) is not None:
             on_change()
 
     def connect(self, on_change: Callable[[], None]) -> None:

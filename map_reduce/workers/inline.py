@@ -40,7 +40,7 @@ from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.pickling.own_objects import TOKEN_BYTES, tracking_original_errors
 from map_reduce.system.files import remove_tree, replace_file
 from map_reduce.workers.attempts import add_started_call_count, find_call_status, run_order
-from map_reduce.workers.call_channel import CallLink, CallStreamLink
+from map_reduce.workers.call_channel import CallLink, CallStreamLink, ReplyLink
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import (
@@ -255,6 +255,8 @@ class InlinePool:
         tracker.on_entry = partial(self._hand_over_entry, task)
         tracker.open_journal = entry_path(folder, task.number, OPEN_JOURNAL_FILE)
         tracker.request_cached_results = task.look_up
+        if (replies := task.replies) is not None:
+            replies.connect(partial(_forward_replies, replies, tracker))
         output = output_path(folder, task.number)
         link = task.calls
         answer = link.on_results if isinstance(link, CallStreamLink) else lambda answers: None
@@ -330,12 +332,16 @@ def _forward_to_attempt(link: CallLink, tracker: ProgressTracker, lock: threadin
     with lock:
         if (latest := link.take()) is not None:
             tracker.update_quota(latest[0])
-        while link.reply_parts:
-            tracker.reply_parts.put(link.reply_parts.popleft())
+        _forward_replies(link, tracker)
         if isinstance(link, CallStreamLink):
             link.end_if_idle()
             while link.feeds:
                 tracker.inbox.put(link.feeds.popleft())
+
+
+def _forward_replies(link: ReplyLink, tracker: ProgressTracker) -> None:
+    while link.reply_parts:
+        tracker.reply_parts.put(link.reply_parts.popleft())
 
 
 def _is_exit_exception(error: BaseException) -> bool:

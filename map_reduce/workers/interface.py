@@ -33,7 +33,7 @@ from map_reduce.messages.work import (
 )
 
 if TYPE_CHECKING:
-    from map_reduce.workers.call_channel import CallLink
+    from map_reduce.workers.call_channel import CallLink, ReplyLink
 
 OutputData = Path | bytes | None
 """An attempt's output: a file path, the bytes of a small map output, or None.
@@ -130,6 +130,7 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
         made_entry: called with the name and file of each new cache entry.
         calls: the channel to the attempt, if its stage has call limits.
         look_up: called with each request for cached call results. It replies through ``calls``.
+        replies: the channel for these replies, if the attempt has no call limits.
         supervised: a context that is active for as long as the attempt can produce cache entries,
             even if the attempt is stopped.
         progressed: called with the results that a batch of calls sends before it finishes.
@@ -154,6 +155,7 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
     made_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
     calls: "CallLink | None" = None
     look_up: Callable[[bytes], None] = lambda request: None
+    replies: "ReplyLink | None" = None
     supervised: Callable[[], AbstractContextManager[None]] = nullcontext
     progressed: Callable[[BatchProgressed], None] = lambda event: None
     has_idle_slots: Callable[[], bool] = lambda: False

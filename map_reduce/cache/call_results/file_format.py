@@ -43,7 +43,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A call result as it is stored in a result file.
 
     The order of the fields is part of the file format. ``token_set`` is the id of the tokens with
-    which the result was pickled.
+    which the result was pickled. The ``origin`` of an automatic result identifies its run.
     """
 
     digest: bytes
@@ -54,6 +54,8 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     needs_origin: bool
     token_set: int
     changes_item: bool = False
+    edit: bytes = b""
+    duration_s: float = 0.0
 
 
 class IndexRow(NamedTuple):

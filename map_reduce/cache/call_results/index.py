@@ -107,17 +107,20 @@ class CallResultIndex:
                 return slots[0]
             slots = self._sort_slots(slots, value, self._origin_groups)
         slot = self._pick_slot(slots, key.occurrence, key.rejected)
-        return slot if slot >= 0 else self._select_from_any_origin(key)
+        if slot >= 0:
+            return slot
+        return self._pick_slot(self.list_item_slots(key.digest), 0, key.rejected)
 
-    def _select_from_any_origin(self, key: CallResultKey) -> int:
+    def list_item_slots(self, digest: bytes) -> Sequence[int]:
+        """Return the slots that can hold a result for an item, wherever the item comes from."""
         if self._by_item is None:
             self._by_item = _HashTable(self._item_hashes, excluded=NEEDS_ORIGIN)
-        value = hash_item(key.digest)
+        value = hash_item(digest)
         groups = self._item_groups
         slots: Sequence[int] | None = groups.get(value)
         if slots is None:
             slots = self._sort_slots(self._by_item.find(value), value, groups)
-        return self._pick_slot(slots, 0, key.rejected)
+        return slots
 
     def _sort_slots(
         self, slots: Sequence[int], value: int, groups: dict[int, array[int]]

@@ -26,6 +26,12 @@ key until no new file appears. The limit is needed because other processes can k
 READS_MAX = 8
 """Maximum number of attempts to read a cached result before the call is repeated instead."""
 
+READ_AHEAD_ROWS, READ_AHEAD_BYTES = 32, 64 << 10
+"""Limits for the rows that are read together with a single result, since items keep their order."""
+
+WAITING_ROWS_MAX = 4096
+"""Maximum number of rows that have been read ahead, but not requested."""
+
 
 class CallResultReader:
     """Reads the call results that were stored under a cache key before the reader's first use.
@@ -39,6 +45,7 @@ class CallResultReader:
         self._key = key
         self._lock = threading.Lock()
         self._index: CallResultIndex | None = None
+        self._read_ahead: dict[int, AnswerRow] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -50,6 +57,32 @@ class CallResultReader:
         """Release the in-memory index."""
         with self._lock:
             self._index = None
+            self._read_ahead = {}
+
+    def list_slots(self, digest: bytes) -> Sequence[int]:
+        """Return a number for each result that can belong to an item, for :meth:`read`."""
+        with self._lock:
+            return self._load().list_item_slots(digest)
+
+    def get_id(self, slot: int) -> int:
+        with self._lock:
+            return self._load().ids[slot]
+
+    def read(self, slot: int, digest: bytes, unless_origin: bytes) -> CachedCallResult | None:
+        """Return a result, or None if it is lost, is for another item, or has the given origin."""
+        with self._lock:
+            index = self._load()
+            # A failed read updates the index, so the next one finds a row that a merge has moved.
+            for _ in range(READS_MAX):
+                if slot in self._read_ahead or not index.sizes[slot]:
+                    break
+                if len(self._read_ahead) > WAITING_ROWS_MAX:
+                    self._read_ahead.clear()
+                self._read_ahead |= self._read_rows(index, _list_following_slots(index, slot))
+            row = self._read_ahead.pop(slot, None)
+            if row is None or row.digest != digest or row.origin == unless_origin:
+                return None
+            return _to_result(index, row)
 
     def find(self, keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
         """Return the cached result for each key, or None for a key that has no result.
@@ -107,7 +140,6 @@ class CallResultReader:
         rows = self._read_rows(index, {slot for slot in slots if slot >= 0})
         answers: list[CachedCallResult | None] = []
         repeats = {}
-        token_sets = index.token_sets
         for key, slot in zip(keys, slots, strict=False):
             answer = None
             if (row := rows.get(slot)) is None:
@@ -116,10 +148,7 @@ class CallResultReader:
             elif row.digest != key.digest or (row.needs_origin and row.origin != key.origin):
                 repeats[len(answers)] = replace(key, rejected=(*key.rejected, row.id))
             else:
-                tokens = token_sets[row.token_set]
-                answer = CachedCallResult(
-                    row.id, row.pickled, row.counters, row.needs_origin, tokens, row.changes_item
-                )
+                answer = _to_result(index, row)
             answers.append(answer)
         return answers, repeats
 
@@ -189,6 +218,32 @@ class CallResultReader:
         gone = {at for at, file in enumerate(index.files) if file.entry.name not in listed}
         if slots := index.list_slots(gone):
             index.relocate(slots, self._read_indexes())
+
+
+def _to_result(index: CallResultIndex, row: AnswerRow) -> CachedCallResult:
+    return CachedCallResult(
+        row.id,
+        row.pickled,
+        row.counters,
+        row.needs_origin,
+        index.token_sets[row.token_set],
+        row.changes_item,
+        row.edit,
+        row.duration_s,
+    )
+
+
+def _list_following_slots(index: CallResultIndex, first: int) -> range:
+    """Return a slot, and those after it that are cheap to read with the same request."""
+    stop = first + 1
+    size_bytes = index.sizes[first]
+    for slot in range(stop, min(first + READ_AHEAD_ROWS, len(index.ids))):
+        size_bytes += index.sizes[slot]
+        is_adjacent = index.sizes[slot] and index.file_numbers[slot] == index.file_numbers[first]
+        if not is_adjacent or size_bytes > READ_AHEAD_BYTES:
+            break
+        stop += 1
+    return range(first, stop)
 
 
 def _join_ranges(index: CallResultIndex, slots: Iterable[int]) -> list[tuple[int, int]]:

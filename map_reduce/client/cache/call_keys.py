@@ -127,7 +127,7 @@ class CachedCalls(NamedTuple):
         names = self.fingerprint.parts.keys()
         digest = combine_parts({name: part for name, part in last.parts.items() if name in names})
         declared = self.fingerprint.digest[len(digest) :]
-        return _key(self.fingerprint._replace(digest=digest + declared))
+        return derive_call_key(self.fingerprint._replace(digest=digest + declared))
 
     def find_last_results(self, store: CacheStore, job_name: str) -> Iterator[Namesake]:
         """Yield the last run's results, if that run had the same functions and the same version."""
@@ -204,7 +204,7 @@ def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCall
 
     def describe() -> dict[int, CachedCalls]:
         fingerprint = Fingerprinter(lookup).fingerprint_functions([function])
-        return {stage: CachedCalls(stage, "map", fingerprint, _key(fingerprint))}
+        return {stage: CachedCalls(stage, "map", fingerprint, derive_call_key(fingerprint))}
 
     return _choose_names(describe, lookup)[stage]
 
@@ -250,7 +250,7 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
         first = first_by_digest.setdefault(fingerprint.digest, fingerprint)
         has_namesake = first.ignored != fingerprint.ignored
         has_own_name = isinstance(function, FunctionType) and "<" not in function.__qualname__
-        key = _key(fingerprint)
+        key = derive_call_key(fingerprint)
         if version is not None and has_namesake:
             raise ConfigError(
                 f"{label.text}: an earlier step has another function with the same name and "
@@ -264,7 +264,7 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
                 "results. Rename both functions, which makes their calls again"
             )
         if version is None and cache.version is not None and not has_own_name:
-            own = _key(fingerprint, label.number)
+            own = derive_call_key(fingerprint, label.number)
             key = own if has_namesake else _find_numbered_key(store, fingerprint, own)
         step = "" if version is None else label.text
         function_name = ""
@@ -275,7 +275,8 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
     return described
 
 
-def _key(fingerprint: Fingerprint, step_number: int = 0) -> str:
+def derive_call_key(fingerprint: Fingerprint, step_number: int = 0) -> str:
+    """Return the key of a function's call results."""
     return derive_key("calls", ENTRY_FORMAT, PYTHON, fingerprint.digest, step_number)
 
 
@@ -285,6 +286,6 @@ def _find_numbered_key(store: CacheStore, fingerprint: Fingerprint, own: str) ->
     With ``Cache(version=…)``, 0.3.0 included the step number in the keys of lambdas, closures and
     partials. Steps may have been added or removed since, so several numbers are tried.
     """
-    keys = [own, *(_key(fingerprint, number) for number in range(STEP_NUMBERS))]
+    keys = [own, *(derive_call_key(fingerprint, number) for number in range(STEP_NUMBERS))]
     found = store.find(set(keys))
-    return next((key for key in keys if key in found), _key(fingerprint))
+    return next((key for key in keys if key in found), derive_call_key(fingerprint))

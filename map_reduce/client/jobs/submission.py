@@ -109,6 +109,8 @@ if TYPE_CHECKING:
     from map_reduce.client.jobs.reusable_work import ListKeys
     from map_reduce.client.reporting.idle_slots import IdleWatch
     from map_reduce.execution.pipeline.plan import PipelinePlan
+    from map_reduce.job import Options
+    from map_reduce.messages.item_cache import ItemCachePlan
 
 log = logging.getLogger("map_reduce.client.submission")
 
@@ -176,6 +178,7 @@ class PipelineStages(NamedTuple):
         identify_code: if the cache is enabled, returns a digest of the cached code, or "" if the
             run must not wait for an equal job. It is called before ``plan_cache``.
         list_keys: like ``ListKeys`` in ``reusable_work.py``, but it first receives the splits.
+        item_options: the options for the cache by item, if they differ from the job's.
     """
 
     stages: tuple[Stage, ...]
@@ -193,6 +196,7 @@ class PipelineStages(NamedTuple):
     task_bytes_max: int = 0
     identify_code: Callable[[SplitInput], str] | None = None
     list_keys: Callable[[SplitInput, CachePlan], Mapping[str, bool]] | None = None
+    item_options: Options | None = None
 
 
 def submit(
@@ -301,6 +305,10 @@ def submit(
                     submission.put_input,
                     submission.put_dataset_block,
                 )
+            # The hidden stages of a job with call limits cache their own calls.
+            if not isinstance(stages.work, Job):
+                options = stages.item_options or job.options
+                submission.plan_items(stages.work, sources, options, cache)
             return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
@@ -318,7 +326,9 @@ def submit(
                 1 if job.sort or _needs_single_reducer(job) else use.count_partitions(slots)
             )
             file_watch = cached_jobs.watch_files(use)
-            submitted = submission.submit(functions, split_input, partitions, cache=use.plan())
+            cache = use.plan()
+            submission.plan_items(job, sources, job.options, cache)
+            submitted = submission.submit(functions, split_input, partitions, cache=cache)
             can_gain = not (lookup.cache.per_item or is_ready_made(job.map))
             suggests_per_item = can_gain and changed_input.repeats_changed_input(use.feeds)
             return submitted._replace(file_watch=file_watch, suggests_per_item=suggests_per_item)
@@ -428,6 +438,7 @@ class _Submission:
         self._imports = self._modules = b""
         self._user = session.certificate_name or user_name()
         self._work_key = ""
+        self._item_cache: ItemCachePlan | None = None
         self._certificate = self._create_certificate(session.last_members or session.members())
         self.job_id = self._certificate.name
         self._block_numbers = itertools.count()
@@ -530,6 +541,25 @@ class _Submission:
             return False
         return duplicate_jobs.await_equal_jobs(self._session, self._work_key, self.job_id, earlier)
 
+    def plan_items(
+        self,
+        work: Job | PipelinePlan,
+        sources: Sequence[object],
+        options: Options,
+        cache: CachePlan | None,
+    ) -> None:
+        """Choose the functions that are cached by item, if the options ask for that."""
+        if options.caching is None or not options.caching.per_item:
+            return
+        # Imported lazily, because few jobs need it.
+        from map_reduce.client.cache.item_steps import plan_item_cache
+        from map_reduce.client.cache.lookup import CacheLookup
+
+        lookup = CacheLookup(self._session, self._job.name, options)
+        registry = self._certificate.first
+        assert registry is not None
+        self._item_cache = plan_item_cache(lookup, work, sources, cache, self.job_id, registry)
+
     def submit(
         self,
         functions: Functions,
@@ -544,6 +574,7 @@ class _Submission:
         are_readers_avoided = bool(readers) and self._avoided.issuperset(readers)
         avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
         self.pending.flush()
+        rules = make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline))
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),
@@ -556,7 +587,7 @@ class _Submission:
             input_bytes=input_bytes,
             python=PYTHON,
             submitted_at_s=time.time(),
-            rules=make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline)),
+            rules=msgspec.structs.replace(rules, item_cache=self._item_cache),
             bounds=bounds,
             plan=plan,
             cache=cache,

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.calls import CallPolicy
+from map_reduce.client.cache.item_runs import JobSeries
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.item_splits import stable_chunks
@@ -87,13 +88,15 @@ def map_in_windows(
 ) -> Iterator[Any]:
     """Validate the step eagerly, and return an iterator over the results."""
     name, function, limits, policy = step
+    series = JobSeries()
 
     def build(data: ItemInput, options: Options) -> pipeline.Pipeline[Any]:
         mapped = pipeline.read(runner, data, options).map(function, **limits)
         return pipeline.Pipeline(runner, replace(mapped._step, name=name), options)
 
     def start(data: ItemInput, options: Options, had_gpus: bool) -> PipelineHandle[Any]:
-        handle = build(data, options)._start_iteration_run(name, had_gpus=had_gpus)
+        with series.submitting():
+            handle = build(data, options)._start_iteration_run(name, had_gpus=had_gpus)
         # Each window is a job, and would repeat the warning about idle workers.
         handle._monitor.idle_watch = None
         return handle

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
+from map_reduce.client.cache.item_runs import JobSeries
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.inference import check_partition_column_usage, table_warnings
 from map_reduce.client.inputs.inference.notices import describe_detected_settings, report_findings
@@ -132,6 +133,7 @@ class _Preview:
             # see the whole input.
             options = replace(options, on_bad_record=Skip(share=1.0))
         self._runner = runner
+        self._series = JobSeries()
         self._options = options
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
         self._is_copied = planned.is_copied
@@ -343,7 +345,7 @@ class _Preview:
         stages: tuple[PlannedStage, ...] = ()
         options = self._options
         if stage.call is None:
-            # Disable the cache, because these tasks stop before the end of their input.
+            # Cache only by item, because these tasks stop before the end of their input.
             options = replace(options, cache=False)
         else:
             output = StoreItems(with_origins=True)
@@ -354,7 +356,10 @@ class _Preview:
         stored = [] if source is None or source.stored is None else [source.stored]
         name = name_plan(plan, "first items" if source is None else source.name)
         sample = SampleInput(pieces, (), 1.0, "", converters or {})
-        return self._runner.submit(plan, [sample], options, name, stored)
+        with self._series.submitting():
+            return self._runner.submit(
+                plan, [sample], options, name, stored, item_options=self._options
+            )
 
 
 def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -56,6 +56,9 @@ from map_reduce.readers.storage.checksums import is_unchanged
 from map_reduce.system.files import delete_file
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import join_warnings, logged_warnings
+
+if TYPE_CHECKING:
+    from map_reduce.execution.cache.by_item.attempt import AttemptItemCache
 
 PARTIAL_OUTPUT_S = 4.0
 """Number of seconds that an attempt maps records before it caches a partial output."""
@@ -103,6 +106,7 @@ class CachedAttempt:
         functions: LoadedFunctions,
         map_piece: PartialOutputMapper,
         bad_file: BadRecordFile,
+        item_cache: AttemptItemCache | None = None,
     ) -> None:
         assert work.cache is not None
         self._work = work
@@ -118,6 +122,7 @@ class CachedAttempt:
         self._functions = functions
         self._map_piece = map_piece
         self._bad_file = bad_file
+        self._item_cache = item_cache
         # The end of the attempt's records, which decreases if records are released.
         self._last = work.last
         # The script has its own hash seed, so it partitions keys differently from any other
@@ -284,6 +289,8 @@ class CachedAttempt:
         )
         has_reached_end = window.last is None or first + counts.records_in < window.last
         end = None if has_reached_end else window.last
+        if self._item_cache is not None:
+            self._item_cache.end_partial_output(self._prefix)
         self._store(piece, path, first, end, has_sums)
         return end
 

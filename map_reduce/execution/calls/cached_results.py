@@ -160,7 +160,7 @@ class CallResultLookup:
         """Unpickle a cached result, trying the next if it is invalid or has a changed secret."""
         while stored is not None and len(key.rejected) < REJECTED_MAX:
             try:
-                return FoundCallResult(self._load_result(stored), stored, key.digest)
+                return FoundCallResult(self.load_part(stored, stored.pickled), stored, key.digest)
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  user classes can raise anything
@@ -169,11 +169,11 @@ class CallResultLookup:
             [stored] = self._find([key])
         return None
 
-    def _load_result(self, stored: CachedCallResult) -> Any:
-        """Unpickle a result, so that it refers to the classes and markers of this run."""
+    def load_part(self, stored: CachedCallResult, pickled: bytes) -> Any:
+        """Load one of a result's pickles, so that it refers to this run's classes and markers."""
         if (aliases := self._aliases.get(stored.tokens)) is None:
             aliases = self._aliases[stored.tokens] = self._find_aliases(stored.tokens)
-        data = reveal(stored.pickled)
+        data = reveal(pickled)
         result, trace = load_and_trace(self._unpickle, data, aliases)
         if unlisted := match_unlisted_tokens(trace, aliases, self._current):
             aliases.update(unlisted)

@@ -148,7 +148,7 @@ class RecordCall:
         if self.is_restored:
             return []
         if self.error is None:
-            pickled = _pickle_result(self.result)
+            pickled = pickle_result(self.result)
         else:
             pickled = pickle_exception(self.error) if is_final(self.error) else b""
         printed = [(name, text.encode("utf-8", "surrogatepass")) for name, text in self.printed]
@@ -207,7 +207,7 @@ def digest_origin(origin: Origin) -> bytes:
     return digest_of(repr(origin).encode("utf-8", "backslashreplace"))
 
 
-def _pickle_result(result: Any) -> bytes:
+def pickle_result(result: Any) -> bytes:
     """Pickle a result, or return b"" if that fails. A later step may still make it picklable."""
     try:
         # Creating our pickler takes much longer than pickling a string or a number.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.progress import (
@@ -15,7 +15,18 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 
 if TYPE_CHECKING:
     from map_reduce.execution.operations.changed_items import HeldItemWatch
+    from map_reduce.execution.pipeline.plan import ItemOperation
     from map_reduce.execution.pipeline.step_meter import StepMeter
+
+
+class ItemCache(Protocol):
+    """Caches the slow calls of an attempt's functions (``cache/by_item/attempt.py``)."""
+
+    def wrap_operation(self, operation: ItemOperation) -> ItemOperation: ...
+
+    def wrap_job_map(self, function: Callable[..., Any]) -> Callable[..., Any]: ...
+
+    def time_obstructed(self, step: int, function: Callable[..., Any]) -> Callable[..., Any]: ...
 
 
 class StageTask(NamedTuple):
@@ -33,6 +44,7 @@ class StageTask(NamedTuple):
             The names change if these stages run again.
         has_idle_slots: returns whether other slots could take over part of the task's work.
         held_items: watches the held items, if the records come straight from a ``Source``.
+        item_cache: set if the job caches slow calls by item.
     """
 
     stage: int
@@ -48,6 +60,7 @@ class StageTask(NamedTuple):
     side_ends: tuple[str, ...] = ()
     has_idle_slots: Callable[[], bool] = lambda: False
     held_items: HeldItemWatch | None = None
+    item_cache: ItemCache | None = None
 
 
 class StagedFunctions:

@@ -105,12 +105,15 @@ class StateWatch:
         self._has_state = self._first.implies_state
         self._next_check_s = 0.0
 
-    def has_state(self) -> bool:
+    def has_state(self, *, is_exact: bool = False) -> bool:
         """Return whether the steps have changed their data, or are expected to change it.
 
         This is safe to call while another thread runs the steps.
+
+        Args:
+            is_exact: whether to compare the data even if the last comparison is recent.
         """
-        if self._has_state or time.monotonic() < self._next_check_s:
+        if self._has_state or (time.monotonic() < self._next_check_s and not is_exact):
             return self._has_state
         start_s = time.thread_time()
         if _Snapshot(self._steps).differs_from(self._first):

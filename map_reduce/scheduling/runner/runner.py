@@ -78,9 +78,11 @@ from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
+    from map_reduce.messages.orders import ClaimResult, FindResultOwner
     from map_reduce.scheduling.runner.attempt_files import AttemptFiles, PartialOutputFiles
     from map_reduce.scheduling.runner.call_journals import CallJournals
     from map_reduce.scheduling.runner.entry_uploads import EntryUploads
+    from map_reduce.scheduling.runner.item_results import JobItemCaches
     from map_reduce.scheduling.runner.restart_state import RestoredJobs
     from map_reduce.scheduling.runner.stage_call_cache import StageCallResults
 
@@ -163,9 +165,10 @@ class TaskRunner:
         self._totals = observers.totals
         self._alone = settings.alone
         self._fetcher = fetching(self._is_wanted)
-        # The lock protects ``_state``, ``_uploads`` and ``_answers``.
+        # The lock protects ``_state``, ``_uploads``, ``_answers`` and ``_item_caches``.
         self._lock = threading.Lock()
         self._answers: dict[tuple[str, int], StageCallResults] = {}  # keyed by job id and stage
+        self._item_caches: JobItemCaches | None = None
         self._uploads: WeakValueDictionary[AttemptId, EntryUploads] = WeakValueDictionary()
         self._state = TaskRunnerState(
             now_s=clock.now_s,
@@ -284,6 +287,8 @@ class TaskRunner:
         self._pool.stop(job_id)
         for answers in ended:
             self._driver.start(ThreadGroup.STORERS, as_steps(answers.close))
+        if self._item_caches is not None:
+            self._item_caches.end_job(job_id)
         if self._restored is not None:
             self._restored.forget(job_id)
         self._outputs.delete_job(job_id, blocks=blocks)
@@ -319,6 +324,21 @@ class TaskRunner:
         self._outputs.delete(prefixes)
         self._fetcher.forget_stages(message.job_id, message.shuffles, message.outputs)
         return Done()
+
+    def handle_claim(self, message: FindResultOwner | ClaimResult) -> Message:
+        """Respond to another node's request for a result that is cached by item."""
+        return self._get_item_caches().handle(message)
+
+    def _get_item_caches(self) -> JobItemCaches:
+        # Imported lazily, because few jobs cache by item.
+        from map_reduce.scheduling.runner.item_results import JobItemCaches
+
+        assert self._cache is not None
+        with self._lock:
+            self._item_caches = self._item_caches or JobItemCaches(
+                self._me.member, self._cache, self._driver, self._masters.is_over, alone=self._alone
+            )
+            return self._item_caches
 
     def check(self, message: CheckFunctions) -> Message:
         """Start a check of a job's functions."""
@@ -418,6 +438,8 @@ class TaskRunner:
                     ThreadGroup.FETCHERS, as_steps(partial(look_up, request))
                 )
             put = self._make_store_callback(order, answers)
+            if order.rules.item_cache is not None and assignment.calls is None:
+                put = self._get_item_caches().serve(assignment, put)
             can_spool = isinstance(getattr(order.work, "split", None), SourcePart)
             if put is not None or order.skipping is not None or can_spool:
                 from map_reduce.scheduling.runner import attempt_files

@@ -278,6 +278,9 @@ class WorkerProcess:
         tracker.on_restart = partial(self._output.mark, RESTARTED)
         tracker.on_partial_output = self._output.mark_partial_output
         tracker.on_entry = partial(self._hand_over_entry, run)
+        if run.order.rules.item_cache is not None:
+            # The watcher passes the replies of lookups only to the trackers that it knows.
+            self._trackers[run.number] = tracker
         tracker.request_cached_results = lambda request: self._connection.send(
             LookUp(run.number, request)
         )

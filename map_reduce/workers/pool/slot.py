@@ -255,8 +255,8 @@ class Slot:
         """Send an attempt to the ready worker, to run immediately or after its current attempt."""
         assert self._worker is not None
         folder = self._worker.folder_for(task)
-        if task.calls is not None:
-            task.calls.connect(self._wake_unless_closing)
+        if (link := task.calls or task.replies) is not None:
+            link.connect(self._wake_unless_closing)
             self._send_quota(task)
         self._worker.send(
             Run(
@@ -369,12 +369,13 @@ class Slot:
         is_preempted = False
         has_idle_slots = False
         child_kills: ChildKillHandler | None = None
+        link = task.calls or task.replies
         while True:
             self._send_quota(task)
             if isinstance(task.calls, CallStreamLink):
                 self._send_pending_items(task, task.calls)
-            while task.calls is not None and task.calls.reply_parts:
-                worker.send(LookupReply(task.number, task.calls.reply_parts.popleft()))
+            while link is not None and link.reply_parts:
+                worker.send(LookupReply(task.number, link.reply_parts.popleft()))
             if (task.is_preempted or task.makes_room) != is_preempted:
                 is_preempted = not is_preempted
                 worker.send(Preempt(task.number, is_preempted))

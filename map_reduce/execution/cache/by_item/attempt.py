@@ -1,0 +1,160 @@
+"""Gives an attempt's functions their memos, and passes the new results to the node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from time import perf_counter
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.execution.cache.by_item.memo import STATE, AttemptLog, ItemMemo, Losses
+from map_reduce.execution.cache.by_item.sites import ItemFunction, Site, replace_functions
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.messages.entry_names import USED_IDS_PREFIX
+from map_reduce.messages.item_cache import (
+    RESULTS_FILE,
+    RUN_IDS_FILE,
+    CachedFunction,
+    ItemCachePlan,
+    NewResults,
+)
+from map_reduce.messages.work import MapOutput, Outcome, ReduceOutput
+from map_reduce.util.user_warnings import join_warnings
+
+FLUSH_S = 1.0
+FLUSH_BYTES = 4 << 20
+"""New results are passed to the node after this time, or at this size."""
+
+_latest_job: dict[str, tuple[dict[CachedFunction, ItemMemo], Losses]] = {}
+"""What this process keeps between the attempts of its latest job, by the job's id."""
+
+
+class AttemptItemCache:
+    """The cache by item, as one attempt uses it.
+
+    Args:
+        counters: the attempt's counters.
+        output: the attempt's output file, beside which other files are written.
+    """
+
+    def __init__(
+        self,
+        job_id: str,
+        job_plan: ItemCachePlan,
+        tracker: ProgressTracker,
+        counters: dict[str, int],
+        output: Path,
+    ) -> None:
+        if job_id not in _latest_job:
+            _latest_job.clear()
+        self._memos, losses = _latest_job.setdefault(job_id, ({}, Losses()))
+        self._plan = job_plan
+        self._functions = {(one.step, one.index): one for one in job_plan.functions}
+        self._tracker = tracker
+        self._output = output
+        self._log = AttemptLog(tracker, counters, losses, self._flush_if_due)
+        self._digesters = ExitStack()
+        self._active: set[ItemMemo] = set()
+        self._flushed_s = perf_counter()
+        self._waiting_bytes = 0
+
+    @contextmanager
+    def running(self) -> Iterator[AttemptItemCache]:
+        """Wrap the attempt. Its results are stored even if it fails."""
+        with self._digesters:
+            try:
+                yield self
+            finally:
+                self._flush()
+                if self._plan.is_series and self._log.reused_ids:
+                    self._hand_over(RUN_IDS_FILE, self._log.reused_ids)
+
+    def wrap_operation(self, operation: plan.ItemOperation) -> plan.ItemOperation:
+        """Return an operation whose functions use the cache."""
+        return replace_functions(operation, partial(self._wrap, operation.label.number))
+
+    def wrap_job_map(self, function: ItemFunction) -> ItemFunction:
+        """Return a job's map function, which now uses the cache."""
+        if isinstance(function, CountingMap):
+            return CountingMap(self.wrap_job_map(function.map))
+        return self.time_obstructed(0, self._wrap(0, Site(0, function, expands=True)))
+
+    def time_obstructed(self, step: int, function: ItemFunction) -> ItemFunction:
+        """Measure a step whose calls cannot be reused, so that a warning follows if it is slow."""
+        own = (one for one in self._plan.functions if one.step == step and one.obstacle)
+        if (cached := next(own, None)) is None:
+            return function
+
+        def call(*arguments: Any) -> Any:
+            start_s = perf_counter()
+            result = function(*arguments)
+            self._log.losses.add(cached.name, cached.obstacle, perf_counter() - start_s)
+            return result
+
+        return call
+
+    def end_partial_output(self, prefix: str) -> None:
+        """Record which results a cache entry contains. Call this before the entry is stored.
+
+        Args:
+            prefix: the prefix of the entry's file name.
+        """
+        self._flush()
+        if self._log.ids:
+            self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}", self._log.ids)
+            self._log.ids.clear()
+
+    def finish(self, outcome: Outcome) -> Outcome:
+        """Add the number of reused results, and the warnings, to a successful outcome."""
+        if not isinstance(outcome, MapOutput | ReduceOutput):
+            return outcome
+        # The last results can reveal that a function has state.
+        self._flush()
+        log = self._log
+        warnings = log.losses.list_warnings()
+        tally = replace(outcome.tally, warnings=join_warnings(outcome.tally.warnings, warnings))
+        counts = replace(outcome.counts, results_reused=len(log.reused_ids))
+        return replace(outcome, tally=tally, counts=counts)
+
+    def _wrap(self, step: int, site: Site) -> Callable[..., Any]:
+        cached = self._functions.get((step, site.position))
+        if cached is None or cached.obstacle:
+            return site.function
+        if cached not in self._memos:
+            self._memos[cached] = ItemMemo(cached, self._plan.tokens, site.function)
+        memo = self._memos[cached]
+        if memo not in self._active:
+            self._active.add(memo)
+            self._digesters.enter_context(memo.digester.attempt())
+        return memo.wrap(site.function, self._log, expands=site.expands)
+
+    def _flush_if_due(self, size_bytes: int) -> None:
+        self._waiting_bytes += size_bytes
+        if self._waiting_bytes >= FLUSH_BYTES or perf_counter() - self._flushed_s >= FLUSH_S:
+            self._flush()
+
+    def _flush(self) -> None:
+        log = self._log
+        for memo, results in log.new.items():
+            name = memo.cached.name
+            if memo.state.has_state(is_exact=True):
+                log.losses.add(name, STATE, log.losses.saved_s.pop(name, 0.0))
+            else:
+                new = NewResults(memo.cached.key, memo.list_tokens(), results)
+                self._hand_over(RESULTS_FILE + os.urandom(8).hex(), new)
+        log.new.clear()
+        self._flushed_s = perf_counter()
+        self._waiting_bytes = 0
+
+    def _hand_over(self, name: str, value: object) -> None:
+        path = self._output.with_name("items")
+        path.write_bytes(msgspec.msgpack.encode(value))
+        self._tracker.on_entry(name, path)

@@ -1,0 +1,314 @@
+"""Finds the results of a function's slow calls by their items, and stores new ones.
+
+The memo wraps the function inside the fused chain, so it sees only the records that a task maps.
+A call is known to be slow only afterwards, but its item must be digested before it. So calls are
+*watched* only while slow calls pay for that. Timing decides what is stored, but no plan or key.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from time import perf_counter, thread_time
+from typing import Any
+
+from map_reduce.counters import Counter
+from map_reduce.execution.cache.by_item import identity
+from map_reduce.execution.cache.by_item.channel import request_result
+from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
+from map_reduce.execution.cache.by_item.recording import END, Recording
+from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
+from map_reduce.execution.calls.outcomes import pickle_result
+from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.execution.tracking.state_watch import StateWatch
+from map_reduce.fingerprints.stage_items import StageDigester
+from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
+from map_reduce.messages.item_cache import CHUNK_BITS, CachedFunction, ItemQuery
+from map_reduce.util.environment import known_secrets
+from map_reduce.util.secret_values import conceal
+
+SLOW_S = 0.001
+"""A call is stored if it takes this long."""
+
+BUDGET = 0.2
+"""The fraction of the slow calls' time that can be spent on digests and on failed lookups."""
+
+FIRST_CREDIT_S = 0.005
+FIRST_LOOKUP_CREDIT_S = 0.05
+"""The time that a worker can spend on watching before it has seen a slow call, or a result."""
+
+BYTES_PER_S_MAX = 20 << 20
+"""A result is not stored if its function produces it faster than this."""
+
+WARNING_S_MIN = 0.05
+"""The time that a worker's calls of one step must lose before the reason is reported."""
+
+STATE = (
+    "it changes a global variable, a closure or an attribute. If that only holds a model, a client "
+    "or a memo, create it with per_worker, or use functools.cache"
+)
+_ORIGIN = "it calls origin(). Add the origin to the item in an earlier step"
+_UNKNOWN_ITEMS = "its items are too large, or cannot be identified. Pass plain values"
+_CHANGED_ITEMS = "it changes an object inside its item, which other steps can see. Change a copy"
+_CHANGED_RESULTS = "it changes its results after yielding them. Yield each one when it is complete"
+_UNSTORABLE = "its results cannot be pickled, or are very large. Return plain values"
+
+
+class Losses:
+    """The time that a worker's slow calls of a job will take again in the next run.
+
+    Attributes:
+        lost_s: the time of the slow calls that cannot be reused, by step and reason.
+        saved_s: the time of the other slow calls, including the reused ones, by step.
+    """
+
+    def __init__(self) -> None:
+        self.lost_s: defaultdict[tuple[str, str], float] = defaultdict(float)
+        self.saved_s: defaultdict[str, float] = defaultdict(float)
+
+    def add(self, name: str, reason: str, duration_s: float) -> None:
+        if duration_s >= SLOW_S:
+            self.lost_s[name, reason] += duration_s
+
+    def list_warnings(self) -> list[tuple[str, str]]:
+        """Return a subject and a text for each step that loses most of its slow calls."""
+        return [
+            (
+                f"not cached by item: {name}",
+                f"{name} is slow, but its results cannot be reused by item, because {reason}",
+            )
+            for (name, reason), lost_s in self.lost_s.items()
+            if lost_s >= max(WARNING_S_MIN, 4 * self.saved_s[name])
+        ]
+
+
+class AttemptLog:
+    """What the memos have done in one attempt.
+
+    Attributes:
+        counters: the attempt's counters.
+        on_new: is called with the size of each new result.
+        new: the results that the node has not received yet, by memo.
+        ids: the results in the current partial output, both reused and new.
+        reused_ids: the results that the attempt has reused.
+    """
+
+    def __init__(
+        self,
+        tracker: ProgressTracker,
+        counters: dict[str, int],
+        losses: Losses,
+        on_new: Callable[[int], None],
+    ) -> None:
+        self.tracker = tracker
+        self.counters = counters
+        self.losses = losses
+        self.on_new = on_new
+        self.new: dict[ItemMemo, list[tuple[bytes, CachedCallResult]]] = {}
+        self.ids: list[int] = []
+        self.reused_ids: list[int] = []
+
+    def add_result(self, name: str, result: CachedCallResult) -> None:
+        self.ids.append(result.id)
+        self.losses.saved_s[name] += result.duration_s
+
+
+class _Call:
+    """A watched call. It records what the user's code does, which can run in several steps."""
+
+    def __init__(self, log: AttemptLog, arguments: Sequence[Any], digest: bytes) -> None:
+        self.log = log
+        self.arguments = arguments
+        self.digest = digest
+        item = arguments[-1]
+        self.row = dict(item) if type(item) is dict else None
+        self.paths = identity.list_paths(arguments) if digest else []
+        self.duration_s = 0.0
+        self.counts: dict[str, int] = {}
+        self.needs_origin = False
+
+    def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        tracker = self.log.tracker
+        counters = self.log.counters
+        before = counters.copy()
+        was_queried = tracker.was_origin_queried
+        tracker.was_origin_queried = False
+        start_s = perf_counter()
+        try:
+            return function(*arguments)
+        finally:
+            self.duration_s += perf_counter() - start_s
+            self.needs_origin |= tracker.was_origin_queried
+            tracker.was_origin_queried |= was_queried
+            for name, count in counters.items() - before.items():
+                self.counts[name] = self.counts.get(name, 0) + count - before.get(name, 0)
+
+
+class ItemMemo:
+    """The stored calls of one function, for all attempts of a job in one worker."""
+
+    def __init__(
+        self, cached: CachedFunction, tokens: ObjectTokens, function: Callable[..., Any]
+    ) -> None:
+        self.cached = cached
+        self.digester = StageDigester()
+        self.state = StateWatch((function,))
+        self._tokens = tokens
+        self._credit_s = FIRST_LOOKUP_CREDIT_S if cached.has_results else FIRST_CREDIT_S
+        self._has_watched = False
+        self._next_id = 0
+
+    def list_tokens(self) -> ObjectTokens:
+        return tuple(sorted({*self._tokens, *self.digester.tokens}))
+
+    def wrap(
+        self, function: Callable[..., Any], log: AttemptLog, *, expands: bool
+    ) -> Callable[..., Any]:
+        """Return a function that has the same results, but can take them from the cache."""
+        previous_s = perf_counter()
+
+        def find(keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
+            return [request_result(log.tracker, ItemQuery(self.cached.key, keys[0].digest))]
+
+        lookup = CallResultLookup(find, self.digester, self._tokens, pickle.loads)
+
+        def call(*arguments: Any) -> Any:
+            nonlocal previous_s
+            if self._credit_s > 0:
+                result = self._call_watched(function, arguments, log, lookup, expands=expands)
+                previous_s = perf_counter()
+                return result
+            # A generator runs after its call, so the time since the previous call counts too.
+            start_s = previous_s if expands else perf_counter()
+            result = function(*arguments)
+            previous_s = perf_counter()
+            if previous_s - start_s >= SLOW_S:
+                self._credit_s += BUDGET * (previous_s - start_s)
+            return result
+
+        return call
+
+    def _call_watched(
+        self,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        log: AttemptLog,
+        lookup: CallResultLookup,
+        *,
+        expands: bool,
+    ) -> Any:
+        start_s = thread_time()
+        values = arguments if self.cached.uses_key else (None, arguments[-1])
+        has_state = self.state.has_state()
+        call = _Call(log, values, b"" if has_state else self._digest(values))
+        found = self._find(call, lookup) if call.digest and self.cached.has_results else None
+        # The first call also pays for imports, and for the digests of classes.
+        if self._has_watched:
+            self._credit_s -= thread_time() - start_s
+        self._has_watched = True
+        if found is not None:
+            return found[0]
+        result = call.run(function, *arguments)
+        if has_state:
+            log.losses.add(self.cached.name, STATE, call.duration_s)
+        elif not call.digest:
+            log.losses.add(self.cached.name, _UNKNOWN_ITEMS, call.duration_s)
+        elif expands and isinstance(result, Iterator):
+            return self._record(call, result)
+        elif call.duration_s >= SLOW_S:
+            self._store(call, result)
+        return result
+
+    def _digest(self, arguments: Sequence[Any]) -> bytes:
+        return identity.digest_arguments(self.digester, arguments)
+
+    def _find(self, call: _Call, lookup: CallResultLookup) -> tuple[Any] | None:
+        """Repeat the effects of a stored call, and return its result in a tuple."""
+        key = CallResultKey(identity.add_file_stamps(call.digest, call.paths), b"")
+        # Without the values, the lookup tries none of the digests of earlier releases.
+        [found] = lookup.look_up([CacheQuery(key, ())])
+        if found is None:
+            return None
+        result, stored, _ = found
+        if stored.edit:
+            edit = lookup.load_part(stored, stored.edit)
+            result = apply_edit(edit, call.arguments[-1], result)
+        elif stored.changes_item and not self.cached.owns_items:
+            return None
+        for name, count in stored.counters.items():
+            Counter(name).add(count)
+        call.log.add_result(self.cached.name, stored)
+        call.log.reused_ids.append(stored.id)
+        # A step with call limits does not record its durations, but its calls are worth a lookup.
+        self._credit_s += stored.duration_s or FIRST_LOOKUP_CREDIT_S
+        return (result,)
+
+    def _record(self, call: _Call, results: Iterator[Any]) -> Iterator[Any]:
+        """Yield an iterator's items, and store them as a list if the steps read them all."""
+        recording = Recording(results, call.run)
+        while recording.is_complete:
+            item = [recording.read()]
+            if item[0] is END:
+                break
+            # Keep no reference, or it would look as if the user's generator held the item.
+            yield item.pop()
+        else:
+            # The recording has failed, so the remaining items need no copies.
+            yield from results
+        if recording.changes_items:
+            call.log.losses.add(self.cached.name, _CHANGED_RESULTS, call.duration_s)
+        elif not recording.is_complete:
+            call.log.losses.add(self.cached.name, _UNSTORABLE, call.duration_s)
+        elif call.duration_s >= SLOW_S:
+            self._store(call, recording.to_list())
+
+    def _store(self, call: _Call, result: Any) -> None:
+        log = call.log
+        name = self.cached.name
+        self._credit_s += BUDGET * call.duration_s
+        if call.needs_origin:
+            log.losses.add(name, _ORIGIN, call.duration_s)
+            return
+        is_unchanged = all(map(identity.is_immutable, call.arguments))
+        changes_item = not is_unchanged and self._digest(call.arguments) != call.digest
+        edit = self._pickle_edit(call, result) if changes_item else b""
+        if changes_item and not (edit or self.cached.owns_items):
+            log.losses.add(name, _CHANGED_ITEMS, call.duration_s)
+            return
+        pickled = b"" if isinstance(result, Iterator) else pickle_result(result)
+        if not 0 < len(pickled) <= call.duration_s * BYTES_PER_S_MAX:
+            log.losses.add(name, _UNSTORABLE, call.duration_s)
+            return
+        secrets = known_secrets()
+        stored = CachedCallResult(
+            self._make_id(),
+            conceal(pickled, secrets),
+            call.counts,
+            needs_origin=False,
+            tokens=(),
+            changes_item=changes_item,
+            edit=edit and conceal(edit, secrets),
+            duration_s=call.duration_s,
+        )
+        # The files are inspected after the call, which can have written them.
+        digest = identity.add_file_stamps(call.digest, call.paths)
+        log.new.setdefault(self, []).append((digest, stored))
+        log.add_result(name, stored)
+        log.on_new(len(pickled))
+
+    def _pickle_edit(self, call: _Call, result: Any) -> bytes:
+        """Return the call's change of its item, or b"" unless it has only changed columns."""
+        *others, item = call.arguments
+        # The shallow copy shares its values with the row, so it shows any deeper change.
+        if call.row is None or self._digest((*others, call.row)) != call.digest:
+            return b""
+        return pickle_result(find_edit(call.row, item, result))
+
+    def _make_id(self) -> int:
+        if not self._next_id % (1 << CHUNK_BITS):
+            self._next_id = int.from_bytes(os.urandom(8), "big") >> CHUNK_BITS << CHUNK_BITS
+        self._next_id += 1
+        return self._next_id - 1

@@ -1,0 +1,232 @@
+"""Finds and stores a job's results by item, for all workers of a node."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+from map_reduce.cache.call_results.file_format import AnswerRow
+from map_reduce.cache.call_results.reader import CallResultReader
+from map_reduce.cache.call_results.writer import CallResultWriter
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.errors import MapReduceError
+from map_reduce.execution.cache.by_item.channel import encode_reply
+from map_reduce.messages import AttemptId, Message, Rejected
+from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
+from map_reduce.messages.call_cache import CachedCallResult
+from map_reduce.messages.entry_names import REUSED_KEYS_PREFIX, USED_IDS_PREFIX
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.item_cache import (
+    RESULTS_FILE,
+    RUN_IDS_FILE,
+    ItemCachePlan,
+    ItemQuery,
+    NewResults,
+)
+from map_reduce.messages.orders import ClaimResult, FindResultOwner
+from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
+from map_reduce.scheduling.runner.result_claims import IdSet, ResultClaims
+from map_reduce.system.files import discard_file
+from map_reduce.workers.call_channel import ReplyLink
+from map_reduce.workers.interface import Assignment
+
+log = logging.getLogger(__name__)
+
+SHARED_RESULTS_MIN = 8
+"""Number of results for one item from which lookups remember their position among them."""
+
+
+PutFile = Callable[[str, Path], object]
+
+
+class JobItemCaches:
+    """The results by item of all jobs that run on a node. Thread-safe.
+
+    Args:
+        is_over: returns whether a job is known to have finished.
+        alone: whether the node has no peers, so that a lookup never waits for the network.
+    """
+
+    def __init__(
+        self,
+        me: Member,
+        store: CacheStore,
+        driver: Driver,
+        is_over: Callable[[str], bool],
+        *,
+        alone: bool,
+    ) -> None:
+        self._store = store
+        self._driver = driver
+        self._is_over = is_over
+        self._alone = alone
+        self._lock = threading.Lock()
+        self._claims: defaultdict[str, ResultClaims] = defaultdict(partial(ResultClaims, me))
+        self._results: dict[str, ItemResults] = {}
+
+    def serve(self, assignment: Assignment, put_other: PutFile | None) -> PutFile:
+        """Answer an attempt's lookups, and return the function that stores its files."""
+        attempt = assignment.order.attempt
+        plan = assignment.order.rules.item_cache
+        assert plan is not None
+        with self._lock:
+            if attempt.job_id not in self._results:
+                claims = self._claims[attempt.job_id]
+                self._results[attempt.job_id] = ItemResults(
+                    attempt.job_id, plan, self._store, claims
+                )
+            results = self._results[attempt.job_id]
+        link = assignment.replies = ReplyLink()
+        # A thread would cost more than a lookup on this machine.
+        start = partial(self._driver.start, ThreadGroup.FETCHERS)
+        run = self._driver.finish if self._alone else start
+        assignment.look_up = lambda request: run(results.look_up(attempt, link, request))
+
+        def put(name: str, path: Path) -> None:
+            if name == RUN_IDS_FILE or name.startswith(RESULTS_FILE):
+                results.put(name, path)
+            elif put_other is None:
+                discard_file(path)
+            else:
+                put_other(name, path)
+
+        return put
+
+    def handle(self, request: FindResultOwner | ClaimResult) -> Message:
+        if self._is_over(request.job_id):
+            return Rejected("the job has finished")
+        with self._lock:
+            claims = self._claims[request.job_id]
+        return claims.handle(request)
+
+    def end_job(self, job_id: str) -> None:
+        with self._lock:
+            self._claims.pop(job_id, None)
+            results = self._results.pop(job_id, None)
+        if results is not None:
+            self._driver.start(ThreadGroup.STORERS, as_steps(results.close))
+
+
+class ItemResults:
+    """The results of a job's functions, by item. Thread-safe."""
+
+    def __init__(
+        self, job_id: str, plan: ItemCachePlan, store: CacheStore, claims: ResultClaims
+    ) -> None:
+        self._plan = plan
+        self._store = store
+        self._claims = claims
+        self._owner = EntryOwner(job_id, plan.label)
+        self._run = bytes.fromhex(plan.run)[:8]
+        self._readers = {one.key: CallResultReader(store, one.key) for one in plan.functions}
+        self._writers: dict[str, CallResultWriter] = {}
+        self._lock = threading.Lock()
+        self._has_read_notes = False
+        self._in_use: IdSet | None = None
+        # For items with many results, the results that no lookup has tried yet.
+        self._untried: dict[object, Iterator[int]] = {}
+
+    def look_up(self, attempt: AttemptId, link: ReplyLink, request: bytes) -> Steps[None]:
+        """Send an attempt a result for its item, or the reply that there is none."""
+        result = None
+        try:
+            result = yield from self._find(attempt, msgpack_decoder(ItemQuery).decode(request))
+        except (MapReduceError, OSError) as error:
+            log.info("cannot look up a cached result: %s", error)
+        finally:
+            # The worker is blocked until it gets a reply.
+            link.reply(encode_reply(result))
+
+    def put(self, name: str, path: Path) -> None:
+        """Store one of an attempt's files, and delete it."""
+        if name == RUN_IDS_FILE:
+            note = USED_IDS_PREFIX + os.urandom(8).hex()
+            self._store.put(self._plan.notes_key, note, path, self._owner)
+            return
+        try:
+            new = msgpack_decoder(NewResults).decode(path.read_bytes())
+        except (OSError, *NOT_DECODABLE) as error:
+            log.info("cannot cache the results of slow calls: %s", error)
+            return
+        finally:
+            discard_file(path)
+        writer = CallResultWriter(self._store, new.key, self._owner, path.parent, is_automatic=True)
+        rows = [self._to_row(digest, result) for digest, result in new.results]
+        self._writers.setdefault(new.key, writer).add_rows(new.tokens, rows)
+
+    def close(self) -> None:
+        """Free the indexes, and merge the small files that the job has written."""
+        for reader in self._readers.values():
+            reader.close()
+        for writer in [*self._writers.values()]:
+            writer.close()
+
+    def _to_row(self, digest: bytes, result: CachedCallResult) -> AnswerRow:
+        return AnswerRow(
+            digest,
+            self._run,
+            result.id,
+            result.pickled,
+            result.counters,
+            needs_origin=False,
+            token_set=0,
+            changes_item=result.changes_item,
+            edit=result.edit,
+            duration_s=result.duration_s,
+        )
+
+    def _find(self, attempt: AttemptId, query: ItemQuery) -> Steps[CachedCallResult | None]:
+        if (in_use := self._get_ids_in_use()) is None:
+            return None
+        reader = self._readers[query.key]
+        for slot in self._iter_candidates(attempt, query):
+            if reader.get_id(slot) in in_use:
+                continue
+            # A result that this run has computed already belongs to another item.
+            result = reader.read(slot, query.digest, unless_origin=self._run)
+            if result and (yield from self._claims.claim(self._plan.registry, attempt, result.id)):
+                return result
+        return None
+
+    def _iter_candidates(self, attempt: AttemptId, query: ItemQuery) -> Iterator[int]:
+        """Return an item's results. Equal items continue where the previous one has stopped."""
+        is_retry = attempt.number > 0 or attempt.epoch > 1
+        group = query.key, query.digest, attempt if is_retry else None
+        if (untried := self._untried.get(group)) is not None:
+            return untried
+        slots = self._readers[query.key].list_slots(query.digest)
+        if len(slots) < SHARED_RESULTS_MIN:
+            return iter(slots)
+        return self._untried.setdefault(group, iter(slots))
+
+    def _get_ids_in_use(self) -> IdSet | None:
+        with self._lock:
+            if not self._has_read_notes:
+                self._has_read_notes = True
+                self._in_use = self._read_ids_in_use()
+            return self._in_use
+
+    def _read_ids_in_use(self) -> IdSet | None:
+        """Return the results that are in reused entries, or that the run's earlier jobs have used.
+
+        Returns None if they are unknown, because the script's note is missing.
+        """
+        store = self._store
+        notes = store.find([self._plan.notes_key]).get(self._plan.notes_key, [])
+        lists = [store.read(note) for note in notes if note.name.startswith(REUSED_KEYS_PREFIX)]
+        if not lists or None in lists:
+            return None
+        keys = {key for data in lists for key in msgpack_decoder(list[str]).decode(data or b"")}
+        for entries in store.find(keys).values():
+            notes += entries
+        in_use = IdSet()
+        for note in notes:
+            if note.name.startswith(USED_IDS_PREFIX) and (data := store.read(note)):
+                for result_id in msgpack_decoder(list[int]).decode(data):
+                    in_use.add(result_id)
+        return in_use

@@ -1,0 +1,372 @@
+"""With ``Cache(per_item=True)``, a slow function runs once for each item, wherever the item is."""
+
+import os
+import random
+import warnings
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+from waiting import take_time
+
+from map_reduce import Cache, Options, ServerInterface, Source, counter, origin, reducers
+from map_reduce.errors import MapError, MapReduceWarning
+from map_reduce.testing import ChaosCluster
+
+pytestmark = pytest.mark.long
+
+BY_ITEM = Options(cache=Cache(per_item=True))
+COUNT = 24
+ROWS = [{"id": number, "group": number % 6, "text": f"text {number}"} for number in range(COUNT)]
+EDITED = [{"id": -1, "group": 0, "text": "new"}, *ROWS]
+
+
+@dataclass
+class Score:
+    value: int
+
+
+def log_call(path):
+    take_time(0.004)
+    with open(path, "a") as file:
+        file.write("x")
+
+
+class Calls:
+    """Counts the calls of ``slow``, in all processes."""
+
+    def __init__(self, path):
+        self._path = path
+        self.slow = partial(log_call, str(path))
+
+    def take(self):
+        count = len(self._path.read_text()) if self._path.exists() else 0
+        self._path.unlink(missing_ok=True)
+        return count
+
+
+@pytest.fixture
+def calls(tmp_path):
+    """The path is part of each function, so no test finds another test's results."""
+    return Calls(tmp_path / "calls")
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        "embedded",
+        "inline",
+        pytest.param("ring", marks=[pytest.mark.slow, pytest.mark.posix]),
+    ],
+)
+def anywhere(request):
+    if request.param == "ring":
+        with ChaosCluster(3) as cluster, cluster.server() as server:
+            yield server
+    else:
+        slots = {"slots": 2} if request.param == "embedded" else {}
+        with ServerInterface(request.param, quiet=True, **slots) as server:
+            yield server
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface(slots=2, quiet=True) as server:
+        yield server
+
+
+def make_programs(slow):
+    """Return pipelines whose slow step is called once for each row, or for each group."""
+
+    def length(row):
+        slow()
+        return len(row["text"])
+
+    def words(row):
+        slow()
+        for word in row["text"].split():
+            yield {"word": word}
+
+    def label(row):
+        slow()
+        row["length"] = len(row.pop("text"))
+        return row
+
+    def check(row):
+        row["length"] = length(row)
+        return row["id"] % 2
+
+    def describe(group):
+        slow()
+        return group[0], [row["id"] for row in group[1]]
+
+    return {
+        "map": lambda rows: rows.map(length),
+        "class": lambda rows: rows.map(lambda row: Score(length(row))),
+        "filter": lambda rows: rows.filter(lambda row: length(row) > 6),
+        "list": lambda rows: rows.flat_map(lambda row: [*words(row)]),
+        "generator": lambda rows: rows.flat_map(words).map(lambda row: row.pop("word")),
+        "map_values": lambda rows: rows.map(lambda row: (1, row)).map_values(length),
+        "assign": lambda rows: rows.assign(twice=lambda row: 2 * row["id"], length=length),
+        "select": lambda rows: rows.select("id", length=length),
+        "changing map": lambda rows: rows.flat_map(lambda row: [row]).map(label),
+        "changing filter": lambda rows: rows.filter(check),
+        "after sort": lambda rows: rows.sort("id", reverse=True).map(length),
+        "after persist": lambda rows: rows.persist().map(length),
+        "after join": lambda rows: rows.join(rows.select("id"), on="id", merge=True).map(length),
+        "after group": lambda rows: rows.group_by("group").map(describe),
+        "before limit": lambda rows: rows.map(length).limit(100),
+    }
+
+
+@pytest.mark.parametrize("name", make_programs(None))
+def test_inserted_row_costs_one_call(anywhere, calls, name):
+    build = make_programs(calls.slow)[name]
+    order = partial(sorted, key=repr) if name in ("after join", "after group") else list
+    expected = order(build(anywhere.read(EDITED)).collect())
+    calls.take()
+    build(anywhere.read(ROWS, options=BY_ITEM)).collect()
+    assert calls.take() == (6 if name == "after group" else COUNT)
+    assert order(build(anywhere.read(EDITED, options=BY_ITEM)).collect()) == expected
+    assert calls.take() == 1
+
+
+def test_other_actions_and_later_steps_cost_no_call(anywhere, calls, tmp_path):
+    lengths = make_programs(calls.slow)["map"](anywhere.read(ROWS, options=BY_ITEM))
+    expected = lengths.collect()
+    calls.take()
+    lengths.save(tmp_path / "out")
+    assert lengths.map(lambda length: -length).collect() == [-length for length in expected]
+    assert lengths.take(3) == expected[:3]
+    assert calls.take() == 0
+
+
+def test_loop_and_job_reuse_results_after_an_insertion(anywhere, calls):
+    slow = calls.slow
+
+    def square(number):
+        slow()
+        return number**2
+
+    def pairs(_, number):
+        yield number % 2, square(number)
+
+    for numbers, cost in (range(COUNT), COUNT), (range(-1, COUNT), 1):
+        assert [*anywhere.map(square, [*numbers], options=BY_ITEM)] == [n**2 for n in numbers]
+        assert calls.take() == cost
+        assert anywhere.startup([*numbers], pairs, reducers.count, options=BY_ITEM)
+        assert anywhere.await_results() == {0: COUNT // 2, 1: len(numbers) - COUNT // 2}
+        assert calls.take() == cost
+
+
+def test_job_whose_map_reads_the_index_is_called_again_after_an_insertion(server, calls):
+    slow = calls.slow
+    for items in "ab", "cab":
+        server.startup(
+            [*items], lambda at, item: slow() or [(item, at)], reducers.sum, options=BY_ITEM
+        )
+        assert server.await_results() == {item: at for at, item in enumerate(items)}
+
+
+@pytest.mark.parametrize("as_files", [False, True])
+def test_equal_items_of_a_random_function_never_share_a_result(anywhere, calls, tmp_path, as_files):
+    slow = calls.slow
+
+    def sample(_):
+        slow()
+        return os.urandom(8)
+
+    paths = []
+    for parts in 1, 2, 4:
+        data = ["same"] * (parts * COUNT)
+        if as_files:
+            # The unchanged files are reused as a whole, with the results that they contain.
+            for number in range(len(paths), parts):
+                paths.append(tmp_path / f"{number}.txt")
+                paths[-1].write_text("same\n" * (COUNT - 1) + f"{number}\n")
+            data = Source([*paths], lambda path: path.read_text().split())
+        samples = anywhere.read(data, options=BY_ITEM).map(sample).collect()
+        assert len({*samples}) == parts * COUNT
+        assert calls.take() == max(1, parts // 2) * COUNT
+
+
+def test_windows_of_a_loop_do_not_share_results(server, calls, monkeypatch):
+    monkeypatch.setattr("map_reduce.client.loops.windows.FIRST_ITEMS", 4)
+    monkeypatch.setattr("map_reduce.client.loops.windows.GROWTH", 0)
+    slow = calls.slow
+
+    def sample(_):
+        slow()
+        return os.urandom(8)
+
+    for first, count in ("a", 40), ("b", 80):
+        items = iter([first, *["same"] * count])
+        assert len({*server.map(sample, items, options=BY_ITEM)}) == 1 + count
+        assert calls.take() == 41
+
+
+def test_counters_and_bad_records_equal_those_of_an_uncached_run(anywhere, calls):
+    slow = calls.slow
+
+    def invert(row):
+        slow()
+        counter("ids").add(row["id"])
+        return 1 / row["id"]
+
+    def run(rows, cache):
+        options = Options(cache=cache, on_bad_record="skip")
+        handle = anywhere.read(rows, options=options).map(invert).start()
+        with pytest.warns(MapReduceWarning, match="1 bad record"):
+            return handle.result(), dict(handle.counters)
+
+    expected = run(EDITED, False)
+    run(ROWS, BY_ITEM.cache)
+    calls.take()
+    assert run(EDITED, BY_ITEM.cache) == expected
+    assert calls.take() == 2
+
+
+def test_results_before_a_failure_are_kept(server, calls):
+    slow = calls.slow
+
+    def invert(number):
+        slow()
+        return 1 / number
+
+    with pytest.raises(MapError):
+        server.read([3, 2, 1, 0], options=BY_ITEM).map(invert).collect()
+    calls.take()
+    assert server.read([1, 2], options=BY_ITEM).map(invert).collect() == [1, 0.5]
+    assert calls.take() == 0
+
+
+def test_switching_the_option_or_adding_retry_repeats_no_call(server, calls):
+    slow = calls.slow
+
+    def double(number):
+        slow()
+        return 2 * number
+
+    def run(numbers, options, **limits):
+        assert server.read([*numbers], options=options).map(double, **limits).collect() == [
+            2 * number for number in numbers
+        ]
+        return calls.take()
+
+    plain = Options(cache=True)
+    assert [run(range(5), options) for options in (plain, BY_ITEM)] == [5, 0]
+    assert [run(range(10, 15), options) for options in (BY_ITEM, plain)] == [5, 0]
+    assert run(range(9, 15), plain) == 6
+    assert run(range(8, 15), BY_ITEM, retry=1) == 2
+    assert run(range(7, 15), BY_ITEM) == 1
+
+
+def test_edited_file_that_an_item_names_is_read_again(server, calls, tmp_path):
+    slow = calls.slow
+    paths = [tmp_path / f"{name}.txt" for name in "abc"]
+
+    def read(row):
+        slow()
+        with open(row["path"]) as file:
+            return file.read()
+
+    def run(some):
+        rows = [{"path": str(path)} for path in some]
+        return server.read(rows, options=BY_ITEM).map(read).collect(), calls.take()
+
+    for path in paths:
+        path.write_text("old")
+    run(paths[1:])
+    paths[1].write_text("edited")
+    assert run(paths) == (["old", "edited", "old"], 2)
+
+
+def test_version_keeps_results_across_edits_but_tells_lambdas_apart(server, calls):
+    slow = calls.slow
+    options = Options(cache=Cache(per_item=True, version=str(random.random())))
+
+    def run(numbers, function):
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*version")
+            return server.read(numbers, options=options).map(function).collect(), calls.take()
+
+    def score(number):
+        return slow() or number
+
+    run([1, 2], score)
+
+    def score(number):
+        return slow() or -number
+
+    assert run([3, 1, 2], score) == ([-3, 1, 2], 1)
+    run([4, 5], lambda number: slow() or number + 1)
+    assert run([6, 4, 5], lambda number: slow() or number * 2) == ([12, 8, 10], 3)
+
+
+@pytest.mark.parametrize("format", [None, "pandas", "arrow"])
+def test_unchanged_batches_are_reused(server, calls, format):
+    slow = calls.slow
+
+    def pass_on(batch):
+        slow()
+        return batch
+
+    for rows, cost in (ROWS, 3), ([*ROWS[:-1], EDITED[0]], 1):
+        batches = server.read(rows, options=BY_ITEM).map_batches(pass_on, size=8, format=format)
+        assert batches.collect() == rows
+        assert calls.take() == cost
+
+
+def make_unsafe_programs(slow):
+    seen = set()
+
+    def is_new(row):
+        slow()
+        is_known = row["group"] in seen
+        add(seen, row["group"])
+        return not is_known
+
+    def add(values, value):
+        values.add(value)
+
+    def tag(row):
+        slow()
+        row["tags"].append(1)
+        return len(row["tags"])
+
+    def complete(row):
+        slow()
+        found = []
+        yield found
+        found.append(row["id"])
+
+    def repeat(row):
+        return [{"id": row["id"], "tags": []}] * 2
+
+    return {
+        "changes a global": lambda rows: rows.filter(is_new),
+        "calls origin": lambda rows: rows.map(lambda row: slow() or origin().number),
+        "Options.seed": lambda rows: rows.map(lambda row: slow() or random.random()),
+        "changes an object inside": lambda rows: rows.flat_map(repeat).map(tag),
+        "after yielding": lambda rows: rows.flat_map(complete),
+        "cannot be pickled": lambda rows: rows.map(lambda row: slow() or (n for n in row)).map(
+            list
+        ),
+    }
+
+
+@pytest.mark.parametrize("reason", make_unsafe_programs(None))
+def test_step_that_cannot_be_reused_is_called_and_says_why(calls, reason):
+    seed = 1 if reason == "Options.seed" else None
+
+    def run(rows, cache):
+        with ServerInterface(slots=1, quiet=True) as server:
+            data = server.read(rows, options=Options(cache=cache, seed=seed))
+            return make_unsafe_programs(calls.slow)[reason](data).collect()
+
+    expected = run(EDITED, False)
+    for rows in ROWS, EDITED:
+        with pytest.warns(MapReduceWarning, match=f"cannot be reused by item.*{reason}") as caught:
+            result = run(rows, BY_ITEM.cache)
+        assert len(caught) == 1
+    assert result == expected
