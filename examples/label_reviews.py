@@ -18,7 +18,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import ClassVar
 from urllib.request import urlopen
 
-from map_reduce import Options, Pipeline, Retry, ServerInterface
+from map_reduce import Cache, Options, Pipeline, Retry, ServerInterface
 from map_reduce.errors import CallLimitError
 
 REVIEWS = [
@@ -48,7 +48,8 @@ def label(reviews: Pipeline[str], ask: Callable[[str], str], calls_max: int) -> 
 
 
 def show_round(server: ServerInterface, url: str) -> None:
-    reviews = server.read(REVIEWS, options=Options(cache=True))
+    # A label depends only on its review, so it can be cached by item.
+    reviews = server.read(REVIEWS, options=Options(cache=Cache(per_item=True)))
     ask = partial(classify, url)
     print("The bill:", label(reviews, ask, 100).estimate())
 

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from hashlib import blake2b, shake_128
 from typing import Any
 
-from map_reduce import JsonLines, Options, ServerInterface, counter, reducers
+from map_reduce import Cache, JsonLines, Options, ServerInterface, counter, reducers
 
 SHARDS = sys.argv[1] if len(sys.argv) > 1 else "examples/sample_corpus/*.jsonl"
 SHINGLE_WORDS = 5
@@ -84,7 +84,8 @@ def draw(purpose: str, doc: Row) -> float:
 
 
 server = ServerInterface()
-docs = server.read(JsonLines(SHARDS), options=Options(cache=True))
+# Each function's result depends only on its item, so slow calls can be cached by item.
+docs = server.read(JsonLines(SHARDS), options=Options(cache=Cache(per_item=True)))
 judged = docs.assign(verdict=verdict)
 kept = judged.filter(lambda doc: doc["verdict"] == "kept")
 
@@ -93,7 +94,7 @@ judging = judged.map(count_verdict).start(save_as="jsonl.gz", partition_by="verd
 judging.save("out/judged", mode="overwrite")
 print("verdicts:", dict(sorted(judging.counters.items())))
 
-# Computing signatures is the slow step. It precedes all grouping, so it is cached per shard.
+# Computing signatures is the slow step. Later runs reuse it for unchanged shards and documents.
 signing = kept.map(sign).start()
 signatures = server.read(signing).distinct("digest").persist()
 bands = signatures.flat_map(lambda row: [(band, row["id"]) for band in row["bands"]])
