@@ -69,10 +69,33 @@ class ItemCachePlan(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ItemQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A worker's request for a stored result that no other item of the run has received."""
+    """A worker's request for a stored result that no other item of the run has received.
+
+    Attributes:
+        digest: the item's digest, or b"" if the worker only reports on its offers.
+        offers_max: the number of results for later items that the node can offer.
+        taken, declined: the ids of earlier offers that the worker has used, or does not need.
+    """
 
     key: str
     digest: bytes
+    offers_max: Count
+    taken: list[int]
+    declined: list[int]
+
+
+class ItemReply(msgspec.Struct, frozen=True, array_like=True):
+    """The reply to an :class:`ItemQuery`.
+
+    Attributes:
+        offers: the results that were stored after ``result``, with the digests of their items.
+            They are reserved for the attempt until it takes or declines them.
+        is_reserved: whether there is no result now, but another attempt can still decline one.
+    """
+
+    result: CachedCallResult | None = None
+    offers: list[tuple[bytes, CachedCallResult]] = []
+    is_reserved: bool = False
 
 
 class NewResults(msgspec.Struct, frozen=True, array_like=True):

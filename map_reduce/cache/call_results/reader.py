@@ -26,11 +26,8 @@ key until no new file appears. The limit is needed because other processes can k
 READS_MAX = 8
 """Maximum number of attempts to read a cached result before the call is repeated instead."""
 
-READ_AHEAD_ROWS, READ_AHEAD_BYTES = 32, 64 << 10
-"""Limits for the rows that are read together with a single result, since items keep their order."""
-
-WAITING_ROWS_MAX = 4096
-"""Maximum number of rows that have been read ahead, but not requested."""
+READ_AHEAD_BYTES = 1 << 20
+"""Maximum size of the rows that are read together with a single result."""
 
 
 class CallResultReader:
@@ -45,7 +42,6 @@ class CallResultReader:
         self._key = key
         self._lock = threading.Lock()
         self._index: CallResultIndex | None = None
-        self._read_ahead: dict[int, AnswerRow] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -57,7 +53,6 @@ class CallResultReader:
         """Release the in-memory index."""
         with self._lock:
             self._index = None
-            self._read_ahead = {}
 
     def list_slots(self, digest: bytes) -> Sequence[int]:
         """Return a number for each result that can belong to an item, for :meth:`read`."""
@@ -68,21 +63,21 @@ class CallResultReader:
         with self._lock:
             return self._load().ids[slot]
 
-    def read(self, slot: int, digest: bytes, unless_origin: bytes) -> CachedCallResult | None:
-        """Return a result, or None if it is lost, is for another item, or has the given origin."""
+    def read(self, slot: int, following: int) -> list[tuple[AnswerRow, CachedCallResult]]:
+        """Return a result, and at most ``following`` that were stored directly after it.
+
+        The list is empty if the result is lost.
+        """
         with self._lock:
             index = self._load()
             # A failed read updates the index, so the next one finds a row that a merge has moved.
             for _ in range(READS_MAX):
-                if slot in self._read_ahead or not index.sizes[slot]:
+                if not index.sizes[slot]:
                     break
-                if len(self._read_ahead) > WAITING_ROWS_MAX:
-                    self._read_ahead.clear()
-                self._read_ahead |= self._read_rows(index, _list_following_slots(index, slot))
-            row = self._read_ahead.pop(slot, None)
-            if row is None or row.digest != digest or row.origin == unless_origin:
-                return None
-            return _to_result(index, row)
+                slots = _list_following_slots(index, slot, following)
+                if slot in (rows := self._read_rows(index, slots)):
+                    return [(rows[at], _to_result(index, rows[at])) for at in slots if at in rows]
+            return []
 
     def find(self, keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
         """Return the cached result for each key, or None for a key that has no result.
@@ -233,11 +228,11 @@ def _to_result(index: CallResultIndex, row: AnswerRow) -> CachedCallResult:
     )
 
 
-def _list_following_slots(index: CallResultIndex, first: int) -> range:
+def _list_following_slots(index: CallResultIndex, first: int, count: int) -> range:
     """Return a slot, and those after it that are cheap to read with the same request."""
     stop = first + 1
     size_bytes = index.sizes[first]
-    for slot in range(stop, min(first + READ_AHEAD_ROWS, len(index.ids))):
+    for slot in range(stop, min(stop + count, len(index.ids))):
         size_bytes += index.sizes[slot]
         is_adjacent = index.sizes[slot] and index.file_numbers[slot] == index.file_numbers[first]
         if not is_adjacent or size_bytes > READ_AHEAD_BYTES:

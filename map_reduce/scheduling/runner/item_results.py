@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -26,11 +26,12 @@ from map_reduce.messages.item_cache import (
     RUN_IDS_FILE,
     ItemCachePlan,
     ItemQuery,
+    ItemReply,
     NewResults,
 )
 from map_reduce.messages.orders import ClaimResult, FindResultOwner
 from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
-from map_reduce.scheduling.runner.result_claims import IdSet, ResultClaims
+from map_reduce.scheduling.runner.result_claims import Claim, IdSet, ResultClaims
 from map_reduce.system.files import discard_file
 from map_reduce.workers.call_channel import ReplyLink
 from map_reduce.workers.interface import Assignment
@@ -129,18 +130,21 @@ class ItemResults:
         self._has_read_notes = False
         self._in_use: IdSet | None = None
         # For items with many results, the results that no lookup has tried yet.
-        self._untried: dict[object, Iterator[int]] = {}
+        self._untried: dict[object, deque[int]] = {}
 
     def look_up(self, attempt: AttemptId, link: ReplyLink, request: bytes) -> Steps[None]:
         """Send an attempt a result for its item, or the reply that there is none."""
-        result = None
+        reply = ItemReply()
         try:
-            result = yield from self._find(attempt, msgpack_decoder(ItemQuery).decode(request))
+            query = msgpack_decoder(ItemQuery).decode(request)
+            self._claims.settle(attempt, query.taken, query.declined)
+            if query.digest:
+                reply = yield from self._find(attempt, query)
         except (MapReduceError, OSError) as error:
             log.info("cannot look up a cached result: %s", error)
         finally:
             # The worker is blocked until it gets a reply.
-            link.reply(encode_reply(result))
+            link.reply(encode_reply(reply))
 
     def put(self, name: str, path: Path) -> None:
         """Store one of an attempt's files, and delete it."""
@@ -180,29 +184,56 @@ class ItemResults:
             duration_s=result.duration_s,
         )
 
-    def _find(self, attempt: AttemptId, query: ItemQuery) -> Steps[CachedCallResult | None]:
+    def _find(self, attempt: AttemptId, query: ItemQuery) -> Steps[ItemReply]:
         if (in_use := self._get_ids_in_use()) is None:
-            return None
+            return ItemReply()
         reader = self._readers[query.key]
-        for slot in self._iter_candidates(attempt, query):
-            if reader.get_id(slot) in in_use:
+        untried = self._get_untried(attempt, query)
+        is_reserved = False
+        for _ in range(len(untried)):
+            try:
+                slot = untried.popleft()
+            except IndexError:
+                # Another thread has taken the remaining results.
+                break
+            result_id = reader.get_id(slot)
+            if result_id in in_use or self._claims.is_denied(attempt, result_id):
                 continue
+            if not (rows := reader.read(slot, query.offers_max)):
+                continue
+            (row, result), *following = rows
             # A result that this run has computed already belongs to another item.
-            result = reader.read(slot, query.digest, unless_origin=self._run)
-            if result and (yield from self._claims.claim(self._plan.registry, attempt, result.id)):
-                return result
-        return None
+            if row.digest != query.digest or row.origin == self._run:
+                continue
+            claim = yield from self._claims.claim(self._plan.registry, attempt, row.id)
+            if claim is Claim.GRANTED:
+                return ItemReply(result, self._offer(attempt, following, in_use))
+            if claim is Claim.RESERVED:
+                is_reserved = True
+                untried.append(slot)
+        return ItemReply(is_reserved=is_reserved)
 
-    def _iter_candidates(self, attempt: AttemptId, query: ItemQuery) -> Iterator[int]:
+    def _offer(
+        self, attempt: AttemptId, rows: list[tuple[AnswerRow, CachedCallResult]], in_use: IdSet
+    ) -> list[tuple[bytes, CachedCallResult]]:
+        """Reserve the free results among these rows, since items usually keep their order."""
+        return [
+            (row.digest, result)
+            for row, result in rows
+            if not (row.needs_origin or row.origin == self._run or row.id in in_use)
+            and self._claims.reserve(attempt, row.id)
+        ]
+
+    def _get_untried(self, attempt: AttemptId, query: ItemQuery) -> deque[int]:
         """Return an item's results. Equal items continue where the previous one has stopped."""
         is_retry = attempt.number > 0 or attempt.epoch > 1
         group = query.key, query.digest, attempt if is_retry else None
         if (untried := self._untried.get(group)) is not None:
             return untried
-        slots = self._readers[query.key].list_slots(query.digest)
-        if len(slots) < SHARED_RESULTS_MIN:
-            return iter(slots)
-        return self._untried.setdefault(group, iter(slots))
+        untried = deque(self._readers[query.key].list_slots(query.digest))
+        if len(untried) < SHARED_RESULTS_MIN:
+            return untried
+        return self._untried.setdefault(group, untried)
 
     def _get_ids_in_use(self) -> IdSet | None:
         with self._lock:

@@ -344,7 +344,8 @@ def make_unsafe_programs(slow):
         return [{"id": row["id"], "tags": []}] * 2
 
     return {
-        "changes a global": lambda rows: rows.filter(is_new),
+        # The rows of a group are interchangeable, because tasks can run in any order.
+        "changes a global": lambda rows: rows.filter(is_new).select("group").sort("group"),
         "calls origin": lambda rows: rows.map(lambda row: slow() or origin().number),
         "Options.seed": lambda rows: rows.map(lambda row: slow() or random.random()),
         "changes an object inside": lambda rows: rows.flat_map(repeat).map(tag),

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from map_reduce.errors import Unreachable
 from map_reduce.messages import AttemptId
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.scheduling.runner.result_claims import TRIES, ResultClaims
+from map_reduce.scheduling.runner.result_claims import TRIES, Claim, ResultClaims
 
 MEMBERS = [Member(Address("127.0.0.1", port), 1) for port in (1, 2, 3)]
 REGISTRY, OWNER, OTHER = MEMBERS
@@ -18,7 +18,10 @@ class Nodes:
         self.claims = {member.address: ResultClaims(member) for member in MEMBERS}
         self.requests = 0
 
-    def claim(self, member, result_id, task=0, number=0):
+    def claim(self, *arguments, **attempt):
+        return self.find_outcome(*arguments, **attempt) is Claim.GRANTED
+
+    def find_outcome(self, member, result_id, task=0, number=0):
         attempt = AttemptId("job", "map", task, number)
         steps = self.claims[member.address].claim(REGISTRY, attempt, result_id)
         try:
@@ -70,3 +73,16 @@ def test_restarted_node_does_not_grant_a_result_again():
         nodes.claims[restarted.address] = ResultClaims(replace(restarted, incarnation=2))
         assert not nodes.claim(OTHER, 0, task=1)
         assert not nodes.claim(restarted, 0, task=2)
+
+
+def test_reserved_result_goes_to_another_task_only_if_it_is_declined():
+    nodes = Nodes()
+    assert nodes.claim(OWNER, 0)
+    owner = nodes.claims[OWNER.address]
+    holder = AttemptId("job", "map", 0, 0)
+    reserved = [one for one in (0, 1, 2, 3, 3, 256) if owner.reserve(holder, one)]
+    assert reserved == [1, 2, 3]
+    assert nodes.find_outcome(OTHER, 1, task=1) is Claim.RESERVED
+    assert nodes.claim(OTHER, 3, number=1)
+    owner.settle(holder, taken=[1], declined=[2, 3])
+    assert [nodes.claim(OTHER, one, task=1) for one in reserved] == [False, True, False]

@@ -73,6 +73,7 @@ class AttemptItemCache:
             try:
                 yield self
             finally:
+                self._log.channel.settle()
                 self._flush()
                 if self._plan.is_series and self._log.reused_ids:
                     self._hand_over(RUN_IDS_FILE, self._log.reused_ids)

@@ -16,7 +16,7 @@ from typing import Any
 
 from map_reduce.counters import Counter
 from map_reduce.execution.cache.by_item import identity
-from map_reduce.execution.cache.by_item.channel import request_result
+from map_reduce.execution.cache.by_item.channel import ItemChannel
 from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
 from map_reduce.execution.cache.by_item.recording import END, Recording
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
@@ -26,7 +26,7 @@ from map_reduce.execution.tracking.state_watch import StateWatch
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
-from map_reduce.messages.item_cache import CHUNK_BITS, CachedFunction, ItemQuery
+from map_reduce.messages.item_cache import CHUNK_BITS, CachedFunction
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
 
@@ -104,6 +104,7 @@ class AttemptLog:
         on_new: Callable[[int], None],
     ) -> None:
         self.tracker = tracker
+        self.channel = ItemChannel(tracker)
         self.counters = counters
         self.losses = losses
         self.on_new = on_new
@@ -171,7 +172,7 @@ class ItemMemo:
         previous_s = perf_counter()
 
         def find(keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
-            return [request_result(log.tracker, ItemQuery(self.cached.key, keys[0].digest))]
+            return [log.channel.find(self.cached.key, keys[0].digest)]
 
         lookup = CallResultLookup(find, self.digester, self._tokens, pickle.loads)
 
