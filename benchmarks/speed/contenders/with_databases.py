@@ -144,17 +144,21 @@ def load_with_pandas(folder: Path, url: str) -> None:
 
     frame = pd.read_parquet(folder / LOADED_FILE)
     transaction: AbstractContextManager[Any]
-    # With SQLite, pandas is faster without SQLAlchemy.
+    options: dict[str, Any]
+    # With SQLite, pandas is faster without SQLAlchemy, and with statements of many rows. Through
+    # SQLAlchemy, such statements take more than four times as long.
     if url.startswith("sqlite"):
         import sqlite3
 
         transaction = sqlite3.connect(url.removeprefix("sqlite:///"))
+        options = {"method": "multi", "chunksize": 1000}
     else:
         import sqlalchemy as sa
 
         transaction = sa.create_engine(url).begin()
+        options = {"chunksize": CHUNK_ROWS}
     with transaction as connection:
-        frame.to_sql("loaded", connection, if_exists="append", index=False, chunksize=CHUNK_ROWS)
+        frame.to_sql("loaded", connection, if_exists="append", index=False, **options)
 
 
 def load_with_copy(folder: Path, url: str) -> None:
