@@ -149,11 +149,13 @@ class ManagedStore(CacheStore, Protocol):
         """Delete the entries of the jobs with this label, or all entries."""
 
 
-def find_results(store: CacheStore, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
+def find_results(
+    store: CacheStore, keys: Iterable[str], *, is_automatic: bool = False
+) -> dict[str, list[CacheEntry]]:
     """Like :meth:`CacheStore.find`, but omit use records, which can exist without any result."""
     return {
         key: results
-        for key, entries in store.find(keys).items()
+        for key, entries in store.find(keys, is_automatic=is_automatic).items()
         if (results := [entry for entry in entries if not is_use_record(entry.name)])
     }
 

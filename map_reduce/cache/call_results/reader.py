@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -13,6 +14,7 @@ from map_reduce.cache.call_results.files import ResultFile, list_files, read_ind
 from map_reduce.cache.call_results.index import CallResultIndex
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
+from map_reduce.messages.entry_names import holds_automatic_results
 
 FOUND_BYTES_MAX = 8 << 20
 
@@ -35,11 +37,14 @@ class CallResultReader:
 
     Results that are stored later are not found, so that equal items in one run do not receive each
     other's results. The reader never writes, and is thread-safe.
+
+    Args:
+        is_automatic: if true, listing the files does not count as a use of the paid results.
     """
 
-    def __init__(self, store: CacheStore, key: str) -> None:
+    def __init__(self, store: CacheStore, key: str, *, is_automatic: bool = False) -> None:
         self._store = store
-        self._key = key
+        self._list_files = partial(list_files, store, key, is_automatic=is_automatic)
         self._lock = threading.Lock()
         self._index: CallResultIndex | None = None
 
@@ -62,6 +67,12 @@ class CallResultReader:
     def get_id(self, slot: int) -> int:
         with self._lock:
             return self._load().ids[slot]
+
+    def is_paid(self, slot: int) -> bool:
+        """Return whether a step with call limits has stored a result."""
+        with self._lock:
+            index = self._load()
+            return not holds_automatic_results(index.files[index.file_numbers[slot]].entry.name)
 
     def read(self, slot: int, following: int) -> list[tuple[AnswerRow, CachedCallResult]]:
         """Return a result, and at most ``following`` that were stored directly after it.
@@ -110,7 +121,7 @@ class CallResultReader:
         """Yield each file under the cache key with its index, skipping damaged indexes."""
         seen: set[str] = set()
         for listing in range(LISTINGS_MAX):
-            new = [entry for entry in list_files(self._store, self._key) if entry.name not in seen]
+            new = [entry for entry in self._list_files() if entry.name not in seen]
             if listing and not new:
                 return
             for file, index in read_indexes(self._store, new):
@@ -206,7 +217,7 @@ class CallResultReader:
 
     def _relocate_merged_results(self, index: CallResultIndex) -> None:
         """Relocate the results of deleted files to the merged files that replaced them."""
-        listed = {entry.name for entry in list_files(self._store, self._key)}
+        listed = {entry.name for entry in self._list_files()}
         if not listed:
             # The cache might only be temporarily unreachable.
             return

@@ -39,12 +39,14 @@ class CachedCode(NamedTuple):
     Attributes:
         kind: what the keys refer to.
         step: the step's label, if the step has its own version.
+        is_automatic: whether the run might never use the paid results under the keys.
     """
 
     fingerprint: Fingerprint
     keys: Sequence[str]
     kind: Literal["splits", "stage", "calls"]
     step: str = ""
+    is_automatic: bool = False
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True):
@@ -122,7 +124,7 @@ def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode
     if name is not None and code.fingerprint.is_taken_over:
         key = derive_key(key, name.digest)
     note = load_run_metadata(store, key, _Note)
-    if note is not None and find_results(store, note.keys):
+    if note is not None and find_results(store, note.keys, is_automatic=code.is_automatic):
         # Release 0.4.0 included the values of secrets in its notes, so convert such parts.
         recorded = {
             label: parts.get(label, digest) if digest == exact.get(label) else digest

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.call_keys import derive_call_key
+from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.item_runs import find_series
 from map_reduce.client.cache.last_run import save_run_metadata
-from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
 from map_reduce.client.cache.plan_fingerprints import Fingerprinter
 from map_reduce.client.inputs.files.line_numbers import uses_key
 from map_reduce.client.inputs.kinds import SourceInput
@@ -46,6 +47,14 @@ class _Use(NamedTuple):
     cached: CachedFunction
 
 
+class _Functions(NamedTuple):
+    """A job's functions with their keys. ``codes`` has those that a version identifies by name."""
+
+    functions: list[CachedFunction]
+    tokens: ObjectTokens
+    codes: list[CachedCode]
+
+
 def plan_item_cache(
     lookup: CacheLookup,
     work: Job | plan.PipelinePlan,
@@ -58,11 +67,14 @@ def plan_item_cache(
 
     Args:
         cache: the entries that the job reuses. The results in them serve no further item.
+            If the job has such a plan, its run has been recorded with :func:`list_item_code`.
     """
-    functions, tokens = _describe(lookup, work, sources)
+    functions, tokens, codes = _describe(lookup, work, sources)
     if not functions:
         return None
-    found = lookup.store.find({one.key for one in functions if one.key})
+    if cache is None:
+        lookup.record_run(JobLookupResult(()), job_id, codes)
+    found = lookup.store.find({one.key for one in functions if one.key}, is_automatic=True)
     stored = {key for key, own in found.items() if any(holds_call_results(e.name) for e in own)}
     functions = [replace(one, has_results=one.key in stored) for one in functions]
     series = find_series()
@@ -77,15 +89,21 @@ def plan_item_cache(
     return planned
 
 
+def list_item_code(lookup: CacheLookup, work: Job | plan.PipelinePlan) -> list[CachedCode]:
+    """Return the functions whose results by item are kept across edits, because of a version."""
+    return [] if lookup.cache.version is None else _describe(lookup, work, ()).codes
+
+
 def forecast_items(lookup: CacheLookup, work: Job | plan.PipelinePlan) -> list[str]:
     """Return a sentence for each function that has results by item, or cannot have any."""
-    functions, _ = _describe(lookup, work, ())
-    found = lookup.store.find({one.key for one in functions if one.key})
+    functions = _describe(lookup, work, ()).functions
+    found = lookup.store.find({one.key for one in functions if one.key}, is_automatic=True)
     sentences = []
     for one in functions:
         files = (ResultFileName.parse(entry.name) for entry in found.get(one.key, ()))
         if count := sum(file.rows for file in files if file):
-            sentences.append(f"{one.name}: can reuse {format_count(count, 'result')} by item")
+            results = format_count(count, "result")
+            sentences.append(f"{one.name}: can reuse up to {results} by item")
         elif one.obstacle:
             sentences.append(f"{one.name}: reuses nothing by item, because {one.obstacle}")
     return [*dict.fromkeys(sentences)]
@@ -93,10 +111,19 @@ def forecast_items(lookup: CacheLookup, work: Job | plan.PipelinePlan) -> list[s
 
 def _describe(
     lookup: CacheLookup, work: Job | plan.PipelinePlan, sources: Sequence[object]
-) -> tuple[list[CachedFunction], ObjectTokens]:
-    """Return the functions with their keys, and their tokens."""
+) -> _Functions:
+    """Return the functions, with the keys of any earlier names that the user has taken over."""
+    described = _derive_keys(lookup, work, sources)
+    is_renamed = lookup.names.choose(described.codes)
+    return _derive_keys(lookup, work, sources) if is_renamed else described
+
+
+def _derive_keys(
+    lookup: CacheLookup, work: Job | plan.PipelinePlan, sources: Sequence[object]
+) -> _Functions:
     fingerprinter = Fingerprinter(lookup)
     functions = []
+    codes = []
     tokens: set[tuple[str, str]] = set()
     code_by_key: dict[str, object] = {}
     uses = _list_job_uses(work) if isinstance(work, Job) else _list_plan_uses(work, sources)
@@ -113,9 +140,11 @@ def _describe(
         # A version identifies a function by its name, which cannot tell two lambdas apart.
         if lookup.cache.version is not None and (has_namesake or not _has_name(function)):
             key = derive_key(key, ascii(fingerprint.ignored))
+        elif lookup.cache.version is not None:
+            codes.append(CachedCode(fingerprint, [key], "calls", is_automatic=True))
         tokens.update(fingerprint.tokens)
         functions.append(replace(cached, key=key))
-    return functions, tuple(sorted(tokens))
+    return _Functions(functions, tuple(sorted(tokens)), codes)
 
 
 def _has_name(function: Any) -> bool:

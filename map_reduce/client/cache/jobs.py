@@ -10,7 +10,7 @@ import msgspec
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
 from map_reduce.client.cache.corrections import correct_job
-from map_reduce.client.cache.edited_files import FileWatch, list_chunk_uses
+from map_reduce.client.cache.edited_files import FileWatch, PathUse, list_chunk_uses
 from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
@@ -60,16 +60,36 @@ def look_up_job(
     if cache.version is not None:
         keys = [key for own in describe().list_keys() for key in own]
         lookup.names.choose([CachedCode(exact.fingerprint, keys, "splits")])
-    return lookup.look_up([describe()])
+    feed = describe()
+    use = lookup.look_up([feed])
+    if cache.per_item and any(content and content.paths for content in feed.contents):
+        contents = FileWatch().rekey_edited_chunks(feed.contents, _list_path_uses(use))
+        return lookup.look_up([feed._replace(contents=contents)])
+    return use
 
 
 def watch_files(use: JobLookupResult) -> FileWatch:
     """Warn if a job reuses the result for an edited file, and return the watch of its files."""
+    watch = FileWatch()
+    watch.check(_list_path_uses(use))
+    return watch
+
+
+def record_run(lookup: CacheLookup, job: Job, use: JobLookupResult, job_id: str) -> None:
+    """Record a job's run, and warn about its code."""
+    codes = []
+    if lookup.cache.per_item:
+        # Imported lazily, because few jobs cache by item.
+        from map_reduce.client.cache.item_steps import list_item_code
+
+        codes = list_item_code(lookup, job)
+    lookup.record_run(use, job_id, codes)
+
+
+def _list_path_uses(use: JobLookupResult) -> list[PathUse]:
     (found,) = use.feeds
     feed = found.feed
-    watch = FileWatch()
-    watch.check([*list_chunk_uses(feed.fingerprint.digest, feed.contents, found.cached.splits)])
-    return watch
+    return [*list_chunk_uses(feed.fingerprint.digest, feed.contents, found.cached.splits)]
 
 
 def _with_seed(
@@ -107,4 +127,9 @@ def forecast_reuse(session: Session, job: Job, sources: Sequence[AnyInput], slot
     """Describe what a job would reuse from the cache if it ran now."""
     lookup = open_lookup(session, job)
     split_input = split_without_storing(session, sources, slots)
-    return look_up_job(lookup, job, sources, split_input).summary(is_forecast=True)
+    sentences = [look_up_job(lookup, job, sources, split_input).summary(is_forecast=True)]
+    if lookup.cache.per_item:
+        from map_reduce.client.cache.item_steps import forecast_items
+
+        sentences += forecast_items(lookup, job)
+    return ". ".join(sentences)

@@ -93,7 +93,8 @@ def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFee
     names = (parts if has_limits else last.parts).keys() - {_READING_PART}
     is_same_function = all(parts.get(name) == last.parts.get(name) for name in names)
     if is_same_function and (not last.keys or find_results(store, last.keys)):
-        had, remedy = ("no", "remove them") if has_limits else ("such", "pass one, such as retry=1")
+        had = "no" if has_limits else "such"
+        remedy = "remove them" if has_limits else "restore them, or pass Cache(per_item=True)"
         warn(
             f"{owner.label} cannot use the results of an earlier run, and calls those items again. "
             "The cache keeps separate results for runs with call limits (retry, concurrency, rate "

@@ -47,6 +47,7 @@ class FeedLookupResult(NamedTuple):
         obstacles: for each split key, the reason why this job cannot use some of the split's
             entries.
         is_sweep: whether the last run also happened in this process, as in a parameter sweep.
+        per_item: whether the splits without entries can still reuse results by item.
     """
 
     feed: CachedFeed
@@ -55,10 +56,13 @@ class FeedLookupResult(NamedTuple):
     last_run: FeedRun | None
     obstacles: Mapping[str, str]
     is_sweep: bool
+    per_item: bool
 
     def summary(self, *, is_forecast: bool = False) -> str:
         history = FeedHistory(self.run, self.last_run, self.obstacles)
-        text = summarize_reuse(self.feed, self.cached.splits, history, is_forecast=is_forecast)
+        text = summarize_reuse(
+            self.feed, self.cached.splits, history, is_forecast=is_forecast, per_item=self.per_item
+        )
         return f"{self.feed.name}: {text}" if self.feed.name else text
 
     def list_code(self) -> list[CachedCode]:
@@ -212,4 +216,6 @@ class CacheLookup:
         last_run = load_last_run(self.store, self.job_name, feed)
         run = FeedRun.of(feed, sample_keys([split.key for split in filter(None, splits)]))
         is_sweep = last_run is not None and not _KEYS_RUN_IN_PROCESS.isdisjoint(last_run.keys)
-        return FeedLookupResult(feed, cached, run, last_run, obstacles, is_sweep)
+        return FeedLookupResult(
+            feed, cached, run, last_run, obstacles, is_sweep, self.cache.per_item
+        )

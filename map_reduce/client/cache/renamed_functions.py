@@ -94,6 +94,8 @@ class NameResolver:
     def __init__(self, store: CacheStore, cache: Cache) -> None:
         self._store = store
         self._accepted = frozenset(cache.take_over)
+        # A name's keys can have paid results, which a run that caches by item might never use.
+        self._find_results = functools.partial(find_results, store, is_automatic=cache.per_item)
         # Keyed by each name's exact digest.
         self._choices: dict[bytes, _Choice] = {}
 
@@ -169,13 +171,13 @@ class NameResolver:
                 return _Choice(name, other.digest, is_taken_over=True, member=own)
         if own is not None and own.is_taken_over:
             return _Choice(name, own.digest, is_taken_over=True, member=own)
-        if find_results(self._store, set(keys)) or self._has_results(own):
+        if self._find_results(set(keys)) or self._has_results(own):
             return _Choice(name, name.exact, is_taken_over=False, member=own)
         others = [other for other in list_reuse_candidates() if other.digest != name.exact]
         return _Choice(name, name.exact, is_taken_over=False, member=own, others=others)
 
     def _has_results(self, member: Namesake | None) -> bool:
-        return member is not None and bool(find_results(self._store, member.keys))
+        return member is not None and bool(self._find_results(member.keys))
 
     def _save(self, owner: EntryOwner, name: Name, digest: bytes, member: Namesake) -> None:
         save_run_metadata(self._store, owner, _family_key(name), digest.hex(), member)

@@ -47,23 +47,30 @@ def summarize_reuse(
     history: FeedHistory,
     *,
     is_forecast: bool = False,
+    per_item: bool = False,
 ) -> str:
-    """Return a sentence such as "reused 364 of 365 files; mapped 1 (new)"."""
+    """Return a sentence such as "reused 364 of 365 files; mapped 1 (new)".
+
+    With ``per_item``, the sentence does not call the rest mapped, since it might need no calls.
+    """
     if not splits:
         return "the input is empty"
+    reused, mapped = ("would reuse", "would map") if is_forecast else ("reused", "mapped")
+    everything = f"{reused} no whole chunk" if per_item else "mapping everything"
+    again = everything if per_item else f"{everything} again"
     if not any(splits):
-        return "mapping everything: a later run cannot recognise this input"
+        return f"{everything}: a later run cannot recognise this input"
     run, last, _ = history
     if not any(split.ranges for split in filter(None, splits)):
         if obstacle := history.find_unusable_entry_reason(filter(None, splits)):
-            return f"mapping everything again: it was {obstacle}"
+            return f"{again}: it was {obstacle}"
         if last is None or last.files.keys().isdisjoint(run.files):
-            return "mapping everything: it is not in the cache yet"
+            reason = "the input is new" if per_item else "it is not in the cache yet"
+            return f"{everything}: {reason}"
         if change := describe_change(last.parts, run.parts):
-            return f"mapping everything again: {change}"
+            return f"{again}: {change}"
     has_files = any(content.files for content in filter(None, feed.contents))
     reuse = (_count_files if has_files else _count_items)(feed, splits, history)
-    reused, mapped = ("would reuse", "would map") if is_forecast else ("reused", "mapped")
     missing = reuse.reasons.total()
     total = reuse.reused + missing
     text = f"{reused} {reuse.reused:,} of {total:,} {reuse.unit}{'' if total == 1 else 's'}"
@@ -71,6 +78,8 @@ def summarize_reuse(
         return f"{text}; {mapped} nothing"
     counted = (f"{count:,} {reason}" for reason, count in reuse.reasons.most_common())
     reasons = ", ".join(reuse.reasons) if len(reuse.reasons) == 1 else "; ".join(counted)
+    if per_item:
+        return f"{text} in whole chunks, but not {missing:,} ({reasons})"
     if reuse.in_part == total == 1:
         return f"{reused} a part of the file; {mapped} the rest ({reasons})"
     text += f"; {mapped} {missing:,} ({reasons})"

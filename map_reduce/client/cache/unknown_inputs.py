@@ -1,12 +1,14 @@
 """Warns if the cache cannot identify an input, so that every run repeats the steps that read it.
 
-Steps with call limits are not affected, because workers cache their results by item.
+Steps with call limits are not affected, because workers cache their results by item. The same
+holds for most steps with ``Cache(per_item=True)``, unless the items themselves are unidentifiable.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import filterfalse
 from types import FunctionType
 
 from map_reduce import reducers
@@ -22,37 +24,41 @@ from map_reduce.messages.splits import SourcePart
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.user_warnings import warn
 
-_CALL_LIMIT_HINT = (
-    "Alternatively, do the expensive work in a map with retry=1, which caches each call's result"
+_OPTION_HINT = (
+    "Alternatively, do the expensive work in a map whose result depends only on its item, and pass "
+    "Options(cache=Cache(per_item=True))"
 )
+_MAP_HINT = "Alternatively, do the expensive work in a map, whose slow calls are cached by item"
 _STORED_OBJECTS = (
     "persist(), a dataset or an earlier job has stored objects that are not plain values, such as "
     "dataclasses, named tuples or arrays. Store dicts or tuples of plain values, or read the "
-    f"original input without storing it. {_CALL_LIMIT_HINT}"
+    "original input without storing it"
 )
 _UNLOADABLE_ITEMS = (
     "the script cannot unpickle its items. Pass plain values, and create the objects in your "
-    f"function. {_CALL_LIMIT_HINT}"
+    "function"
 )
 _UNVERSIONED_FILE = (
-    "its server reports no strong ETag or hash for a file. Download the file, and read the copy. "
-    f"{_CALL_LIMIT_HINT}"
+    "its server reports no strong ETag or hash for a file. Download the file, and read the copy"
 )
 _UNVERSIONED_PART = (
     "a part of it has no version, so its records may have changed. A query never has one. To a "
-    f"Source() of your own, you can pass version=. {_CALL_LIMIT_HINT}"
+    "Source() of your own, you can pass version="
 )
-_UNREADABLE_FILE = f"a file cannot be read. Repair that file, or omit it. {_CALL_LIMIT_HINT}"
+_UNREADABLE_FILE = "a file cannot be read. Repair that file, or omit it"
 
 
-def warn_about_job_input(source: SplitInput) -> None:
+def warn_about_job_input(source: SplitInput, *, per_item: bool) -> None:
     """Warn if every run of a job has to map a part of its input again."""
     if cause := _find_cause(source):
-        _warn("the map function", cause)
+        if _has_unknown_items(source):
+            _warn("the map function", cause)
+        elif not per_item:
+            _warn("the map function", f"{cause}. {_OPTION_HINT}")
 
 
 def warn_about_pipeline_inputs(
-    pipeline: plan.PipelinePlan, sources: Sequence[SourceSplits]
+    pipeline: plan.PipelinePlan, sources: Sequence[SourceSplits], *, per_item: bool
 ) -> None:
     """Warn about each source that makes every run of a pipeline call the user's functions again."""
     # A step with call limits can consist of several operations, which share its label.
@@ -63,12 +69,28 @@ def warn_about_pipeline_inputs(
             continue
         # An unreadable file has no records to map, so it affects only the later work.
         parts = _list_repeated_parts(pipeline, number, is_mapped_again=bool(cause))
+        cause = cause or _UNREADABLE_FILE
+        if not _has_unknown_items(source):
+            cause += f". {_MAP_HINT if per_item else _OPTION_HINT}"
+            parts = filterfalse(_is_cached_by_item, parts) if per_item else parts
         labels = (part.label.text for part in parts if _calls_user_function(part))
         if repeated := [label for label in dict.fromkeys(labels) if label not in with_calls]:
             steps = repeated[0]
             if len(repeated) > 1:
-                steps += ", and the later steps without call limits"
-            _warn(steps, cause or _UNREADABLE_FILE)
+                kind = "that are not cached by item" if per_item else "without call limits"
+                steps += f", and the later steps {kind}"
+            _warn(steps, cause)
+
+
+def _has_unknown_items(source: SourceSplits | SplitInput) -> bool:
+    return any(content and content.unknown for content in source.contents)
+
+
+def _is_cached_by_item(part: PlanPart) -> bool:
+    # Imported lazily, because few jobs cache by item.
+    from map_reduce.execution.cache.by_item.sites import list_sites
+
+    return isinstance(part, plan.ItemOperation) and bool(list_sites(part))
 
 
 def _find_cause(source: SourceSplits | SplitInput) -> str:

@@ -319,8 +319,8 @@ def submit(
             list_keys = partial(_list_job_keys, use.feeds[0])
             if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input, list_keys):
                 use = lookup.look_up([feed])
-            unknown_inputs.warn_about_job_input(split_input)
-            lookup.record_run(use, submission.job_id)
+            unknown_inputs.warn_about_job_input(split_input, per_item=lookup.cache.per_item)
+            cached_jobs.record_run(lookup, job, use, submission.job_id)
             # Sort in one partition, because sampling the key ranges would map some records again.
             partitions = (
                 1 if job.sort or _needs_single_reducer(job) else use.count_partitions(slots)

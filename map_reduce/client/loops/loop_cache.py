@@ -89,6 +89,9 @@ class LoopCache:
         self._finished_paths: list[PathUse] = []
         self._next_stamp_s = 0.0
         self._reader = CallResultReader(store, calls.key)
+        # A run without call limits has stored its results by item, so this run can use them.
+        if lookup.cache.per_item and self.has_answers:
+            self._before_first_call = None
         self._lookup = CallResultLookup(
             self._reader.find, self._digester, self._function_tokens, unpickle
         )

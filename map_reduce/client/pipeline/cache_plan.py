@@ -46,8 +46,6 @@ from map_reduce.session.cluster import Session
 
 SEED_PATH_DIGITS = 8
 
-NOTHING_REUSED = "nothing is reused"
-
 
 class _FeedLookup(NamedTuple):
     """The cache lookup result for a feed that might have to run.
@@ -158,7 +156,7 @@ class PipelineCache:
         put_lasting: Callable[[bytes], BlockRef],
     ) -> CachePlan:
         """Return a job's cache plan, and store the blocks that it reuses. Raises ClusterError."""
-        sources = _group_splits_by_source(split_input)
+        sources = self._rekey_edited_chunks(_group_splits_by_source(split_input))
         tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # edition -> stage
         with_output: set[str] = set()
@@ -183,8 +181,8 @@ class PipelineCache:
             # With per_item, a step whose call limits were removed still finds its results.
             if not (self._lookup.cache.per_item and STEPS_PART in feed.fingerprint.parts):
                 warn_of_changed_limits(self._lookup.store, owner, feed)
-        warn_about_pipeline_inputs(self._plan, sources)
-        self._lookup.record_run(use, job_id, self._list_code(lineage))
+        warn_about_pipeline_inputs(self._plan, sources, per_item=self._lookup.cache.per_item)
+        self._lookup.record_run(use, job_id, (*self._list_code(lineage), *self._list_item_code()))
         store = self._lookup.store
         readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)
         self.file_watch = readers.watch(sources)
@@ -204,7 +202,7 @@ class PipelineCache:
         return CachePlan(
             tuple(feed.cached for feed in feeds),
             tokens,
-            ". ".join(sentences) or ("" if self._calls else NOTHING_REUSED),
+            ". ".join(sentences) or ("" if self._calls else self._describe_no_reuse()),
             tuple(stages),
             groups_splits=True,
         )
@@ -219,7 +217,7 @@ class PipelineCache:
             for calls in self._calls.values()
             if calls.stage not in lineage.reused
         )
-        return sentences or [NOTHING_REUSED]
+        return sentences or [self._describe_no_reuse()]
 
     def measure_reuse(self, slots: int) -> tuple[dict[str, float], float]:
         """Return how much work a run would reuse.
@@ -263,7 +261,22 @@ class PipelineCache:
                 yield calls.feed
 
     def _split_sources(self, slots: int) -> list[SourceSplits]:
-        return _group_splits_by_source(split_without_storing(self._session, self._inputs, slots))
+        split_input = split_without_storing(self._session, self._inputs, slots)
+        return self._rekey_edited_chunks(_group_splits_by_source(split_input))
+
+    def _rekey_edited_chunks(self, sources: list[SourceSplits]) -> list[SourceSplits]:
+        """With ``per_item``, keep chunks that name edited files from reusing their old results."""
+        contents = (content for source in sources for content in filter(None, source.contents))
+        if not (self._lookup.cache.per_item and any(content.paths for content in contents)):
+            return sources
+        lineage, feeds = self._look_ahead(sources)
+        use = JobLookupResult(tuple(feed.found for feed in feeds))
+        store = self._lookup.store
+        readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)
+        return [*readers.rekey_edited_chunks(sources)]
+
+    def _describe_no_reuse(self) -> str:
+        return "no whole chunk is reused" if self._lookup.cache.per_item else "nothing is reused"
 
     def _look_ahead(self, sources: Sequence[SourceSplits]) -> tuple[Lineage, list[_FeedLookup]]:
         self._choose_names(sources)
@@ -291,6 +304,14 @@ class PipelineCache:
             code = self._codes[stage.number - 1]
             for fingerprint in (*(feed.fingerprint for feed in code.feeds), code.output):
                 yield CachedCode(fingerprint, [stage.key], "stage")
+
+    def _list_item_code(self) -> list[CachedCode]:
+        if not self._lookup.cache.per_item:
+            return []
+        # Imported lazily, because few jobs cache by item.
+        from map_reduce.client.cache.item_steps import list_item_code
+
+        return list_item_code(self._lookup, self._plan)
 
     def _describe_change(self, calls: CachedCalls) -> str:
         return calls.describe_change(self._session.cache, self._job_name)

@@ -20,9 +20,13 @@ class EntryUploads:
 
     Args:
         put: stores a file, given its name and path.
+        in_order: whether each file waits for the earlier ones.
     """
 
-    def __init__(self, driver: Driver, put: Callable[[str, Path], object]) -> None:
+    def __init__(
+        self, driver: Driver, put: Callable[[str, Path], object], *, in_order: bool = False
+    ) -> None:
+        self._in_order = in_order
         self._driver = driver
         self._store = put
         self._lock = threading.Condition()
@@ -33,10 +37,16 @@ class EntryUploads:
 
     def add(self, name: str, path: Path) -> None:
         """Store a file in a background thread."""
+        steps = as_steps(partial(self._put, name, path))
         with self._lock:
             self._pending += 1
+            if self._in_order:
+                self._waiting.append(({*self._unstored}, steps))
             self._unstored.add(path)
-        self._driver.start(ThreadGroup.STORERS, self._run(as_steps(partial(self._put, name, path))))
+        if self._in_order:
+            self._start_ready_uploads()
+        else:
+            self._driver.start(ThreadGroup.STORERS, self._run(steps))
 
     def start(self, steps: Steps[object]) -> None:
         """Run the steps that store a partial output in a background thread.

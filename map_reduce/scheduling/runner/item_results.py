@@ -71,7 +71,10 @@ class JobItemCaches:
         self._results: dict[str, ItemResults] = {}
 
     def serve(self, assignment: Assignment, put_other: PutFile | None) -> PutFile:
-        """Answer an attempt's lookups, and return the function that stores its files."""
+        """Answer an attempt's lookups, and return the function that stores its files.
+
+        That function must be called for one file at a time, in the order of their creation.
+        """
         attempt = assignment.order.attempt
         plan = assignment.order.rules.item_cache
         assert plan is not None
@@ -87,11 +90,21 @@ class JobItemCaches:
         start = partial(self._driver.start, ThreadGroup.FETCHERS)
         run = self._driver.finish if self._alone else start
         assignment.look_up = lambda request: run(results.look_up(attempt, link, request))
+        is_note_missing = False
 
         def put(name: str, path: Path) -> None:
+            nonlocal is_note_missing
             if name == RUN_IDS_FILE or name.startswith(RESULTS_FILE):
                 results.put(name, path)
             elif put_other is None:
+                discard_file(path)
+            elif USED_IDS_PREFIX in name:
+                # The flag also stays set if storing the note raises an error.
+                is_note_missing = True
+                is_note_missing = not put_other(name, path)
+            elif is_note_missing:
+                # Without its note, the results in this output could also serve other items.
+                is_note_missing = False
                 discard_file(path)
             else:
                 put_other(name, path)
@@ -124,7 +137,10 @@ class ItemResults:
         self._claims = claims
         self._owner = EntryOwner(job_id, plan.label)
         self._run = bytes.fromhex(plan.run)[:8]
-        self._readers = {one.key: CallResultReader(store, one.key) for one in plan.functions}
+        self._readers = {
+            one.key: CallResultReader(store, one.key, is_automatic=True) for one in plan.functions
+        }
+        self._keys_with_paid_use: set[str] = set()
         self._writers: dict[str, CallResultWriter] = {}
         self._lock = threading.Lock()
         self._has_read_notes = False
@@ -207,11 +223,18 @@ class ItemResults:
                 continue
             claim = yield from self._claims.claim(self._plan.registry, attempt, row.id)
             if claim is Claim.GRANTED:
+                self._record_use(query.key, slot)
                 return ItemReply(result, self._offer(attempt, following, in_use))
             if claim is Claim.RESERVED:
                 is_reserved = True
                 untried.append(slot)
         return ItemReply(is_reserved=is_reserved)
+
+    def _record_use(self, key: str, slot: int) -> None:
+        """Mark a key's paid results as used if this is one of them, which delays their eviction."""
+        if key not in self._keys_with_paid_use and self._readers[key].is_paid(slot):
+            self._keys_with_paid_use.add(key)
+            self._store.find([key])
 
     def _offer(
         self, attempt: AttemptId, rows: list[tuple[AnswerRow, CachedCallResult]], in_use: IdSet

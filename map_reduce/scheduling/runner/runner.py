@@ -438,7 +438,8 @@ class TaskRunner:
                     ThreadGroup.FETCHERS, as_steps(partial(look_up, request))
                 )
             put = self._make_store_callback(order, answers)
-            if order.rules.item_cache is not None and assignment.calls is None:
+            is_by_item = order.rules.item_cache is not None and assignment.calls is None
+            if is_by_item:
                 put = self._get_item_caches().serve(assignment, put)
             can_spool = isinstance(getattr(order.work, "split", None), SourcePart)
             if put is not None or order.skipping is not None or can_spool:
@@ -449,7 +450,7 @@ class TaskRunner:
             if put is not None and files is not None:
                 from map_reduce.scheduling.runner import entry_uploads
 
-                uploads = entry_uploads.EntryUploads(self._driver, put)
+                uploads = entry_uploads.EntryUploads(self._driver, put, in_order=is_by_item)
                 files.take_entry = uploads.add
                 files.take_partial_output = lambda piece: uploads.start(
                     self._store_partial_output(order, piece)

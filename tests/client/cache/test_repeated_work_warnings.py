@@ -86,7 +86,7 @@ def test_step_after_persisted_objects_warns_once(rerun, kind, finish):
     assert calls == 4
     assert "record_call" in text
     assert "persist()" in text
-    assert "retry=1" in text
+    assert "per_item=True" in text
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_item_with_unnamed_marker_warns(rerun, server, limits, is_loop):
     calls, [text] = rerun(run)
     assert calls == 2
     assert "a marker in the items" in text
-    assert "retry=1" not in text
+    assert "per_item" not in text
 
 
 def test_remote_file_without_etag_warns_unless_step_has_call_limit(rerun):

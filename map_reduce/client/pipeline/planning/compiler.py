@@ -120,7 +120,8 @@ def compile_plan(
     if runs:
         from map_reduce.client.pipeline.planning.limited_steps import warn_about_limited_steps
 
-        warn_about_limited_steps(last, is_limited=has_limit and is_earlier_job)
+        per_item = options.caching is not None and options.caching.per_item
+        warn_about_limited_steps(last, is_limited=has_limit and is_earlier_job, per_item=per_item)
     if reason := _explain_stable_options(options):
         return make(reason)
     from map_reduce.client.pipeline.planning.costly_steps import find_costly_steps

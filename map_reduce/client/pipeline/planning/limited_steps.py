@@ -12,25 +12,37 @@ from map_reduce.execution.pipeline.plan import CallItems
 from map_reduce.util.user_warnings import warn
 
 
-def warn_about_limited_steps(last: steps.Step, *, is_limited: bool) -> None:
+def warn_about_limited_steps(last: steps.Step, *, is_limited: bool, per_item: bool = False) -> None:
     """Warn if every run repeats a costly step because a ``limit`` follows it.
 
     Args:
         is_limited: whether the pipeline is the separate job that computes the input of a limit.
+        per_item: whether the run caches slow calls by item.
     """
     limited = [*_list_streamed_steps(last)] if is_limited else []
     limited += _list_steps_fused_with_limits(last)
     if not limited:
         return
+    # Imported lazily, because most pipelines have no limit.
+    from map_reduce.execution.cache.by_item.sites import list_sites
+
     for step in find_costly_steps(last).steps:
-        if step in limited and step.function is not None and not _has_call_limits(step):
-            warn(
-                f"every run repeats {step.name} at {step.place}, because the cache does not store "
-                "work that limit() can stop early. Pass retry=1 to the step, which caches each "
-                "call's result, or limit the step's input instead",
-                subject="steps before a limit",
+        if step not in limited or step.function is None or _has_call_limits(step):
+            continue
+        remedy = "Limit the step's input instead"
+        if step.item_operation is not None and list_sites(step.item_operation):
+            if per_item:
+                continue
+            remedy = (
+                "If each result depends only on its item, pass "
+                "Options(cache=Cache(per_item=True)). Otherwise, limit the step's input instead"
             )
-            return
+        warn(
+            f"every run repeats {step.name} at {step.place}, because the cache does not store "
+            f"work that limit() can stop early. {remedy}",
+            subject="steps before a limit",
+        )
+        return
 
 
 def _list_streamed_steps(last: steps.Step) -> Iterator[steps.Step]:
