@@ -105,4 +105,4 @@ def test_new_shard_is_deduplicated_against_cached_shards(tmp_path):
     shutil.copy(SAMPLE / "shard-2.jsonl", tmp_path / "shards")
     ids, messages = run_and_compare(tmp_path)
     assert ids & {6, 12, 22} == {6}, "22 is a near copy of both 6 and 12"
-    assert "signatures: reused 2 of 3 files; mapped 1 (new)" in messages
+    assert "signatures: reused 2 of 3 files in whole chunks, but not 1 (new)" in messages
