@@ -65,7 +65,7 @@ def summarize_reuse(
         if obstacle := history.find_unusable_entry_reason(filter(None, splits)):
             return f"{again}: it was {obstacle}"
         if last is None or last.files.keys().isdisjoint(run.files):
-            reason = "the input is new" if per_item else "it is not in the cache yet"
+            reason = "the input is new or changed" if per_item else "it is not in the cache yet"
             return f"{everything}: {reason}"
         if change := describe_change(last.parts, run.parts):
             return f"{again}: {change}"

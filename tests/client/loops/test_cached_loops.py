@@ -110,7 +110,7 @@ def test_second_loop_reuses_results_of_loop_that_is_still_open(server, cached):
 @pytest.mark.parametrize("is_loop", [True, False])
 @pytest.mark.parametrize(
     ("before", "after", "advice"),
-    [({}, {"retry": 3}, "remove them"), ({"retry": 3}, {}, "pass one")],
+    [({}, {"retry": 3}, "remove them"), ({"retry": 3}, {}, "restore them")],
 )
 @may_start_over
 def test_changed_limits_warn_once_before_any_call(server, cached, is_loop, before, after, advice):
