@@ -211,7 +211,7 @@ class StageBatch:
             columns.append([filler if index in missing else cell for cell, missing in pairs])
         rows = self.table.database.rules.encode_rows(columns)
         batch = StagedBatch.without_omissions([*encoded], rows)
-        try_batch(self.table, self.columns or summaries, batch)
+        try_batch(self.table, self.columns or summaries, self.key, batch)
 
 
 def _split_into_columns(items: list[Any]) -> tuple[list[Layout], dict[ResultColumn, list[Any]]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -17,10 +17,10 @@ from map_reduce.sql.backends.writer import LoadedColumn, Writer
 from map_reduce.sql.batches import Receipt
 from map_reduce.sql.columns import Column
 from map_reduce.sql.failures import describe_error, is_from_database, report_with_own_type
-from map_reduce.sql.inference import Summary
+from map_reduce.sql.known_types import KnownTypes
 from map_reduce.sql.lock_waits import run_watched
 from map_reduce.sql.new_table import NewTable
-from map_reduce.sql.staged_batch import StagedBatch
+from map_reduce.sql.staged_batch import ReadBatches, StagedBatch
 from map_reduce.sql.staging import NEW_TABLE_SUFFIX, Staging, StagingTable
 from map_reduce.sql.table import Table
 from map_reduce.util.user_warnings import warn
@@ -36,7 +36,6 @@ class Commit:
     Attributes:
         columns: the columns against which the workers have checked the rows, or None if the table
             did not exist then.
-        known_types: the pipeline's schema, as far as it is known.
     """
 
     table: Table
@@ -44,7 +43,7 @@ class Commit:
     staging: Staging
     overwrites: bool
     key: tuple[str, ...]
-    known_types: dict[str, Summary]
+    known_types: KnownTypes
 
     def __call__(self, receipts: Sequence[Receipt]) -> int:
         database = self.table.database
@@ -64,7 +63,8 @@ class Commit:
         self, receipts: Sequence[Receipt], new: NewTable | None, connection: sa.Connection
     ) -> list[str]:
         """Load all rows, and return the warnings."""
-        self._begin(connection)
+        read_batches = partial(self._read_batches, connection, receipts)
+        self._begin(connection, read_batches)
         filled = self.table
         warnings = []
         columns = self.table.find_columns(connection, self.key)
@@ -89,11 +89,11 @@ class Commit:
             writer.delete_all()
         if receipts:
             write = writer.upsert if self.key else writer.append
-            write(self._fetch(connection, receipt) for receipt in receipts)
+            write(read_batches)
         self._finish(connection, filled)
         return [*warnings, *_inspect_result(writer)]
 
-    def _begin(self, connection: sa.Connection) -> None:
+    def _begin(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
         """Start the transaction, after the commit of any other load into the same table.
 
         Otherwise both loads could create the table, or an overwrite could keep the other's rows.
@@ -106,7 +106,7 @@ class Commit:
                 f"another load has kept {self.table} locked for {LOCK_WAIT_S_MAX} s, so this load "
                 "has changed nothing. Run it again when the other load has finished"
             )
-        backend.begin_write(connection)
+        backend.begin_write(connection, read_batches)
 
     def _accepts_rows(self, columns: dict[str, Column] | None, new: NewTable | None) -> bool:
         if columns is None:
@@ -131,18 +131,27 @@ class Commit:
         complete = {*names}
         for receipt in receipts:
             complete &= {*receipt.names.values()} - receipt.omitted
-        quote = self.table.database.rules.quote
-        return [
-            LoadedColumn(
+        backend = self.table.database.rules
+        loaded = []
+        for number, name in enumerate(names):
+            work_name = backend.name_work_column(name, number)
+            column = LoadedColumn(
                 name,
-                quote(name),
+                backend.quote(name),
                 number,
+                work_name,
+                backend.quote(work_name),
                 columns[name],
                 is_optional=name not in complete,
                 is_key=name in self.key,
             )
-            for number, name in enumerate(names)
-        ]
+            loaded.append(column)
+        return loaded
+
+    def _read_batches(
+        self, connection: sa.Connection, receipts: Sequence[Receipt]
+    ) -> Iterator[StagedBatch]:
+        return (self._fetch(connection, receipt) for receipt in receipts)
 
     def _fetch(self, connection: sa.Connection, receipt: Receipt) -> StagedBatch:
         """Return a staged batch, after checking it against its receipt."""

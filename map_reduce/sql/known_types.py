@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 from map_reduce.sql.description import QueryColumn
 from map_reduce.sql.driver_facts import AWARE
 from map_reduce.sql.inference import Summary
@@ -17,6 +19,36 @@ _KINDS = {
     "list": "JSON",
 }
 """Maps a ``Column.type`` to its name in ``Summary.kinds``."""
+
+
+@dataclass(frozen=True)
+class KnownTypes:
+    """The pipeline's schema, as far as it is known.
+
+    Attributes:
+        summaries: the type of each column, which applies if the column has only None.
+        fractions: the columns of floats or Decimals that do not come from a query. These types also
+            apply if the column has only ints.
+    """
+
+    summaries: dict[str, Summary] = field(default_factory=dict)
+    fractions: dict[str, Summary] = field(default_factory=dict)
+
+    @classmethod
+    def from_schemas(cls, with_queries: Schema, without_queries: Schema) -> KnownTypes:
+        fractions = {
+            str(column.name): Summary(frozenset([column.type]))
+            for column in without_queries.columns
+            if column.type in ("float", "Decimal")
+        }
+        return cls(summarize_schema(with_queries), fractions)
+
+    def apply(self, name: str, values: Summary) -> Summary:
+        """Return the summary from which a new column gets its type."""
+        if not values.kinds:
+            return self.summaries.get(name, values)
+        widened = values.merge(self.fractions.get(name, values))
+        return values if widened.common_kind is None else widened
 
 
 def summarize_schema(schema: Schema) -> dict[str, Summary]:

@@ -28,7 +28,7 @@ from map_reduce.sql.columns import Column
 from map_reduce.sql.commit import Commit
 from map_reduce.sql.database import parse_database
 from map_reduce.sql.failures import report_with_own_type
-from map_reduce.sql.known_types import summarize_schema
+from map_reduce.sql.known_types import KnownTypes
 from map_reduce.sql.lock_waits import run_watched
 from map_reduce.sql.staging import open_staging
 from map_reduce.sql.table import Table, parse_table
@@ -43,7 +43,7 @@ BATCH_BYTES = 4 << 20
 
 def load_table(
     write: Callable[..., Any],
-    find_schema: Callable[[], Schema],
+    find_schemas: Callable[[], tuple[Schema, Schema]],
     url: str,
     name: str,
     *,
@@ -51,7 +51,7 @@ def load_table(
     key: str | Sequence[str] | None = None,
     skips_bad_rows: bool,
 ) -> int:
-    """Implement ``Pipeline.to_sql``, given the pipeline's method ``write`` and its schema."""
+    """Implement ``Pipeline.to_sql``, given the pipeline's method ``write`` and its schemas."""
     if mode not in ("append", "overwrite"):
         raise ConfigError(f"mode must be 'append' or 'overwrite', got {shown(mode)}")
     key_columns = _parse_key(key, mode)
@@ -64,7 +64,7 @@ def load_table(
     database.check_driver()
     table = parse_table(database, name)
     columns = _find_columns(table, key_columns)
-    known_types = summarize_schema(find_schema()) if columns is None else {}
+    known_types = KnownTypes.from_schemas(*find_schemas()) if columns is None else KnownTypes()
     with open_staging(table) as staging:
         stage = StageBatch(table, columns, staging, checks_nulls=skips_bad_rows, key=key_columns)
         commit = Commit(table, columns, staging, mode == "overwrite", key_columns, known_types)

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import sqlalchemy as sa
 
@@ -43,7 +43,7 @@ def run_watched(
 
     Args:
         subject: the activity for the message about a wait, such as "the load of the table 't'".
-        work: executes the statements. In SQLite, it is repeated if the file is locked.
+        work: executes the statements. In SQLite, it is repeated if it finds the file locked.
         connect: opens the connection, instead of ``database.connect``.
     """
     notice = (
@@ -52,29 +52,57 @@ def run_watched(
     )
     connect = connect or database.connect
     if database.path:
-        return _retry_while_locked(connect, notice, work)
+        return _SqliteRetries(notice).run(connect, work)
     return _WatchedCall(database, connect, work).run(notice)
 
 
-def _retry_while_locked(
-    connect: _Connect, notice: str, work: Callable[[sa.Connection], _Result]
-) -> _Result:
-    start_s = time.monotonic()
-    is_reported = False
-    while True:
-        with connect() as connection:
-            timeout_ms = connection.exec_driver_sql("PRAGMA busy_timeout").scalar_one()
-            attempt_ms = min(timeout_ms, int(POLL_S * 1000))
-            connection.exec_driver_sql(f"PRAGMA busy_timeout = {attempt_ms}")
+class _SqliteRetries:
+    """Divides SQLite's waits for a lock into short attempts."""
+
+    def __init__(self, notice: str) -> None:
+        self._notice = notice
+        self._is_reported = False
+        self._timeout_ms = 0
+
+    def run(self, connect: _Connect, work: Callable[[sa.Connection], _Result]) -> _Result:
+        start_s = time.monotonic()
+        while True:
+            with connect() as connection:
+                self._timeout_ms = connection.exec_driver_sql("PRAGMA busy_timeout").scalar_one()
+                self._limit_attempt(connection)
+                sa.event.listen(connection, "commit", self._commit)
+                try:
+                    return work(connection)
+                except sa.exc.OperationalError as error:
+                    if not self._can_retry(error, start_s):
+                        raise
+            self._report()
+
+    def _commit(self, connection: sa.Connection) -> None:
+        """Commit when the readers have finished. A failed attempt keeps the transaction open."""
+        driver_connection: Any = connection.connection.dbapi_connection
+        start_s = time.monotonic()
+        self._limit_attempt(connection)
+        while driver_connection.in_transaction:
             try:
-                return work(connection)
-            except sa.exc.OperationalError as error:
-                has_time = time.monotonic() - start_s < timeout_ms / 1000
-                if not (has_time and describe_error(error) == "database is locked"):
+                driver_connection.commit()
+            except connection.dialect.loaded_dbapi.OperationalError as error:
+                if not (driver_connection.in_transaction and self._can_retry(error, start_s)):
                     raise
-        if not is_reported:
-            log.warning("%s", notice)
-            is_reported = True
+                self._report()
+
+    def _limit_attempt(self, connection: sa.Connection) -> None:
+        attempt_ms = min(self._timeout_ms, int(POLL_S * 1000))
+        connection.exec_driver_sql(f"PRAGMA busy_timeout = {attempt_ms}")
+
+    def _can_retry(self, error: Exception, start_s: float) -> bool:
+        has_time = time.monotonic() - start_s < self._timeout_ms / 1000
+        return has_time and describe_error(error) == "database is locked"
+
+    def _report(self) -> None:
+        if not self._is_reported:
+            log.warning("%s", self._notice)
+            self._is_reported = True
 
 
 class _WatchedCall(Generic[_Result]):

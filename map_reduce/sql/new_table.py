@@ -12,6 +12,7 @@ from map_reduce.sql.backends import get_server_backend
 from map_reduce.sql.batches import Receipt
 from map_reduce.sql.columns import Column
 from map_reduce.sql.inference import Summary, check_common_kind
+from map_reduce.sql.known_types import KnownTypes
 from map_reduce.sql.table import Table
 
 
@@ -21,7 +22,7 @@ class NewTable:
 
     Attributes:
         values: the summary of each column's values.
-        types: these summaries, with the schema's type for each column that has only None.
+        types: these summaries, combined with the pipeline's schema.
     """
 
     table: Table
@@ -36,10 +37,10 @@ class NewTable:
         key: Sequence[str],
         names: Sequence[str],
         receipts: Sequence[Receipt],
-        known: Mapping[str, Summary],
+        known: KnownTypes,
     ) -> NewTable:
         """Merge the batches' summaries. Raise OutputError if no table can hold the values."""
-        values = dict.fromkeys(names or known, Summary())
+        values = dict.fromkeys(names or known.summaries, Summary())
         for receipt in receipts:
             for name, summary in receipt.summaries.items():
                 values[name] = values[name].merge(summary)
@@ -52,17 +53,12 @@ class NewTable:
                     f"the key has the column {name!r}, but the rows do not"
                     f"{did_you_mean(name, values)}"
                 )
-        types = {
-            name: summary if summary.kinds else known.get(name, summary)
-            for name, summary in values.items()
-        }
+        types = {name: known.apply(name, summary) for name, summary in values.items()}
         return cls(table, key, values, types)
 
     def create(self, connection: sa.Connection, named: Table) -> None:
         """Create the table, which can have a temporary name."""
-        backend = get_server_backend(connection)
-        types = {name: backend.choose_type(name, summary) for name, summary in self.types.items()}
-        types |= backend.choose_key_types({name: types[name] for name in self.key})
+        types = get_server_backend(connection).choose_types(self.types, self.key)
         columns = [
             sa.Column(name, kind, quote=True, autoincrement=False) for name, kind in types.items()
         ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import groupby
 from typing import Any, NamedTuple
 
@@ -37,6 +37,10 @@ class StagedBatch(NamedTuple):
             yield present[omitted], self.rows[start:stop]
             start = stop
 
+    def measure_rows(self) -> int:
+        """Return the approximate size of the rows, in bytes."""
+        return len(msgspec.msgpack.encode(self.rows))
+
     def halve(self) -> tuple[StagedBatch, StagedBatch]:
         middle = len(self.rows) // 2
         first = StagedBatch(self.names, self.rows[:middle], self.omitted[:middle])
@@ -53,3 +57,7 @@ class StagedBatch(NamedTuple):
     @classmethod
     def without_omissions(cls, names: list[str], rows: list[Any]) -> StagedBatch:
         return cls(names, rows, [()] * len(rows))
+
+
+ReadBatches = Callable[[], Iterator[StagedBatch]]
+"""Yields all batches of a load, in their order. Each call starts at the first batch."""

@@ -26,7 +26,9 @@ def load(db, *batches, meanwhile=lambda stage, receipts: None, mode="append", sk
         meanwhile(stage, receipts)
         return commit(receipts)
 
-    return load_table(write, Schema, db.url, "t", mode=mode, skips_bad_rows=skips)
+    return load_table(
+        write, lambda: (Schema(), Schema()), db.url, "t", mode=mode, skips_bad_rows=skips
+    )
 
 
 @on_sqlite

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import sqlite3
 import subprocess
 import sys
 
@@ -12,6 +13,8 @@ from waiting import WAIT_S, eventually
 
 from map_reduce import Sql
 from map_reduce.errors import InputError, OutputError
+from map_reduce.sql.backends.sqlite import CACHE_BYTES
+from map_reduce.sql.backends.sqlite_writer import SqliteWriter
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
@@ -54,7 +57,8 @@ def blocked_script(db, folder, program=SCRIPT, lock="update t set n = 1"):
     log = folder / "log"
     environment = os.environ | {"URL": db.url, "TMPDIR": str(folder)}
     with db.engine.connect() as holder, log.open("wb") as output:
-        holder.exec_driver_sql(lock)
+        for statement in lock.split(";"):
+            holder.exec_driver_sql(statement).close()
         script = subprocess.Popen([sys.executable, "-c", program], env=environment, stderr=output)
         try:
             eventually(lambda: "is waiting for a lock" in log.read_text(), what="the notice")
@@ -120,3 +124,61 @@ def test_timeout_in_the_url_limits_the_wait(server, db):
         holder.exec_driver_sql("insert into t values (1)")
         with pytest.raises(OutputError, match="unchanged: database is locked"):
             server.read([{"id": 2}]).to_sql(f"{db.url}?timeout=0.1", "t")
+
+
+@contextlib.contextmanager
+def open_read(db):
+    """Keep a read of a SQLite file open."""
+    with contextlib.closing(sqlite3.connect(db.engine.url.database)) as reader:
+        reader.execute("begin")
+        reader.execute("select * from t").fetchall()
+        yield
+
+
+@on_sqlite
+def test_commit_waits_for_a_reader_until_it_finishes_or_ctrl_c(db, tmp_path):
+    for is_interrupted in True, False:
+        db.run("drop table if exists t")
+        with blocked_script(db, tmp_path, lock="begin; select * from t") as (script, holder):
+            if is_interrupted:
+                script.send_signal(signal.SIGINT)
+            else:
+                holder.commit()
+            assert script.wait(WAIT_S) == (-signal.SIGINT if is_interrupted else 0)
+        assert db.run("select n from t") == [(0 if is_interrupted else 2,)]
+
+
+@on_sqlite
+@pytest.mark.parametrize("size", [1, 2 * CACHE_BYTES])
+def test_wait_for_a_reader_is_limited(server, db, size):
+    # The trigger fills the cache even in a small load. A wait for each page would take an hour.
+    db.run(
+        "create table t (v text)",
+        "create table log (v blob)",
+        "create trigger pad after insert on t begin insert into log values (zeroblob(2e7)); end",
+    )
+    with open_read(db), pytest.raises(OutputError, match="unchanged: database is locked"):
+        server.read([{"v": "x" * size}]).to_sql(f"{db.url}?timeout=1", "t")
+    assert db.run("select * from t") == []
+
+
+@on_sqlite
+@pytest.mark.parametrize(("size", "expected"), [(1, []), (2 * CACHE_BYTES, "database is locked")])
+def test_only_a_large_load_locks_readers_out_from_its_start(
+    server, db, monkeypatch, size, expected
+):
+    db.run("create table t (v text)")
+    append = SqliteWriter.append
+    results = []
+
+    def read_and_append(*arguments):
+        with contextlib.closing(sqlite3.connect(db.engine.url.database, timeout=0)) as reader:
+            try:
+                results.append(reader.execute("select * from t").fetchall())
+            except sqlite3.OperationalError as error:
+                results.append(str(error))
+        append(*arguments)
+
+    monkeypatch.setattr(SqliteWriter, "append", read_and_append)
+    server.read([{"v": "x" * size}]).to_sql(db.url, "t")
+    assert results == [expected]

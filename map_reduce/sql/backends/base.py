@@ -13,6 +13,7 @@ from map_reduce.sql.backends.writer import TableName, Writer
 from map_reduce.sql.columns import Column, ColumnType, Kind
 from map_reduce.sql.encoding import encode_for_binding
 from map_reduce.sql.inference import Summary, check_common_kind
+from map_reduce.sql.staged_batch import ReadBatches
 
 LOCK_WAIT_S_MAX = 300
 """Maximum time to wait for another transaction's lock, such as that of another load's commit."""
@@ -98,8 +99,8 @@ class Backend:
     def begin_read(self, connection: sa.Connection) -> None:
         """Start a transaction that cannot change any data."""
 
-    def begin_write(self, connection: sa.Connection) -> None:
-        """Start a transaction, and raise an error unless it is open."""
+    def begin_write(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
+        """Start the transaction that writes these batches, and raise an error unless it is open."""
         # A server rejects one of these statements if it commits each statement.
         connection.exec_driver_sql("SAVEPOINT map_reduce_needs_a_transaction")
         connection.exec_driver_sql("RELEASE SAVEPOINT map_reduce_needs_a_transaction")
@@ -149,6 +150,10 @@ class Backend:
         """Quote a name for a statement that is executed without parameters."""
         return '"' + name.replace('"', '""') + '"'
 
+    def name_work_column(self, name: str, number: int) -> str:
+        """Return a column's name in the work table, which appears in the server's errors."""
+        return name
+
     def check_name(self, name: str) -> None:
         """Raise OutputError for a name that the database would truncate, or cannot receive."""
         if not name or "\0" in name:
@@ -196,6 +201,13 @@ class Backend:
         return ColumnType("Decimal", size=declared.precision, scale=declared.scale or 0)
 
     # New tables
+
+    def choose_types(
+        self, summaries: Mapping[str, Summary], key: Sequence[str]
+    ) -> dict[str, SqlType]:
+        """Return the SQL type for each column of a new table."""
+        types = {name: self.choose_type(name, summary) for name, summary in summaries.items()}
+        return types | self.choose_key_types({name: types[name] for name in key})
 
     def choose_type(self, name: str, summary: Summary) -> SqlType:
         """Return the SQL type for a new column, which is text if all its values are None."""

@@ -27,6 +27,7 @@ from map_reduce.sql.backends.writer import TableName
 from map_reduce.sql.columns import Column, ColumnType
 from map_reduce.sql.conversion import reject_zone
 from map_reduce.sql.inference import Summary
+from map_reduce.sql.staged_batch import ReadBatches
 from map_reduce.sql.values import UnfitValue
 
 _IDLE_S = 2_147_483
@@ -106,10 +107,10 @@ class MySql(Backend):
     def begin_read(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql("SET TRANSACTION READ ONLY")
 
-    def begin_write(self, connection: sa.Connection) -> None:
+    def begin_write(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
         # Unlike START TRANSACTION, this also applies after the implicit commit of CREATE TABLE.
         connection.exec_driver_sql("SET SESSION autocommit = 0")
-        super().begin_write(connection)
+        super().begin_write(connection, read_batches)
 
     def _request_lock(self, connection: sa.Connection, digest: bytes, *, wait: bool) -> bool:
         call = sa.func.get_lock(f"map_reduce_{digest.hex()}", LOCK_WAIT_S_MAX if wait else 0)
@@ -145,11 +146,15 @@ class MySql(Backend):
     def find_columns(self, connection: sa.Connection, table: TableName) -> dict[str, Column]:
         _check_engine(connection, table)
         declarations = self._find_declarations(connection, table)
+        # SQLAlchemy misses some of MariaDB's default expressions, such as another column's name.
+        described = _run(connection, f"SHOW COLUMNS FROM {table.quoted}").mappings()
+        defaults = {one["Field"] for one in described if one["Default"] is not None}
         columns = {}
         for escaped, column in super().find_columns(connection, table).items():
             # SQLAlchemy does not undo the quoting of a backtick.
             name = escaped if escaped in declarations else escaped.replace("``", "`")
-            columns[name] = replace(column, declaration=declarations[name])
+            has_default = column.has_default or name in defaults
+            columns[name] = replace(column, has_default=has_default, declaration=declarations[name])
         return columns
 
     def _find_declarations(self, connection: sa.Connection, table: TableName) -> dict[str, str]:

@@ -7,22 +7,25 @@ rows.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import chain
 from typing import Any, NamedTuple
 
-import msgspec
 import sqlalchemy as sa
 
-from map_reduce.sql.backends.writer import WORK_TABLE, Writer
-from map_reduce.sql.staged_batch import StagedBatch
+from map_reduce.sql.backends.writer import POSITION, WORK_TABLE, Writer
+from map_reduce.sql.staged_batch import ReadBatches, StagedBatch
 
 STATEMENT_BYTES = 200_000
 """The size of a statement's values. Escaped, they must stay below ``max_allowed_packet``."""
 
 _PARAMETERS_MAX = 65_535
 """The server's limit for a prepared statement, which some drivers use."""
+
+_COLUMNS_MAX = 1016
+"""InnoDB's limit, without the work table's position."""
 
 _ROW_IS_REFERENCED = 1451
 _NO_REFERENCED_ROW = 1452
@@ -39,6 +42,15 @@ _FOREIGN_KEYS = sa.text(
     "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name "
     "AND referenced_table_name IS NOT NULL"
 )
+
+_DEFAULTS = sa.text(
+    "SELECT column_name, CAST(column_default AS CHAR), extra LIKE '%DEFAULT_GENERATED%' "
+    "FROM information_schema.columns WHERE table_schema = COALESCE(:schema, DATABASE()) "
+    "AND table_name = :name AND column_default IS NOT NULL"
+)
+
+_INDEPENDENT_DEFAULT = re.compile(r"NULL|CURRENT_TIMESTAMP|-?[\d.]+|b?'([^']|'')*'|\w+\(\d*\)")
+"""Matches a literal, and a call such as ``uuid()`` or ``now(6)``."""
 
 
 class _ForeignKey(NamedTuple):
@@ -73,22 +85,27 @@ class MySqlWriter(Writer):
                     self._run(f"UPDATE {self._table.quoted} SET {nulls}")
             super().delete_all()
 
-    def append(self, batches: Iterable[StagedBatch]) -> None:
+    def append(self, read_batches: ReadBatches) -> None:
+        batches = read_batches()
+        # The keyword DEFAULT is evaluated before the statement's later columns have their values.
+        if self._has_dependent_default():
+            batches = chain.from_iterable(map(_split_runs, batches))
         for batch in batches:
             for statement, values in self._build_inserts(self._table.quoted, batch):
                 self._run_insert(statement, values)
         self._check_deferred_keys()
 
-    def upsert(self, batches: Iterable[StagedBatch]) -> None:
+    def upsert(self, read_batches: ReadBatches) -> None:
+        self._check_width(_COLUMNS_MAX)
         fields = [f"{column.cell} {column.described.declaration} NULL" for column in self._columns]
         fields += (f"{column.flag} BOOL" for column in self._optional)
         self._run(
-            f"CREATE TEMPORARY TABLE {WORK_TABLE} (position BIGINT AUTO_INCREMENT PRIMARY KEY, "
+            f"CREATE TEMPORARY TABLE {WORK_TABLE} ({POSITION} BIGINT AUTO_INCREMENT PRIMARY KEY, "
             f"{', '.join(fields)}, UNIQUE ({', '.join(column.cell for column in self._key)})) "
             f"{self.temporary_options}"
         )
         merge = self._merge_repeated_key("VALUES({})")
-        self._fill_work_table(batches, f"ON DUPLICATE KEY UPDATE {merge}")
+        self._fill_work_table(read_batches(), f"ON DUPLICATE KEY UPDATE {merge}")
         # The update runs first if it can, because it can free a unique value for a new row.
         try:
             self._update()
@@ -104,6 +121,20 @@ class MySqlWriter(Writer):
     def is_bad_value(error: BaseException) -> bool:
         return _get_code(error) in _BAD_VALUE_CODES
 
+    def _has_dependent_default(self) -> bool:
+        """Return whether the default of an optional column can refer to another column."""
+        optional = {column.name for column in self._optional}
+        if not optional:
+            return False
+        # MySQL marks its expressions, and MariaDB quotes its literals.
+        is_mariadb = getattr(self._connection.dialect, "is_mariadb", False)
+        names = {"schema": self._table.schema, "name": self._table.name}
+        return any(
+            not _INDEPENDENT_DEFAULT.fullmatch(default)
+            for name, default, is_marked in self._connection.execute(_DEFAULTS, names).all()
+            if name in optional and (is_marked or is_mariadb)
+        )
+
     def _update(self) -> None:
         if self._others:
             self._run(
@@ -118,21 +149,22 @@ class MySqlWriter(Writer):
 
     def _insert(self, table: str, batch: StagedBatch, suffix: str = "") -> None:
         for statement, values in self._build_inserts(table, batch):
-            self._run(f"{statement} {suffix}", values)
+            self._run(f"{statement} {self._escape(suffix)}", values)
+
+    def _escape(self, text: str) -> str:
+        """Escape a part of a statement that has parameters."""
+        return text if self._connection.dialect.paramstyle == "qmark" else text.replace("%", "%%")
 
     def _build_inserts(self, table: str, batch: StagedBatch) -> Iterator[tuple[str, list[Any]]]:
         """Yield statements of limited size, with their parameters."""
         has_too_many = len(batch.rows) * len(batch.names) > _PARAMETERS_MAX
-        is_too_large = has_too_many or len(msgspec.msgpack.encode(batch.rows)) > STATEMENT_BYTES
+        is_too_large = has_too_many or batch.measure_rows() > STATEMENT_BYTES
         if is_too_large and len(batch.rows) > 1:
             for half in batch.halve():
                 yield from self._build_inserts(table, half)
             return
-        target = f"{table} ({', '.join(map(self._quote, batch.names))})"
-        placeholder = "?"
-        if self._connection.dialect.paramstyle != "qmark":
-            placeholder = "%s"
-            target = target.replace("%", "%%")
+        target = self._escape(f"{table} ({', '.join(map(self._quote, batch.names))})")
+        placeholder = "?" if self._connection.dialect.paramstyle == "qmark" else "%s"
         templates = {}
         for omitted in set(batch.omitted):
             cells = ("DEFAULT" if at in omitted else placeholder for at in range(len(batch.names)))
@@ -194,6 +226,13 @@ class MySqlWriter(Writer):
             new = _ForeignKey(f"{quote(schema)}.{quote(parent)}", bool(is_own_parent), {})
             keys.setdefault(quote(name), new).columns[quote(column)] = quote(parent_column)
         return keys
+
+
+def _split_runs(batch: StagedBatch) -> Iterator[StagedBatch]:
+    """Split a batch into batches whose rows omit no column."""
+    for present, rows in batch.iter_runs():
+        names = [batch.names[index] for index in present]
+        yield StagedBatch.without_omissions(names, [[row[at] for at in present] for row in rows])
 
 
 def _get_code(error: BaseException) -> int | None:

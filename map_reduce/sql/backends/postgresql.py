@@ -23,6 +23,7 @@ from map_reduce.sql.backends.postgresql_writer import PostgreSqlWriter
 from map_reduce.sql.backends.writer import TableName
 from map_reduce.sql.columns import MICROSECOND_DIGITS, Column, ColumnType
 from map_reduce.sql.encoding import encode_for_copy
+from map_reduce.sql.staged_batch import ReadBatches
 from map_reduce.sql.values import UnfitValue
 
 CONNECT_S_MAX = 30
@@ -116,10 +117,10 @@ class PostgreSql(Backend):
     def begin_read(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql("SET TRANSACTION READ ONLY")
 
-    def begin_write(self, connection: sa.Connection) -> None:
+    def begin_write(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
         driver_connection: Any = connection.connection.dbapi_connection
         driver_connection.autocommit = False
-        super().begin_write(connection)
+        super().begin_write(connection, read_batches)
 
     def _request_lock(self, connection: sa.Connection, digest: bytes, *, wait: bool) -> bool:
         key = sa.cast(int.from_bytes(digest, "big", signed=True), sa.BigInteger)

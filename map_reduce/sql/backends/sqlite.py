@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import date, time, timedelta
 from decimal import Decimal
+from itertools import accumulate
 from typing import Any, ClassVar
 from uuid import UUID
 
@@ -25,7 +26,11 @@ from map_reduce.sql.backends.writer import TableName
 from map_reduce.sql.columns import ANY_TYPE, Column, ColumnType
 from map_reduce.sql.conversion import format_scalar
 from map_reduce.sql.inference import Summary
+from map_reduce.sql.staged_batch import ReadBatches
 from map_reduce.util.library_values import is_null_marker
+
+CACHE_BYTES = 2_000_000
+"""The default size of SQLite's page cache. More changes are written to the file before a commit."""
 
 
 class Sqlite(Backend):
@@ -51,11 +56,16 @@ class Sqlite(Backend):
     def begin_read(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql("PRAGMA query_only = ON")
 
-    def begin_write(self, connection: sa.Connection) -> None:
+    def begin_write(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
         connection.exec_driver_sql("PRAGMA foreign_keys = ON")
-        # This is the transaction's only wait for a lock, so it can be retried before any change.
-        connection.exec_driver_sql("BEGIN EXCLUSIVE")
-        connection.exec_driver_sql("PRAGMA defer_foreign_keys = ON")
+        # Other connections can read until a small load commits. A large load would lock them out
+        # as soon as the cache is full, so it waits for them here, where it can be retried.
+        totals = accumulate(batch.measure_rows() for batch in read_batches())
+        is_large = any(total > CACHE_BYTES for total in totals)
+        connection.exec_driver_sql("BEGIN EXCLUSIVE" if is_large else "BEGIN IMMEDIATE")
+        # If a small load fills the cache anyway, each further page would wait for the readers.
+        # Without a timeout, the cache grows instead.
+        connection.exec_driver_sql("PRAGMA busy_timeout = 0")
         if not getattr(connection.connection.dbapi_connection, "in_transaction", True):
             raise OutputError("the driver has not started a transaction. Use 'sqlite:///file.db'")
 
@@ -76,6 +86,10 @@ class Sqlite(Backend):
         if (type(value), driver.PrepareProtocol) in driver.adapters:
             return value
         return format_scalar(value) if type(value) is timedelta else self.normalize_parameter(value)
+
+    def name_work_column(self, name: str, number: int) -> str:
+        # Names such as "rowid" and "true" are special, and this work table rejects no value.
+        return f"c{number}"
 
     def find_unique_keys(
         self, connection: sa.Connection, table: TableName

@@ -4,8 +4,8 @@ A load with a key first collects its rows in a temporary *work table*, and merge
 key. It then updates the rows whose key exists, and inserts the others. The databases' own upserts
 do not fit: they check NOT NULL before they look for the key, and MySQL's matches any unique column.
 
-The work table has the columns c0, c1, ... for the loaded columns. If some rows omit c1, the column
-has1 says which rows have it.
+The work table has a column for each loaded column. If some rows omit a column, the work table also
+has a flag that says which rows have it.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
+from map_reduce.errors import OutputError
 from map_reduce.sql.columns import Column
-from map_reduce.sql.staged_batch import StagedBatch
+from map_reduce.sql.staged_batch import ReadBatches, StagedBatch
 
 WORK_TABLE = "_map_reduce_rows"
+POSITION = "_map_reduce_position"
 
 
 class TableName(NamedTuple):
@@ -39,23 +41,23 @@ class LoadedColumn(NamedTuple):
 
     Attributes:
         number: the column's number in the work table.
+        work_name: the column's name in the work table.
+        cell: that name, quoted.
         is_optional: whether other rows omit the column.
     """
 
     name: str
     quoted: str
     number: int
+    work_name: str
+    cell: str
     described: Column
     is_optional: bool
     is_key: bool
 
     @property
-    def cell(self) -> str:
-        return f"c{self.number}"
-
-    @property
     def flag(self) -> str:
-        return f"has{self.number}"
+        return f"_map_reduce_has{self.number}"
 
     def select_or(self, fallback: str, source: str = "given") -> str:
         """Return the SQL for the value in a work table's row, or ``fallback`` if it is omitted."""
@@ -74,7 +76,7 @@ class Writer:
         temporary_options: the options of a temporary table.
     """
 
-    position = "position"
+    position = POSITION
     locking_read = ""
     temporary_options = ""
 
@@ -97,12 +99,12 @@ class Writer:
         # TRUNCATE would commit in MySQL, and show an empty table to PostgreSQL's snapshots.
         self._run(f"DELETE FROM {self._table.quoted}")
 
-    def append(self, batches: Iterable[StagedBatch]) -> None:
+    def append(self, read_batches: ReadBatches) -> None:
         """Insert all rows, in their order."""
-        for batch in batches:
+        for batch in read_batches():
             self._insert(self._table.quoted, batch)
 
-    def upsert(self, batches: Iterable[StagedBatch]) -> None:
+    def upsert(self, read_batches: ReadBatches) -> None:
         """Update the rows whose key exists, and insert the others."""
         raise NotImplementedError
 
@@ -110,7 +112,9 @@ class Writer:
         """Return the warnings about the table's state after the commit."""
         return []
 
-    def try_rows(self, declarations: Mapping[str, str], batch: StagedBatch) -> None:
+    def try_rows(
+        self, declarations: Mapping[str, str], key: Sequence[str], batch: StagedBatch
+    ) -> None:
         """Insert rows into a temporary table whose columns have these types, and no constraints."""
         columns = ", ".join(
             f"{self._quote(name)} {declarations[name]} NULL" for name in batch.names
@@ -134,8 +138,23 @@ class Writer:
             cursor.execute(statement, *parameters)
             return [*cursor.fetchall()] if cursor.description else []
 
+    def _check_width(self, columns_max: int, flag_width: int = 1) -> None:
+        """Raise OutputError if the statements of a load with a key would have too many columns.
+
+        Args:
+            flag_width: the number of additional columns for each optional column.
+        """
+        free = columns_max - len(self._columns)
+        if self._optional and len(self._optional) * flag_width > free:
+            raise OutputError(
+                f"a load with a key cannot merge these rows, so {self._table} is unchanged: "
+                f"{len(self._optional)} of their {len(self._columns)} columns are missing in some "
+                f"rows, and the limit is {max(free // flag_width, 0)}. Give all rows the same "
+                "columns, or divide the columns among several loads"
+            )
+
     def _fill_work_table(self, batches: Iterable[StagedBatch], suffix: str = "") -> None:
-        cells = {column.name: column.cell for column in self._columns}
+        cells = {column.name: column.work_name for column in self._columns}
         flags = [column.flag for column in self._optional]
         for batch in batches:
             rows = batch.rows
@@ -181,8 +200,12 @@ class Writer:
             for column in self._others
         )
 
-    def _list_inserts(self, verb: str = "INSERT") -> list[str]:
-        """Return a statement for each set of columns that the work table's new rows have."""
+    def _list_inserts(self, verb: str = "INSERT", suffix: str = "") -> list[str]:
+        """Return a statement for each set of columns that the work table's new rows have.
+
+        Args:
+            suffix: extends each statement's WHERE clause.
+        """
         # For all other columns, the work table's NULL is as good as an omission.
         decisive = [
             column
@@ -201,6 +224,6 @@ class Writer:
             same = "".join(f" AND {column.flag} = {is_given}" for column, is_given in pairs)
             statements.append(
                 f"{verb} INTO {self._table.quoted} ({names}) "
-                f"SELECT {cells} {new_rows}{same} ORDER BY {self.position}"
+                f"SELECT {cells} {new_rows}{same}{suffix} ORDER BY {self.position}"
             )
         return statements

@@ -110,6 +110,18 @@ def find_schema(
     return find_step_schema(last, 0)
 
 
+def find_schemas(last: steps.Step) -> tuple[Schema, Schema]:
+    """Return a step's columns with and without those of queries. Files are sampled only once."""
+    known: dict[steps.Step, Schema] = {}
+    with_queries = find_schema(last, known, with_queries=True)
+    files: dict[steps.Step, Schema] = {
+        step: schema
+        for step, schema in known.items()
+        if isinstance(step, steps.ReadStep) and not any(map(is_query, step.sources))
+    }
+    return with_queries, find_schema(last, files)
+
+
 def is_query(source: steps.SourceFacts) -> bool:
     """Return whether a source is the result of a SQL query."""
     return isinstance(getattr(source, "data", None), Sql)
