@@ -9,7 +9,7 @@ import msgspec
 
 from map_reduce.messages.base import Count
 from map_reduce.messages.base import ObjectTokens as ObjectTokens
-from map_reduce.messages.identifiers import digest_of
+from map_reduce.messages.identifiers import Member, digest_of
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.stages import StageProgress
 from map_reduce.messages.tally import Tally
@@ -194,6 +194,53 @@ class CacheWork(msgspec.Struct, frozen=True, array_like=True):
             return self.split.key, file_name
         number, _, name = file_name.partition("-")
         return self.split.members[int(number)].key, name
+
+
+class CachedFunction(msgspec.Struct, frozen=True, array_like=True):
+    """A function of the user's, whose slow calls are stored by item.
+
+    Attributes:
+        step, index: the number of the function's step, and its position among that step's
+            functions. Both are 0 for the map function of a job.
+        name: the step's label, for messages.
+        key: the same key as if the step had call limits.
+        has_results: whether the key had any results when the job was submitted.
+        obstacle: why no call can be reused, or "". The key is then not used.
+        owns_items: whether no other code can see what the function changes inside its item.
+        uses_key: whether a job's map function can read its first argument.
+    """
+
+    step: int
+    index: Count
+    name: str
+    key: str = ""
+    has_results: bool = False
+    obstacle: str = ""
+    owns_items: bool = False
+    uses_key: bool = True
+
+
+class ItemCachePlan(msgspec.Struct, frozen=True, array_like=True):
+    """The functions of a job that are cached by item.
+
+    Attributes:
+        run: a random key that identifies the run. A loop or a ``take`` is one run of several jobs.
+        is_series: whether the run can have several jobs.
+        label: the job's name, which is shown in listings of the cache.
+        registry: the node that assigns each chunk of results to the node that grants them.
+    """
+
+    run: CacheKey
+    is_series: bool
+    label: str
+    registry: Member
+    functions: tuple[CachedFunction, ...]
+    tokens: ObjectTokens
+
+    @property
+    def notes_key(self) -> str:
+        """The key of the notes that say which results the run is already using."""
+        return derive_key("results in use", self.run)
 
 
 def derive_key(*parts: str | bytes | int) -> str:

@@ -51,6 +51,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
         changes_item: whether the call is known to have changed its item.
         edit: the pickled change, if it can be applied again (``execution/cache/by_item/edits.py``).
         duration_s: how long the call took, or 0 if its step has call limits.
+        is_recorded: whether the result is a list of the items of the iterator that was returned.
     """
 
     id: int
@@ -61,6 +62,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     changes_item: bool = False
     edit: bytes = b""
     duration_s: float = 0.0
+    is_recorded: bool = False
 
 
 FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]

@@ -1,15 +1,13 @@
-"""Describes how a job with ``Cache(per_item=True)`` stores and finds the results of slow calls.
+"""The messages between a worker and its node about results that are cached by item.
 
-See "Results by item" in ``docs/internals/cache.md``. The plan is stored in the job's specification,
-so the order of its fields must not change.
+See "Results by item" in ``docs/internals/cache.md``. The job's plan is in ``cache.py``.
 """
 
 import msgspec
 
 from map_reduce.messages.base import Count, ObjectTokens
-from map_reduce.messages.cache import CacheKey, derive_key
+from map_reduce.messages.cache import CacheKey
 from map_reduce.messages.call_cache import CachedCallResult
-from map_reduce.messages.identifiers import Member
 
 RESULTS_FILE = "items-"
 """Prefix of the files in which an attempt passes :class:`NewResults` to its node."""
@@ -19,53 +17,6 @@ RUN_IDS_FILE = "run-ids"
 
 CHUNK_BITS = 8
 """The ids of a worker's consecutive results differ only in these low bits, and form a *chunk*."""
-
-
-class CachedFunction(msgspec.Struct, frozen=True, array_like=True):
-    """A function of the user's, whose slow calls are stored by item.
-
-    Attributes:
-        step, index: the number of the function's step, and its position among that step's
-            functions. Both are 0 for the map function of a job.
-        name: the step's label, for messages.
-        key: the same key as if the step had call limits.
-        has_results: whether the key had any results when the job was submitted.
-        obstacle: why no call can be reused, or "". The key is then not used.
-        owns_items: whether no other code can see what the function changes inside its item.
-        uses_key: whether a job's map function can read its first argument.
-    """
-
-    step: int
-    index: Count
-    name: str
-    key: str = ""
-    has_results: bool = False
-    obstacle: str = ""
-    owns_items: bool = False
-    uses_key: bool = True
-
-
-class ItemCachePlan(msgspec.Struct, frozen=True, array_like=True):
-    """The functions of a job that are cached by item.
-
-    Attributes:
-        run: a random key that identifies the run. A loop or a ``take`` is one run of several jobs.
-        is_series: whether the run can have several jobs.
-        label: the job's name, which is shown in listings of the cache.
-        registry: the node that assigns each chunk of results to the node that grants them.
-    """
-
-    run: CacheKey
-    is_series: bool
-    label: str
-    registry: Member
-    functions: tuple[CachedFunction, ...]
-    tokens: ObjectTokens
-
-    @property
-    def notes_key(self) -> str:
-        """The key of the notes that say which results the run is already using."""
-        return derive_key("results in use", self.run)
 
 
 class ItemQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -104,3 +55,14 @@ class NewResults(msgspec.Struct, frozen=True, array_like=True):
     key: CacheKey
     tokens: ObjectTokens
     results: list[tuple[bytes, CachedCallResult]]
+
+
+FileStamp = tuple[bytes, bytes]
+"""A path that an item names, and a digest of the file's state."""
+
+
+class UseRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The results by item that a split's cached output contains, and the files of their items."""
+
+    ids: list[int]
+    files: set[FileStamp]

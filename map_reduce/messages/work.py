@@ -7,10 +7,9 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
-from map_reduce.messages.cache import CacheWork
+from map_reduce.messages.cache import CacheWork, ItemCachePlan
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.item_cache import ItemCachePlan
 from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split
 from map_reduce.messages.tally import Failures, Handover, Skipping, Suspect, Tally
 

@@ -56,6 +56,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     changes_item: bool = False
     edit: bytes = b""
     duration_s: float = 0.0
+    is_recorded: bool = False
 
 
 class IndexRow(NamedTuple):

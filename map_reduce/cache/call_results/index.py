@@ -19,6 +19,7 @@ from map_reduce.cache.call_results.files import ResultFile
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.messages.call_cache import CallResultKey
+from map_reduce.messages.entry_names import holds_automatic_results
 
 NO_SLOT = -1
 
@@ -62,6 +63,11 @@ class CallResultIndex:
         self.files: list[ResultFile] = []
         self._numbers_by_entry: dict[CacheEntry, int] = {}
         self.token_sets: dict[int, ObjectTokens] = {}
+        self._automatic_files: set[int] = set()
+        # The automatic results that keys have selected, and the slots of frequent items by kind.
+        self._assigned: dict[CallResultKey, int] = {}
+        self._assigned_ids: set[int] = set()
+        self._by_kind: dict[bytes, tuple[list[int], list[int]]] = {}
         self.ids = array("Q")
         self._numbers = array("I")
         self.file_numbers = array("I")
@@ -90,6 +96,8 @@ class CallResultIndex:
         """
         if file.entry not in self._numbers_by_entry:
             self._numbers_by_entry[file.entry] = len(self.files)
+            if holds_automatic_results(file.entry.name):
+                self._automatic_files.add(len(self.files))
             self.files.append(file)
             self.token_sets.update(index.token_sets)
         return self._numbers_by_entry[file.entry]
@@ -109,7 +117,35 @@ class CallResultIndex:
         slot = self._pick_slot(slots, key.occurrence, key.rejected)
         if slot >= 0:
             return slot
-        return self._pick_slot(self.list_item_slots(key.digest), 0, key.rejected)
+        slots = self.list_item_slots(key.digest)
+        if self._automatic_files:
+            return self._select_beside_automatic(key, slots)
+        return self._pick_slot(slots, 0, key.rejected)
+
+    def _select_beside_automatic(self, key: CallResultKey, slots: Sequence[int]) -> int:
+        """Select an automatic result that no other key has, or else a paid result.
+
+        Automatic results have no origins, so equal items would otherwise all get the first one.
+        """
+        if (slot := self._assigned.get(key)) is not None and self.sizes[slot]:
+            return slot
+        untried, paid = self._by_kind.get(key.digest) or self._divide_by_kind(key.digest, slots)
+        while untried:
+            slot = untried.pop()
+            if self.ids[slot] not in self._assigned_ids and self.sizes[slot]:
+                self._assigned[key] = slot
+                self._assigned_ids.add(self.ids[slot])
+                return slot
+        return self._pick_slot(paid, 0, key.rejected)
+
+    def _divide_by_kind(self, digest: bytes, slots: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Return the slots of an item's automatic results in reverse, and of its paid results."""
+        files = self._automatic_files
+        automatic = [slot for slot in reversed(slots) if self.file_numbers[slot] in files]
+        paid = [slot for slot in slots if self.file_numbers[slot] not in files]
+        if len(slots) >= LARGE_GROUP:
+            self._by_kind[digest] = automatic, paid
+        return automatic, paid
 
     def list_item_slots(self, digest: bytes) -> Sequence[int]:
         """Return the slots that can hold a result for an item, wherever the item comes from."""
@@ -161,6 +197,7 @@ class CallResultIndex:
             self.sizes[slot] = 0
         self._origin_groups.clear()
         self._item_groups.clear()
+        self._by_kind.clear()
 
     def relocate(
         self, slots: Iterable[int], indexes: Iterable[tuple[ResultFile, FileIndex]]

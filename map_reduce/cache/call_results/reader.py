@@ -236,6 +236,7 @@ def _to_result(index: CallResultIndex, row: AnswerRow) -> CachedCallResult:
         row.changes_item,
         row.edit,
         row.duration_s,
+        row.is_recorded,
     )
 
 

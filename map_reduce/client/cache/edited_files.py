@@ -8,11 +8,7 @@ paid call. The script therefore keeps a *stamp* of the file for each result, in 
     the result is computed                   erase the stamp, and stamp the file after the call
 
 A file that changes during its call is considered the function's output, and is never reported.
-These stamps never affect which results a run without ``Cache(per_item=True)`` reuses.
-
-A run with that option also stamps the files of each chunk when it first sees the chunk, whatever
-the code. If one has been edited since, the chunk gets keys that depend on the status of its files.
-The entries under its usual keys stay as they are, for runs without the option.
+Stamps never affect which results are reused.
 """
 
 from __future__ import annotations
@@ -45,9 +41,6 @@ _STATUS = struct.Struct("<qd")
 _OUTPUT = b"output"
 """The stamp of a file that the function writes."""
 
-_EDITED = b"edited"
-"""The stamp of a file that was edited before the first run with ``Cache(per_item=True)``."""
-
 
 class PathUse(NamedTuple):
     """A path in one of a run's items. ``result_id`` identifies the item's cached result."""
@@ -55,11 +48,6 @@ class PathUse(NamedTuple):
     path: str
     result_id: bytes
     is_reused: bool
-
-    @property
-    def key(self) -> bytes:
-        """The key of the file's stamp."""
-        return digest_values("path item", self.result_id, ascii(self.path))
 
 
 class _Unstamped(NamedTuple):
@@ -88,7 +76,7 @@ class FileWatch:
         """Warn about the first edited file with a reused result. Call this before any calls."""
         if not uses:
             return
-        keys = [use.key for use in uses]
+        keys = [digest_values("path item", use.result_id, ascii(use.path)) for use in uses]
         stamps = load_metadata(keys)
         erased = {}
         for key, use in zip(keys, uses, strict=True):
@@ -119,41 +107,6 @@ class FileWatch:
             self.stamp(uses)
         elif status is not None and status.progress.phase == "done":
             self.stamp(_without_failures(uses, status.tally))
-
-    def rekey_edited_chunks(
-        self, contents: Sequence[SplitContent | None], uses: Iterable[PathUse]
-    ) -> list[SplitContent | None]:
-        """Return the contents, with another digest for each chunk that names an edited file.
-
-        Args:
-            uses: the paths as a run with the usual keys would use them.
-        """
-        reused = {use.key: use.path for use in uses if use.is_reused}
-        stamps = load_metadata(reused).items()
-        edited = {reused[key] for key, stamp in stamps if stamp and _is_edited(reused[key], stamp)}
-        return [
-            _with_file_statuses(content)
-            if content and content.paths and self._has_edited_file(content, edited)
-            else content
-            for content in contents
-        ]
-
-    def _has_edited_file(self, content: SplitContent, edited: set[str]) -> bool:
-        """Compare a chunk's files with their first stamps, and store the missing stamps."""
-        paths = {
-            digest_values("first stamp", content.digest, ascii(item.path)): item.path
-            for item in content.paths
-        }
-        stamps = load_metadata(paths)
-        new = {}
-        for key, path in paths.items():
-            if path in edited and not _is_edited(path, stamps.get(key, _OUTPUT)):
-                new[key] = _EDITED
-            elif key not in stamps:
-                # A file that does not exist yet is an output.
-                new[key] = self._make_stamp(_Unstamped(key, path, _read_status(path))) or _OUTPUT
-        store_metadata(new)
-        return any(_is_edited(paths[key], stamp) for key, stamp in (stamps | new).items())
 
     def _make_stamp(self, file: _Unstamped) -> bytes:
         status = _read_status(file.path)
@@ -191,11 +144,6 @@ def list_chunk_uses(
                 yield PathUse(item.path, code + content.digest, is_reused)
 
 
-def _with_file_statuses(content: SplitContent) -> SplitContent:
-    statuses = [_read_status(item.path) for item in content.paths]
-    return content.with_dependencies(statuses)._replace(list_other_digests=tuple)
-
-
 def _without_failures(uses: Sequence[PathUse], tally: Tally) -> set[PathUse]:
     """Omit the paths that bad records name, or all paths if a bad record cannot be attributed."""
     failed = [
@@ -206,8 +154,8 @@ def _without_failures(uses: Sequence[PathUse], tally: Tally) -> set[PathUse]:
 
 
 def _is_edited(path: str, stamp: bytes) -> bool:
-    if stamp in (_OUTPUT, _EDITED):
-        return stamp == _EDITED
+    if stamp == _OUTPUT:
+        return False
     status = _read_status(path)
     if not status or stamp.startswith(status):
         return False

@@ -26,9 +26,9 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.fingerprints.walk import UNKNOWN_PART
 from map_reduce.job import Job
 from map_reduce.messages import CachePlan, ObjectTokens, derive_key
+from map_reduce.messages.cache import CachedFunction, ItemCachePlan
 from map_reduce.messages.entry_names import REUSED_KEYS_PREFIX, ResultFileName, holds_call_results
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.item_cache import CachedFunction, ItemCachePlan
 from map_reduce.shipping.function_state import keeps_state
 from map_reduce.util.plurals import format_count
 

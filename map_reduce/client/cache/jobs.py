@@ -10,7 +10,7 @@ import msgspec
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
 from map_reduce.client.cache.corrections import correct_job
-from map_reduce.client.cache.edited_files import FileWatch, PathUse, list_chunk_uses
+from map_reduce.client.cache.edited_files import FileWatch, list_chunk_uses
 from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
@@ -60,18 +60,15 @@ def look_up_job(
     if cache.version is not None:
         keys = [key for own in describe().list_keys() for key in own]
         lookup.names.choose([CachedCode(exact.fingerprint, keys, "splits")])
-    feed = describe()
-    use = lookup.look_up([feed])
-    if cache.per_item and any(content and content.paths for content in feed.contents):
-        contents = FileWatch().rekey_edited_chunks(feed.contents, _list_path_uses(use))
-        return lookup.look_up([feed._replace(contents=contents)])
-    return use
+    return lookup.look_up([describe()])
 
 
 def watch_files(use: JobLookupResult) -> FileWatch:
     """Warn if a job reuses the result for an edited file, and return the watch of its files."""
+    (found,) = use.feeds
+    feed = found.feed
     watch = FileWatch()
-    watch.check(_list_path_uses(use))
+    watch.check([*list_chunk_uses(feed.fingerprint.digest, feed.contents, found.cached.splits)])
     return watch
 
 
@@ -84,12 +81,6 @@ def record_run(lookup: CacheLookup, job: Job, use: JobLookupResult, job_id: str)
 
         codes = list_item_code(lookup, job)
     lookup.record_run(use, job_id, codes)
-
-
-def _list_path_uses(use: JobLookupResult) -> list[PathUse]:
-    (found,) = use.feeds
-    feed = found.feed
-    return [*list_chunk_uses(feed.fingerprint.digest, feed.contents, found.cached.splits)]
 
 
 def _with_seed(

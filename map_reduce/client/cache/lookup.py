@@ -24,6 +24,7 @@ from map_reduce.client.cache.feeds import (
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
 from map_reduce.client.cache.legacy_rejections import without_rejections
+from map_reduce.client.cache.outdated_splits import find_outdated_keys
 from map_reduce.client.cache.renamed_functions import NameResolver
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
 from map_reduce.fingerprints.process import VARIABLE_PART
@@ -48,6 +49,7 @@ class FeedLookupResult(NamedTuple):
             entries.
         is_sweep: whether the last run also happened in this process, as in a parameter sweep.
         per_item: whether the splits without entries can still reuse results by item.
+        has_edited_files: whether entries were ignored, because their items name edited files.
     """
 
     feed: CachedFeed
@@ -57,6 +59,7 @@ class FeedLookupResult(NamedTuple):
     obstacles: Mapping[str, str]
     is_sweep: bool
     per_item: bool
+    has_edited_files: bool
 
     def summary(self, *, is_forecast: bool = False) -> str:
         history = FeedHistory(self.run, self.last_run, self.obstacles)
@@ -189,8 +192,12 @@ class CacheLookup:
                 own_keys += more
         if others:
             entries = {**entries, **find_results(self.store, others)}
+        outdated: set[str] = set()
+        if self.cache.per_item and entries:
+            outdated = find_outdated_keys(self.store, entries)
+            entries = {key: own for key, own in entries.items() if key not in outdated}
         splits: list[CachedSplit | None] = []
-        obstacles = {}
+        obstacles = dict.fromkeys(outdated, "an item names an edited file")
         for content, own_keys in zip(feed.contents, keys, strict=True):
             if content is None:
                 splits.append(None)
@@ -217,5 +224,5 @@ class CacheLookup:
         run = FeedRun.of(feed, sample_keys([split.key for split in filter(None, splits)]))
         is_sweep = last_run is not None and not _KEYS_RUN_IN_PROCESS.isdisjoint(last_run.keys)
         return FeedLookupResult(
-            feed, cached, run, last_run, obstacles, is_sweep, self.cache.per_item
+            feed, cached, run, last_run, obstacles, is_sweep, self.cache.per_item, bool(outdated)
         )

@@ -110,7 +110,7 @@ if TYPE_CHECKING:
     from map_reduce.client.reporting.idle_slots import IdleWatch
     from map_reduce.execution.pipeline.plan import PipelinePlan
     from map_reduce.job import Options
-    from map_reduce.messages.item_cache import ItemCachePlan
+    from map_reduce.messages.cache import ItemCachePlan
 
 log = logging.getLogger("map_reduce.client.submission")
 

@@ -156,7 +156,7 @@ class PipelineCache:
         put_lasting: Callable[[bytes], BlockRef],
     ) -> CachePlan:
         """Return a job's cache plan, and store the blocks that it reuses. Raises ClusterError."""
-        sources = self._rekey_edited_chunks(_group_splits_by_source(split_input))
+        sources = _group_splits_by_source(split_input)
         tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # edition -> stage
         with_output: set[str] = set()
@@ -185,7 +185,9 @@ class PipelineCache:
         self._lookup.record_run(use, job_id, (*self._list_code(lineage), *self._list_item_code()))
         store = self._lookup.store
         readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)
-        self.file_watch = readers.watch(sources)
+        # Such a run reads the edited files again, so the watch's warning would be false.
+        if not any(found.has_edited_files for found in use.feeds):
+            self.file_watch = readers.watch(sources)
         calls_functions = any(has_functions(stage.operations) for stage in self._plan.stages)
         if calls_functions and not (self._calls or self._lookup.cache.per_item):
             self.suggests_per_item = repeats_changed_input(use.feeds)
@@ -261,19 +263,7 @@ class PipelineCache:
                 yield calls.feed
 
     def _split_sources(self, slots: int) -> list[SourceSplits]:
-        split_input = split_without_storing(self._session, self._inputs, slots)
-        return self._rekey_edited_chunks(_group_splits_by_source(split_input))
-
-    def _rekey_edited_chunks(self, sources: list[SourceSplits]) -> list[SourceSplits]:
-        """With ``per_item``, keep chunks that name edited files from reusing their old results."""
-        contents = (content for source in sources for content in filter(None, source.contents))
-        if not (self._lookup.cache.per_item and any(content.paths for content in contents)):
-            return sources
-        lineage, feeds = self._look_ahead(sources)
-        use = JobLookupResult(tuple(feed.found for feed in feeds))
-        store = self._lookup.store
-        readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)
-        return [*readers.rekey_edited_chunks(sources)]
+        return _group_splits_by_source(split_without_storing(self._session, self._inputs, slots))
 
     def _describe_no_reuse(self) -> str:
         return "no whole chunk is reused" if self._lookup.cache.per_item else "nothing is reused"
@@ -338,6 +328,7 @@ class PipelineCache:
             lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip, lost)
             needed = lineage.list_needed_stages()
             gone = {n for n, stored in needed.items() if self._store.find_output(stored) is None}
+            gone = gone or self._list_outdated_stages(lineage, sources)
             gone = gone or {
                 n for n in lineage.reused if not restore(lineage.stages[n], n in needed)
             }
@@ -345,13 +336,26 @@ class PipelineCache:
                 return lineage
             lost |= gone
 
+    def _list_outdated_stages(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> set[int]:
+        """Return the reused stages whose items name a file that has been edited."""
+        if not (self._lookup.cache.per_item and lineage.reused):
+            return set()
+        feeds = (lookup.found for lookup in self._look_up_all(lineage, sources))
+        return {one.feed.stage for one in feeds if one.has_edited_files} & lineage.reused.keys()
+
     def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_FeedLookup]:
         """Look up the cache entries of the feeds that might have to run.
 
         The feeds of reused stages are looked up too. That keeps their entries from being evicted,
         so that they are still available when an input file is added.
         """
-        found = []
+        reused = lineage.reused
+        feeds = self._look_up_all(lineage, sources)
+        return [lookup for lookup in feeds if lookup.found.feed.stage not in reused]
+
+    def _look_up_all(
+        self, lineage: Lineage, sources: Sequence[SourceSplits]
+    ) -> Iterator[_FeedLookup]:
         reused = lineage.reused
         recognisable = {stage.number for stage in lineage.list_reusable_stages()}
         for number, (stage, codes) in enumerate(
@@ -363,9 +367,7 @@ class PipelineCache:
                 if code.is_cached and can_recur and lineage.may_be_needed(read):
                     described = self._describe_feed(number, index, read, code, lineage, sources)
                     (own,) = self._lookup.look_up([described]).feeds
-                    if number not in reused:
-                        found.append(_FeedLookup(own, read, not read.stage or read.stage in reused))
-        return found
+                    yield _FeedLookup(own, read, not read.stage or read.stage in reused)
 
     def _describe_feed(
         self,

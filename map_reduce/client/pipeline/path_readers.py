@@ -48,13 +48,6 @@ class PathReaders(NamedTuple):
         policies = (stage.call.policy for stage in self.pipeline.stages if stage.call)
         return None if any(policy.is_dry or policy.calls_max == 0 for policy in policies) else watch
 
-    def rekey_edited_chunks(self, sources: Sequence[SourceSplits]) -> Iterator[SourceSplits]:
-        """Yield the sources, with other contents for the chunks that name an edited file."""
-        watch = FileWatch()
-        for number, source in enumerate(sources):
-            uses = self._list_uses(number, source.contents)
-            yield source._replace(contents=watch.rekey_edited_chunks(source.contents, uses))
-
     def _list_uses(self, source: int, contents: Sequence[SplitContent | None]) -> Iterator[PathUse]:
         route = [*self._follow(source)]
         outputs = (self.pipeline.stages[hop.stage - 1].output for hop in route)

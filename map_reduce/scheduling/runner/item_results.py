@@ -18,16 +18,17 @@ from map_reduce.errors import MapReduceError
 from map_reduce.execution.cache.by_item.channel import encode_reply
 from map_reduce.messages import AttemptId, Message, Rejected
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
+from map_reduce.messages.cache import ItemCachePlan
 from map_reduce.messages.call_cache import CachedCallResult
 from map_reduce.messages.entry_names import REUSED_KEYS_PREFIX, USED_IDS_PREFIX
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.item_cache import (
     RESULTS_FILE,
     RUN_IDS_FILE,
-    ItemCachePlan,
     ItemQuery,
     ItemReply,
     NewResults,
+    UseRecord,
 )
 from map_reduce.messages.orders import ClaimResult, FindResultOwner
 from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
@@ -198,6 +199,7 @@ class ItemResults:
             changes_item=result.changes_item,
             edit=result.edit,
             duration_s=result.duration_s,
+            is_recorded=result.is_recorded,
         )
 
     def _find(self, attempt: AttemptId, query: ItemQuery) -> Steps[ItemReply]:
@@ -281,6 +283,6 @@ class ItemResults:
         in_use = IdSet()
         for note in notes:
             if note.name.startswith(USED_IDS_PREFIX) and (data := store.read(note)):
-                for result_id in msgpack_decoder(list[int]).decode(data):
+                for result_id in msgpack_decoder(UseRecord).decode(data).ids:
                     in_use.add(result_id)
         return in_use

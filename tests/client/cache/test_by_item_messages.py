@@ -1,6 +1,5 @@
 """The reports and warnings of ``Cache(per_item=True)``, and its treatment of edited files."""
 
-import os
 import re
 import warnings
 from dataclasses import make_dataclass
@@ -225,6 +224,13 @@ READERS = {
     "later stage": lambda server, paths, read, options: (
         server.read(iter(paths), options=options).distinct().map(read).sort().collect()
     ),
+    "paths from a step": lambda server, paths, read, options: (
+        server.read([path.removesuffix(".txt") for path in paths], options=options)
+        .map(lambda stem: f"{stem}.txt")
+        .map(read)
+        .sort()
+        .collect()
+    ),
     "loop": lambda server, paths, read, options: [*server.map(read, paths, options=options)],
     "job": read_in_job,
 }
@@ -244,20 +250,18 @@ def test_edited_file_in_an_unchanged_list_costs_one_call(server, runs, paths, na
     Path(paths[1]).write_text("b2")
     assert run(BY_ITEM) == (["a", "b2", "c"], 1, [])
     assert run(BY_ITEM) == (["a", "b2", "c"], 0, [])
-    result, calls, [text] = run(PLAIN)
-    assert (result, calls) == (["a", "b", "c"], 0)
-    assert "was modified" in text
+    assert run(PLAIN)[:2] == (["a", "b2", "c"], 0)
     Path(paths[2]).write_text("c2")
     assert run(BY_ITEM) == (["a", "b2", "c2"], 1, [])
 
 
-@pytest.mark.parametrize("name", READERS)
-def test_file_edited_before_the_option_was_on_is_read_again(server, runs, paths, name):
-    run = partial(runs.run, READERS[name], server, paths, partial(read_file, runs.pay))
+def test_file_whose_result_is_from_a_run_without_the_option_causes_the_warning(server, runs, paths):
+    run = partial(runs.run, READERS["map"], server, paths, partial(read_file, runs.pay))
     run(PLAIN)
     Path(paths[1]).write_text("b2")
-    assert run(BY_ITEM)[::2] == (["a", "b2", "c"], [])
-    assert run(BY_ITEM) == (["a", "b2", "c"], 0, [])
+    result, calls, [text] = run(BY_ITEM)
+    assert (result, calls) == (["a", "b", "c"], 0)
+    assert "was modified" in text
 
 
 def test_edited_file_stays_fresh_when_a_later_step_changes(server, runs, paths):
@@ -265,7 +269,7 @@ def test_edited_file_stays_fresh_when_a_later_step_changes(server, runs, paths):
         texts = server.read(iter(paths), options=options).map(partial(read_file, runs.pay))
         return texts.sort().map(last).collect()
 
-    run(PLAIN, lambda text: text)
+    run(BY_ITEM, lambda text: text)
     Path(paths[1]).write_text("b2")
     run(BY_ITEM, lambda text: text)
     assert runs.run(run, BY_ITEM, lambda text: text.upper()) == (["A", "B2", "C"], 0, [])
@@ -282,11 +286,3 @@ def test_step_with_call_limits_still_warns_about_an_edited_file(server, runs, pa
         result, calls, [text] = runs.run(run)
         assert (result, calls) == (["a", "b", "c"], 0)
         assert "was modified" in text
-
-
-def test_touched_files_in_an_unchanged_list_cost_no_call(server, runs, paths):
-    run = partial(runs.run, READERS["map"], server, paths, partial(read_file, runs.pay))
-    run(BY_ITEM)
-    for path in paths:
-        os.utime(path, (1, 1))
-    assert run(BY_ITEM) == (["a", "b", "c"], 0, [])

@@ -5,6 +5,7 @@ import random
 import warnings
 from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from waiting import take_time
@@ -261,20 +262,57 @@ def test_switching_the_option_or_adding_retry_repeats_no_call(server, calls):
     assert run(range(7, 15), BY_ITEM) == 1
 
 
-def test_edited_file_that_an_item_names_is_read_again(server, calls, tmp_path):
+def test_adding_retry_keeps_the_results_of_equal_items_apart(server, calls):
     slow = calls.slow
-    paths = [tmp_path / f"{name}.txt" for name in "abc"]
 
-    def read(row):
+    def sample(_):
         slow()
-        with open(row["path"]) as file:
+        return os.urandom(8)
+
+    first = server.read(["same"] * COUNT, options=BY_ITEM).map(sample).collect()
+    calls.take()
+    for cost in COUNT, 0:
+        second = server.read(["same"] * 2 * COUNT, options=BY_ITEM).map(sample, retry=1).collect()
+        assert len({*second}) == 2 * COUNT
+        assert {*first} < {*second}
+        assert calls.take() == cost
+
+
+def test_map_does_not_get_the_recorded_items_of_a_generator(server, calls):
+    slow = calls.slow
+
+    def repeat(number):
+        slow()
+        yield number
+
+    numbers = server.read([1, 2], options=BY_ITEM)
+    assert numbers.flat_map(repeat).collect() == [1, 2]
+    assert numbers.map(repeat).map(next).collect() == [1, 2]
+
+
+PATH_ITEMS = {
+    "row": (lambda path: {"path": str(path)}, lambda row: row["path"]),
+    "object": (lambda path: SimpleNamespace(path=path), lambda item: item.path),
+    "folder": (lambda path: str(path.parent), lambda folder: f"{folder}/file.txt"),
+}
+
+
+@pytest.mark.parametrize("kind", PATH_ITEMS)
+def test_edited_file_that_an_item_names_is_read_again(server, calls, tmp_path, kind):
+    slow = calls.slow
+    to_item, to_path = PATH_ITEMS[kind]
+    paths = [tmp_path / name / "file.txt" for name in "abc"]
+
+    def read(item):
+        slow()
+        with open(to_path(item)) as file:
             return file.read()
 
     def run(some):
-        rows = [{"path": str(path)} for path in some]
-        return server.read(rows, options=BY_ITEM).map(read).collect(), calls.take()
+        return server.read([*map(to_item, some)], options=BY_ITEM).map(read).collect(), calls.take()
 
     for path in paths:
+        path.parent.mkdir()
         path.write_text("old")
     run(paths[1:])
     paths[1].write_text("edited")
@@ -336,9 +374,12 @@ def make_unsafe_programs(slow):
 
     def complete(row):
         slow()
-        found = []
-        yield found
-        found.append(row["id"])
+        found = [[], []]
+        yield from found
+        add_id(found, row)
+
+    def add_id(lists, row):
+        lists[0].append(row["id"])
 
     def repeat(row):
         return [{"id": row["id"], "tags": []}] * 2

@@ -18,14 +18,9 @@ from map_reduce.execution.cache.by_item.sites import ItemFunction, Site, replace
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.counting import CountingMap
-from map_reduce.messages.entry_names import USED_IDS_PREFIX
-from map_reduce.messages.item_cache import (
-    RESULTS_FILE,
-    RUN_IDS_FILE,
-    CachedFunction,
-    ItemCachePlan,
-    NewResults,
-)
+from map_reduce.messages.cache import CachedFunction, ItemCachePlan
+from map_reduce.messages.entry_names import NAMES_FILES_SUFFIX, USED_IDS_PREFIX
+from map_reduce.messages.item_cache import RESULTS_FILE, RUN_IDS_FILE, NewResults, UseRecord
 from map_reduce.messages.work import MapOutput, Outcome, ReduceOutput
 from map_reduce.util.user_warnings import join_warnings
 
@@ -76,7 +71,7 @@ class AttemptItemCache:
                 self._log.channel.settle()
                 self._flush()
                 if self._plan.is_series and self._log.reused_ids:
-                    self._hand_over(RUN_IDS_FILE, self._log.reused_ids)
+                    self._hand_over(RUN_IDS_FILE, UseRecord(self._log.reused_ids, set()))
 
     def wrap_operation(self, operation: plan.ItemOperation) -> plan.ItemOperation:
         """Return an operation whose functions use the cache."""
@@ -109,9 +104,11 @@ class AttemptItemCache:
             prefix: the prefix of the entry's file name.
         """
         self._flush()
-        if self._log.ids:
-            self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}", self._log.ids)
-            self._log.ids.clear()
+        used = self._log.used
+        if used.ids:
+            suffix = NAMES_FILES_SUFFIX if used.files else ""
+            self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}{suffix}", used)
+            self._log.used = UseRecord([], set())
 
     def finish(self, outcome: Outcome) -> Outcome:
         """Add the number of reused results, and the warnings, to a successful outcome."""

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import PurePath
+from types import ModuleType
 from typing import Any
 
+from map_reduce.execution.cache.by_item.file_stamps import read_stamp
 from map_reduce.execution.shuffle.disk_list import DiskValues
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.fingerprints.plain import digest_short
+from map_reduce.messages.item_cache import FileStamp
 
 FIELDS_MAX = 10_000
 """Maximum number of an item's values that are searched for paths."""
@@ -63,18 +67,29 @@ def list_paths(arguments: Sequence[Any]) -> list[str | PurePath]:
             fields += islice(dict.values(value), FIELDS_MAX)
         elif kind is list or issubclass(kind, tuple):
             fields += value[:FIELDS_MAX]
-        elif names := getattr(kind, "__dataclass_fields__", ()):
-            fields += (getattr(value, name, None) for name in names)
+        else:
+            fields += _list_attributes(value)
     return paths
 
 
-def add_file_stamps(digest: bytes, paths: Sequence[str | PurePath]) -> bytes:
-    """Add the size and the modification time of each path that exists to a digest."""
+def _list_attributes(value: Any) -> list[Any]:
+    """Return the attributes of a dataclass or a plain object, without running any of its code."""
+    if isinstance(value, type | ModuleType) or callable(value):
+        return []
+    referents = gc.get_referents(value)
+    return [one for one in referents if type(one) in (str, dict, list) or isinstance(one, PurePath)]
+
+
+def read_stamps(paths: Sequence[str | PurePath], item: Any) -> list[FileStamp]:
+    """Return the stamp of each path that exists."""
     stamps = []
-    for number, path in enumerate(paths):
-        try:
-            status = os.stat(path)
-        except (OSError, ValueError):
-            continue
-        stamps.append((number, status.st_size, status.st_mtime_ns))
+    for path in paths:
+        # A field such as the "/" of a web log names a folder only by chance.
+        if stamp := read_stamp(path, can_be_folder=path is item or isinstance(path, PurePath)):
+            stamps.append((os.fsencode(path), stamp))
+    return stamps
+
+
+def add_stamps(digest: bytes, stamps: Sequence[FileStamp]) -> bytes:
+    """Return the digest of an item together with its files."""
     return digest_short(digest + repr(stamps).encode()) if stamps else digest

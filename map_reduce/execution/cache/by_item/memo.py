@@ -18,15 +18,16 @@ from map_reduce.counters import Counter
 from map_reduce.execution.cache.by_item import identity
 from map_reduce.execution.cache.by_item.channel import ItemChannel
 from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
-from map_reduce.execution.cache.by_item.recording import END, Recording
+from map_reduce.execution.cache.by_item.recording import Recording
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
 from map_reduce.execution.calls.outcomes import pickle_result
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.state_watch import StateWatch
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.cache import CachedFunction
 from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
-from map_reduce.messages.item_cache import CHUNK_BITS, CachedFunction
+from map_reduce.messages.item_cache import CHUNK_BITS, FileStamp, UseRecord
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
 
@@ -53,7 +54,9 @@ STATE = (
 _ORIGIN = "it calls origin(). Add the origin to the item in an earlier step"
 _UNKNOWN_ITEMS = "its items are too large, or cannot be identified. Pass plain values"
 _CHANGED_ITEMS = "it changes an object inside its item, which other steps can see. Change a copy"
-_CHANGED_RESULTS = "it changes its results after yielding them. Yield each one when it is complete"
+_CHANGED_RESULTS = (
+    "it or a later step changes its results after yielding them. Yield a complete copy"
+)
 _UNSTORABLE = "its results cannot be pickled, or are very large. Return plain values"
 
 
@@ -92,7 +95,7 @@ class AttemptLog:
         counters: the attempt's counters.
         on_new: is called with the size of each new result.
         new: the results that the node has not received yet, by memo.
-        ids: the results in the current partial output, both reused and new.
+        used: the results in the current partial output, both reused and new.
         reused_ids: the results that the attempt has reused.
     """
 
@@ -109,11 +112,12 @@ class AttemptLog:
         self.losses = losses
         self.on_new = on_new
         self.new: dict[ItemMemo, list[tuple[bytes, CachedCallResult]]] = {}
-        self.ids: list[int] = []
+        self.used = UseRecord([], set())
         self.reused_ids: list[int] = []
 
-    def add_result(self, name: str, result: CachedCallResult) -> None:
-        self.ids.append(result.id)
+    def add_result(self, name: str, result: CachedCallResult, stamps: list[FileStamp]) -> None:
+        self.used.ids.append(result.id)
+        self.used.files.update(stamps)
         self.losses.saved_s[name] += result.duration_s
 
 
@@ -127,9 +131,15 @@ class _Call:
         item = arguments[-1]
         self.row = dict(item) if type(item) is dict else None
         self.paths = identity.list_paths(arguments) if digest else []
+        self.stamps: list[FileStamp] = []
         self.duration_s = 0.0
         self.counts: dict[str, int] = {}
         self.needs_origin = False
+
+    def add_file_stamps(self) -> bytes:
+        """Return the digest of the item and of its files, as they are now."""
+        self.stamps = identity.read_stamps(self.paths, self.arguments[-1])
+        return identity.add_stamps(self.digest, self.stamps)
 
     def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         tracker = self.log.tracker
@@ -205,7 +215,8 @@ class ItemMemo:
         values = arguments if self.cached.uses_key else (None, arguments[-1])
         has_state = self.state.has_state()
         call = _Call(log, values, b"" if has_state else self._digest(values))
-        found = self._find(call, lookup) if call.digest and self.cached.has_results else None
+        can_find = call.digest and self.cached.has_results
+        found = self._find(call, lookup, expands=expands) if can_find else None
         # The first call also pays for imports, and for the digests of classes.
         if self._has_watched:
             self._credit_s -= thread_time() - start_s
@@ -226,14 +237,16 @@ class ItemMemo:
     def _digest(self, arguments: Sequence[Any]) -> bytes:
         return identity.digest_arguments(self.digester, arguments)
 
-    def _find(self, call: _Call, lookup: CallResultLookup) -> tuple[Any] | None:
+    def _find(self, call: _Call, lookup: CallResultLookup, *, expands: bool) -> tuple[Any] | None:
         """Repeat the effects of a stored call, and return its result in a tuple."""
-        key = CallResultKey(identity.add_file_stamps(call.digest, call.paths), b"")
+        key = CallResultKey(call.add_file_stamps(), b"")
         # Without the values, the lookup tries none of the digests of earlier releases.
         [found] = lookup.look_up([CacheQuery(key, ())])
         if found is None:
             return None
         result, stored, _ = found
+        if stored.is_recorded and not expands:
+            return None
         if stored.edit:
             edit = lookup.load_part(stored, stored.edit)
             result = apply_edit(edit, call.arguments[-1], result)
@@ -241,7 +254,7 @@ class ItemMemo:
             return None
         for name, count in stored.counters.items():
             Counter(name).add(count)
-        call.log.add_result(self.cached.name, stored)
+        call.log.add_result(self.cached.name, stored, call.stamps)
         call.log.reused_ids.append(stored.id)
         # A step with call limits does not record its durations, but its calls are worth a lookup.
         self._credit_s += stored.duration_s or FIRST_LOOKUP_CREDIT_S
@@ -250,23 +263,22 @@ class ItemMemo:
     def _record(self, call: _Call, results: Iterator[Any]) -> Iterator[Any]:
         """Yield an iterator's items, and store them as a list if the steps read them all."""
         recording = Recording(results, call.run)
-        while recording.is_complete:
-            item = [recording.read()]
-            if item[0] is END:
-                break
+        while item := recording.read():
             # Keep no reference, or it would look as if the user's generator held the item.
             yield item.pop()
-        else:
-            # The recording has failed, so the remaining items need no copies.
-            yield from results
-        if recording.changes_items:
+            if not recording.is_complete:
+                del recording
+                call.log.losses.add(self.cached.name, _UNSTORABLE, call.duration_s)
+                yield from results
+                return
+        if call.duration_s < SLOW_S:
+            return
+        if recording.has_changed_items():
             call.log.losses.add(self.cached.name, _CHANGED_RESULTS, call.duration_s)
-        elif not recording.is_complete:
-            call.log.losses.add(self.cached.name, _UNSTORABLE, call.duration_s)
-        elif call.duration_s >= SLOW_S:
-            self._store(call, recording.to_list())
+        else:
+            self._store(call, recording.to_list(), is_recorded=True)
 
-    def _store(self, call: _Call, result: Any) -> None:
+    def _store(self, call: _Call, result: Any, *, is_recorded: bool = False) -> None:
         log = call.log
         name = self.cached.name
         self._credit_s += BUDGET * call.duration_s
@@ -293,11 +305,12 @@ class ItemMemo:
             changes_item=changes_item,
             edit=edit and conceal(edit, secrets),
             duration_s=call.duration_s,
+            is_recorded=is_recorded,
         )
         # The files are inspected after the call, which can have written them.
-        digest = identity.add_file_stamps(call.digest, call.paths)
+        digest = call.add_file_stamps()
         log.new.setdefault(self, []).append((digest, stored))
-        log.add_result(name, stored)
+        log.add_result(name, stored, call.stamps)
         log.on_new(len(pickled))
 
     def _pickle_edit(self, call: _Call, result: Any) -> bytes:
