@@ -1,9 +1,9 @@
 """A run reports the results that it reused by item, or suggests the option that would."""
 
-import time
 import uuid
 
 import pytest
+from waiting import take_time
 
 from map_reduce import Cache, Options, ServerInterface, reducers
 from map_reduce.client.cache import lookup
@@ -49,7 +49,7 @@ def test_reused_results_are_summed_over_stages_and_windows():
 
 
 def shout_slowly(line):
-    time.sleep(0.02)
+    take_time(0.02)
     return line.upper()
 
 
