@@ -3,7 +3,8 @@
     python benchmarks/run.py speed/by_item [--items 10000 100000] [--rounds 3]
 
 A pipeline maps rows of 100 bytes on eight slots. The second run has one more row, at the start of
-the file. The slow function sleeps for 2 ms, and the trivial one gets 20 times as many rows.
+the file. The slow function sleeps for 2 ms. The trivial one provably only computes, and the quick
+one could sleep, but does not. These two get 20 times as many rows.
 
 Storing costs the difference between the first runs with and without the option. Finding costs the
 difference between the second run and a first run of the trivial function. Processor time is that
@@ -70,7 +71,11 @@ def compare(items: int, function: str, rounds: int) -> tuple[Runs, Runs]:
 
 def measure_column(items: int, rounds: int) -> dict[str, str]:
     plain, by_item = compare(items, "slow", rounds)
-    quick_plain, quick_by_item = compare(TRIVIAL_FACTOR * items, "trivial", rounds)
+    overheads = {}
+    for name in "trivial", "quick":
+        without, with_option = compare(TRIVIAL_FACTOR * items, name, rounds)
+        ratio = with_option.first.wall_s / without.first.wall_s
+        overheads[f"first run of the {name} function, × without"] = f"{ratio:.2f}"
     floor, _ = compare(items, "trivial", rounds)
     storing_s = by_item.first.processor_s - plain.first.processor_s
     finding_s = by_item.second.processor_s - floor.first.processor_s
@@ -78,9 +83,7 @@ def measure_column(items: int, rounds: int) -> dict[str, str]:
         "calls of the second run, without the option": f"{plain.second_calls:,}",
         "calls of the second run": f"{by_item.second_calls:,}",
         "time of the second run, × without": f"{by_item.second.wall_s / plain.second.wall_s:.2f}",
-        "first run of the trivial function, × without": (
-            f"{quick_by_item.first.wall_s / quick_plain.first.wall_s:.2f}"
-        ),
+        **overheads,
         "µs of processor time to store a call": f"{storing_s / items * 1e6:.0f}",
         "µs of processor time to find a call": f"{finding_s / items * 1e6:.0f}",
         "peak MB of the second run, without the option": f"{plain.second.peak_bytes / MB:.0f}",

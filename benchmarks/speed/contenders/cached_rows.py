@@ -22,11 +22,16 @@ def score(call_log: str, is_slow: bool, row: dict[str, Any]) -> Any:
     return len(row["text"]) + row["id"]
 
 
+def add_length(row: dict[str, Any]) -> Any:
+    return len(row["text"]) + row["id"]
+
+
 def main(path: str, function: str, cache: str, call_log: str) -> None:
     options = Options(cache=Cache(per_item=cache == "by-item"))
     with ServerInterface(slots=SLOTS, quiet=True) as server:
         rows = server.read(JsonLines(path), options=options)
-        total = sum(rows.map(partial(score, call_log, function == "slow")))
+        costly = partial(score, call_log, function == "slow")
+        total = sum(rows.map(add_length if function == "trivial" else costly))
     measure.report_digest(lambda: str(total))
 
 

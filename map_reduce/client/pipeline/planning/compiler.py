@@ -131,7 +131,7 @@ def compile_plan(
         reason = f"the cache, since {costly[0].name} at {costly[0].place} can be expensive"
     elif persists:
         reason = "the cache, since the steps after persist() can be expensive"
-    usual = make(reason)
+    usual = make(reason)._replace(is_cheap=not costly)
     reads_head = has_limit and find_head(usual.plan.stages) == 0
     # A preview of the beginning of an input does not use the cache, so there is nothing to compare.
     if reads_head or not only_compute:

@@ -111,6 +111,8 @@ class PlanWithSources(NamedTuple):
     planning_s: float = 0.0
     choose_basis: steps.ChooseBasis | None = None
     signs_receipts: bool = False
+    # Whether the cache is on, and all steps are known to be cheap (``costly_steps.py``).
+    is_cheap: bool = False
 
 
 def plan_pipeline(

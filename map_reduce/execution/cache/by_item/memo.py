@@ -192,13 +192,14 @@ class ItemMemo:
                 result = self._call_watched(function, arguments, log, lookup, expands=expands)
                 previous_s = perf_counter()
                 return result
-            # A generator runs after its call, so the time since the previous call counts too.
-            start_s = previous_s if expands else perf_counter()
-            result = function(*arguments)
-            previous_s = perf_counter()
-            if previous_s - start_s >= SLOW_S:
-                self._credit_s += BUDGET * (previous_s - start_s)
-            return result
+            # This reads the clock only once, and includes a generator, which runs after its call.
+            now_s = perf_counter()
+            if now_s - previous_s >= SLOW_S:
+                self._credit_s += BUDGET * (now_s - previous_s)
+                if self._credit_s > 0:
+                    return call(*arguments)
+            previous_s = now_s
+            return function(*arguments)
 
         return call
 
