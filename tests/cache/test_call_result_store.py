@@ -128,6 +128,9 @@ class TestSelection:
             True,
             TOKENS,
             False,
+            b"",
+            0.0,
+            False,
         )
         assert (second.tokens, third) == ((), None)
 

@@ -27,7 +27,7 @@ class Failure(Exception):
 class Write:
     """A task that writes the numbers from 0 on. It stands in for all of the writer's partners."""
 
-    number = first = failures = 0
+    number = first = failures = bytes_max = 0
     note = caution = released = None
     unbatched_from = 99
     is_keyed = has_ended = is_retired = needs_confirmation = is_broken = is_declared = False

@@ -29,7 +29,7 @@ from map_reduce.client.inputs.stable.contents import SplitContent, without_paths
 from map_reduce.client.jobs.reusable_work import list_map_keys
 from map_reduce.client.pipeline.path_readers import PathReaders
 from map_reduce.client.pipeline.planning.planner import CallColumns
-from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.execution.pipeline.plan import PipelinePlan, StoreReceipts
 from map_reduce.job import Options
 from map_reduce.messages import (
     BlockRef,
@@ -188,7 +188,8 @@ class PipelineCache:
         # Such a run reads the edited files again, so the watch's warning would be false.
         if not any(found.has_edited_files for found in use.feeds):
             self.file_watch = readers.watch(sources)
-        calls_functions = any(has_functions(stage.operations) for stage in self._plan.stages)
+        cached = (one for one in self._plan.stages if not isinstance(one.output, StoreReceipts))
+        calls_functions = any(has_functions(stage.operations) for stage in cached)
         if calls_functions and not (self._calls or self._lookup.cache.per_item):
             self.suggests_per_item = repeats_changed_input(use.feeds)
         sentences = _summarize(lineage, feeds, is_forecast=False)

@@ -25,6 +25,7 @@ class Handle:
 
     skipped_total = 1
     is_released = False
+    _suggests_per_item = False
 
     def __init__(self, data, options, had_gpus):
         self.data = data
