@@ -29,9 +29,6 @@ MADE_BY_NOTE = "made-by"
 USED_IDS_PREFIX = "used-"
 """Starts the name of an entry that lists the ids of automatic results that have served an item."""
 
-NAMES_FILES_SUFFIX = ".files"
-"""Ends the name of such an entry if the items name files."""
-
 REUSED_KEYS_PREFIX = "reused-"
 """Starts the name of an entry that lists the keys of the splits that a run reuses."""
 

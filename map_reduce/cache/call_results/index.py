@@ -64,10 +64,7 @@ class CallResultIndex:
         self._numbers_by_entry: dict[CacheEntry, int] = {}
         self.token_sets: dict[int, ObjectTokens] = {}
         self._automatic_files: set[int] = set()
-        # The automatic results that keys have selected, and the slots of frequent items by kind.
-        self._assigned: dict[CallResultKey, int] = {}
-        self._assigned_ids: set[int] = set()
-        self._by_kind: dict[bytes, tuple[list[int], list[int]]] = {}
+        self._paid_groups: dict[bytes, list[int]] = {}
         self.ids = array("Q")
         self._numbers = array("I")
         self.file_numbers = array("I")
@@ -118,34 +115,17 @@ class CallResultIndex:
         if slot >= 0:
             return slot
         slots = self.list_item_slots(key.digest)
-        if self._automatic_files:
-            return self._select_beside_automatic(key, slots)
+        # Equal items would all get the first of their automatic results, which have no origins.
+        if self._automatic_files and len(slots) > 1:
+            slots = self._list_paid_slots(key.digest, slots)
         return self._pick_slot(slots, 0, key.rejected)
 
-    def _select_beside_automatic(self, key: CallResultKey, slots: Sequence[int]) -> int:
-        """Select an automatic result that no other key has, or else a paid result.
-
-        Automatic results have no origins, so equal items would otherwise all get the first one.
-        """
-        if (slot := self._assigned.get(key)) is not None and self.sizes[slot]:
-            return slot
-        untried, paid = self._by_kind.get(key.digest) or self._divide_by_kind(key.digest, slots)
-        while untried:
-            slot = untried.pop()
-            if self.ids[slot] not in self._assigned_ids and self.sizes[slot]:
-                self._assigned[key] = slot
-                self._assigned_ids.add(self.ids[slot])
-                return slot
-        return self._pick_slot(paid, 0, key.rejected)
-
-    def _divide_by_kind(self, digest: bytes, slots: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Return the slots of an item's automatic results in reverse, and of its paid results."""
-        files = self._automatic_files
-        automatic = [slot for slot in reversed(slots) if self.file_numbers[slot] in files]
-        paid = [slot for slot in slots if self.file_numbers[slot] not in files]
-        if len(slots) >= LARGE_GROUP:
-            self._by_kind[digest] = automatic, paid
-        return automatic, paid
+    def _list_paid_slots(self, digest: bytes, slots: Sequence[int]) -> Sequence[int]:
+        if (paid := self._paid_groups.get(digest)) is None:
+            paid = [slot for slot in slots if self.file_numbers[slot] not in self._automatic_files]
+            if len(slots) >= LARGE_GROUP:
+                self._paid_groups[digest] = paid
+        return paid
 
     def list_item_slots(self, digest: bytes) -> Sequence[int]:
         """Return the slots that can hold a result for an item, wherever the item comes from."""
@@ -197,7 +177,7 @@ class CallResultIndex:
             self.sizes[slot] = 0
         self._origin_groups.clear()
         self._item_groups.clear()
-        self._by_kind.clear()
+        self._paid_groups.clear()
 
     def relocate(
         self, slots: Iterable[int], indexes: Iterable[tuple[ResultFile, FileIndex]]

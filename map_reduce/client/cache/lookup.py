@@ -24,7 +24,7 @@ from map_reduce.client.cache.feeds import (
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
 from map_reduce.client.cache.legacy_rejections import without_rejections
-from map_reduce.client.cache.outdated_splits import find_outdated_keys
+from map_reduce.client.cache.outdated_splits import EDITED_FILE, find_outdated_keys
 from map_reduce.client.cache.renamed_functions import NameResolver
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
 from map_reduce.fingerprints.process import VARIABLE_PART
@@ -192,12 +192,12 @@ class CacheLookup:
                 own_keys += more
         if others:
             entries = {**entries, **find_results(self.store, others)}
-        outdated: set[str] = set()
+        outdated: dict[str, str] = {}
         if self.cache.per_item and entries:
-            outdated = find_outdated_keys(self.store, entries)
+            outdated = find_outdated_keys(self.store, sorted(entries))
             entries = {key: own for key, own in entries.items() if key not in outdated}
         splits: list[CachedSplit | None] = []
-        obstacles = dict.fromkeys(outdated, "an item names an edited file")
+        obstacles = dict(outdated)
         for content, own_keys in zip(feed.contents, keys, strict=True):
             if content is None:
                 splits.append(None)
@@ -224,5 +224,12 @@ class CacheLookup:
         run = FeedRun.of(feed, sample_keys([split.key for split in filter(None, splits)]))
         is_sweep = last_run is not None and not _KEYS_RUN_IN_PROCESS.isdisjoint(last_run.keys)
         return FeedLookupResult(
-            feed, cached, run, last_run, obstacles, is_sweep, self.cache.per_item, bool(outdated)
+            feed,
+            cached,
+            run,
+            last_run,
+            obstacles,
+            is_sweep,
+            self.cache.per_item,
+            EDITED_FILE in outdated.values(),
         )

@@ -20,12 +20,13 @@ from map_reduce.client.cache.key_forms import PlanPart
 from map_reduce.client.cache.last_run import STEPS_PART, warn_of_changed_limits
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
+from map_reduce.client.cache.moved_files import follow_moves
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
 from map_reduce.client.inputs.kinds import AnyInput
 from map_reduce.client.inputs.splitter import SplitInput
-from map_reduce.client.inputs.stable.contents import SplitContent, without_paths
+from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.client.jobs.reusable_work import list_map_keys
 from map_reduce.client.pipeline.path_readers import PathReaders
 from map_reduce.client.pipeline.planning.planner import CallColumns
@@ -390,7 +391,7 @@ class PipelineCache:
                 splits=splits,
                 contents=[
                     content and _with_derived_seed_path(content, code)
-                    for content in without_paths(contents)
+                    for content in follow_moves(contents)
                 ],
                 name=self._names[read.source] if len(self._names) > 1 else "",
                 reading=digest_formats([self._inputs[read.source]]),

@@ -262,6 +262,28 @@ def test_switching_the_option_or_adding_retry_repeats_no_call(server, calls):
     assert run(range(7, 15), BY_ITEM) == 1
 
 
+def test_files_that_have_used_the_same_results_do_not_share_them_in_one_run(
+    server, calls, tmp_path
+):
+    slow = calls.slow
+
+    def sample(_):
+        slow()
+        return os.urandom(8)
+
+    paths = [tmp_path / f"{day}.txt" for day in ("monday", "tuesday")]
+    for path in paths:
+        path.write_text("same\n" * COUNT + path.name)
+        server.read(Source([path], lambda one: one.read_text().split()), options=BY_ITEM).map(
+            sample
+        ).collect()
+    assert calls.take() == COUNT + 2
+    for cost in COUNT, 0:
+        both = server.read(Source(paths, lambda one: one.read_text().split()), options=BY_ITEM)
+        assert len({*both.map(sample).collect()}) == 2 * (COUNT + 1)
+        assert calls.take() == cost
+
+
 def test_adding_retry_keeps_the_results_of_equal_items_apart(server, calls):
     slow = calls.slow
 
@@ -269,12 +291,11 @@ def test_adding_retry_keeps_the_results_of_equal_items_apart(server, calls):
         slow()
         return os.urandom(8)
 
-    first = server.read(["same"] * COUNT, options=BY_ITEM).map(sample).collect()
+    server.read(["same"] * COUNT, options=BY_ITEM).map(sample).collect()
     calls.take()
-    for cost in COUNT, 0:
+    for cost in 2 * COUNT, 0:
         second = server.read(["same"] * 2 * COUNT, options=BY_ITEM).map(sample, retry=1).collect()
         assert len({*second}) == 2 * COUNT
-        assert {*first} < {*second}
         assert calls.take() == cost
 
 

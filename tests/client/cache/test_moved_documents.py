@@ -1,12 +1,12 @@
 """A moved file of ``WholeFiles`` is not mapped again, unless a function gets its path."""
 
+import shutil
 import uuid
 
 import pytest
 
 from map_reduce import Cache, Options, ServerInterface, WholeFiles, origin
 from map_reduce.client.inputs.splitter import FileReaders, InputSplitter
-from map_reduce.client.pipeline import cache_plan
 
 pytestmark = pytest.mark.long
 
@@ -100,8 +100,17 @@ def test_file_keeps_its_result_when_it_gets_a_copy(run, folder):
     assert run(folder)[:2] == first
 
 
-def test_entries_under_the_digest_with_the_path_are_found(run, folder, monkeypatch):
-    with monkeypatch.context() as released:
-        released.setattr(cache_plan, "without_paths", iter)
-        first = run(folder)
+def test_copies_of_a_file_get_their_own_results(run, folder):
+    first = run(folder)
+    copy = shutil.copytree(folder, folder.with_name("copy"))
+    assert {*run(copy)}.isdisjoint(first)
+    assert run(folder) == first
+
+
+def test_moved_file_and_its_restored_original_do_not_share_a_result(run, folder):
+    first = run(folder)
+    moved = folder.rename(folder.with_name("moved"))
+    assert run(moved) == first
+    shutil.copytree(moved, folder)
+    assert {*run(moved)}.isdisjoint(first)
     assert run(folder) == first

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -54,26 +53,7 @@ class SplitContent(NamedTuple):
     def with_dependencies(self, *values: object) -> SplitContent:
         """Return a copy whose digests also depend on the given plain values."""
         released = tuple(digest_values(digest, *values) for digest in self.released)
-        pathless = self.pathless and digest_values(self.pathless, *values)
-        digest = digest_values(self.digest, *values)
-        return self._replace(digest=digest, released=released, pathless=pathless)
-
-
-def without_paths(contents: Sequence[SplitContent | None]) -> Iterator[SplitContent | None]:
-    """Yield the contents for a pipeline's feed, whose steps do not receive the paths of files.
-
-    A moved file then keeps its cache entries. The digest with the path is looked up too, since
-    releases up to 0.10.0 used it. Files with equal contents still store their entries under that
-    digest, because a random function gives each of them its own result.
-    """
-    copies = Counter(content.pathless for content in filter(None, contents))
-    for content in contents:
-        if content is None or not content.pathless:
-            yield content
-        elif copies[content.pathless] > 1:
-            yield content._replace(released=(*content.released, content.pathless))
-        else:
-            yield content._replace(digest=content.pathless, released=content.digests)
+        return self._replace(digest=digest_values(self.digest, *values), released=released)
 
 
 def digest_values(*values: object) -> bytes:

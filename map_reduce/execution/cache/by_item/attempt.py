@@ -19,7 +19,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.messages.cache import CachedFunction, ItemCachePlan
-from map_reduce.messages.entry_names import NAMES_FILES_SUFFIX, USED_IDS_PREFIX
+from map_reduce.messages.entry_names import USED_IDS_PREFIX
 from map_reduce.messages.item_cache import RESULTS_FILE, RUN_IDS_FILE, NewResults, UseRecord
 from map_reduce.messages.work import MapOutput, Outcome, ReduceOutput
 from map_reduce.util.user_warnings import join_warnings
@@ -106,8 +106,7 @@ class AttemptItemCache:
         self._flush()
         used = self._log.used
         if used.ids:
-            suffix = NAMES_FILES_SUFFIX if used.files else ""
-            self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}{suffix}", used)
+            self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}", used)
             self._log.used = UseRecord([], set())
 
     def finish(self, outcome: Outcome) -> Outcome:
