@@ -27,6 +27,8 @@ def sample(kind: Any) -> Any:
         return tuple(map(sample, get_args(kind)))
     if get_origin(kind) is tuple:
         return (sample(get_args(kind)[0]),) * 2
+    if get_origin(kind) in (list, set):
+        return get_origin(kind)([sample(get_args(kind)[0])])
     if get_origin(kind) is dict:
         return {sample(get_args(kind)[0]): sample(get_args(kind)[1])}
     # A ReadCached is only valid if its rows refer to its names.

@@ -37,6 +37,9 @@ SLOW_S = 0.001
 BUDGET = 0.2
 """The fraction of the slow calls' time that can be spent on digests and on failed lookups."""
 
+PROBING_BUDGET = 0.01
+"""That fraction for a pause between two unwatched calls, which a busy machine can also cause."""
+
 FIRST_CREDIT_S = 0.005
 FIRST_LOOKUP_CREDIT_S = 0.05
 """The time that a worker can spend on watching before it has seen a slow call, or a result."""
@@ -195,7 +198,7 @@ class ItemMemo:
             # This reads the clock only once, and includes a generator, which runs after its call.
             now_s = perf_counter()
             if now_s - previous_s >= SLOW_S:
-                self._credit_s += BUDGET * (now_s - previous_s)
+                self._credit_s += PROBING_BUDGET * (now_s - previous_s)
                 if self._credit_s > 0:
                     return call(*arguments)
             previous_s = now_s
