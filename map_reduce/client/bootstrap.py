@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Any
 from map_reduce._version import PYTHON
 from map_reduce.session import embedded
 from map_reduce.system import reject_frozen_program, reject_on_windows
+from map_reduce.util.environment import has_inherited_data_folder
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, EMBEDDED, INLINE, may_have_cluster_config
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from map_reduce.server.configs import NodeConfig
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.session.cluster import Session
 
@@ -151,9 +153,9 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
         with gc_paused():
             from dataclasses import replace
 
-            from map_reduce.server.configs import ClusterConfig, NodeConfig
+            from map_reduce.server.configs import ClusterConfig
 
-            config = NodeConfig.from_environment()
+            config = _read_node_config()
             if slots is not None:
                 config = replace(config, slots=slots)
             # Use a single worker, so that nested jobs do not multiply the number of processes.
@@ -180,9 +182,19 @@ def _is_recursive_import() -> bool:
 
 
 def _start_inline() -> Session:
-    from map_reduce.server.configs import ClusterConfig, NodeConfig
+    from map_reduce.server.configs import ClusterConfig
 
-    return embedded.embed_inline(ClusterConfig.from_environment(), NodeConfig.from_environment())
+    return embedded.embed_inline(ClusterConfig.from_environment(), _read_node_config())
+
+
+def _read_node_config() -> NodeConfig:
+    """Return an embedded node's settings. Inside a task, it cannot share the node's data folder."""
+    from dataclasses import replace
+
+    from map_reduce.server.configs import NodeConfig
+
+    config = NodeConfig.from_environment()
+    return replace(config, data_folder=None) if has_inherited_data_folder() else config
 
 
 def is_of_an_engine(address: str) -> bool:

@@ -63,6 +63,11 @@ Secrets = tuple[tuple[str, bytes], ...]
 KEY_NAME_PREFIX = "sealing key "
 """The start of the name of a secret that is not a variable, but a key of ``sealed_text.py``."""
 
+DATA_FOLDER_VARIABLE = "MR_DATA_FOLDER"
+
+_OUTER_DATA_FOLDER_VARIABLE = "MAP_REDUCE_OUTER_DATA_FOLDER"
+"""Tells workers and their child processes which data folder belongs to their node."""
+
 _PROCESS_SPECIFIC = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
 
 THREAD_VARIABLES = (
@@ -175,6 +180,22 @@ def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
             os.environ[name] = value
     _apply_resource_limits()
     processes.apply_time_zone()
+
+
+def mark_data_folder() -> dict[str, str]:
+    """Return the variables from which workers learn that their node uses its data folder."""
+    folder = os.environ.get(DATA_FOLDER_VARIABLE)
+    return {_OUTER_DATA_FOLDER_VARIABLE: folder} if folder else {}
+
+
+def has_inherited_data_folder() -> bool:
+    """Return whether ``MR_DATA_FOLDER`` names the folder of a node that this process works for."""
+    folder = os.environ.get(DATA_FOLDER_VARIABLE)
+    if not folder:
+        return False
+    # A job on an embedded node replaces the worker's environment, so check the initial one too.
+    environments = (os.environ, _read_initial_environment())
+    return any(known.get(_OUTER_DATA_FOLDER_VARIABLE) == folder for known in environments)
 
 
 def set_worker_resources(threads: int, gpus: Sequence[str] = ()) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 from map_reduce.system import processes
 from map_reduce.system.names import HOST_VARIABLE, host_name
-from map_reduce.util.environment import import_path, looks_secret
+from map_reduce.util.environment import import_path, looks_secret, mark_data_folder
 from map_reduce.workers.process import read_until_eof
 
 END_WAIT_S = 5.0
@@ -85,6 +85,7 @@ def worker_environment(
     return {
         **without_secrets(os.environ, wanted),
         **user_variables,
+        **mark_data_folder(),
         "PYTHONHASHSEED": str(hash_seed),
         HOST_VARIABLE: host_name(),
         _PATH_VARIABLE: "\n".join(import_path()),
