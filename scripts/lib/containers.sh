@@ -313,7 +313,8 @@ remove_containers() {
     # Retry, because Docker abandons the removal of a container that takes too long to stop.
     for _ in 1 2 3; do
         found=$(containers_of "$1")
-        if [ -z "$found" ]; then return; fi
+        # In an exit trap, a bare return would yield the script's exit status.
+        if [ -z "$found" ]; then return 0; fi
         printf '%s\n' "$found" | xargs "$DOCKER" rm --force --volumes >/dev/null 2>&1 || true
     done
 }

@@ -443,6 +443,21 @@ esac
 """A fake Docker client, which only succeeds while the file ``answers`` exists."""
 
 
+def test_exit_trap_continues_after_containers_are_removed(prepared: Path) -> None:
+    client = stand_in(prepared / "engine", "docker", "exit 0")
+    interrupted = (
+        f'cd "{prepared}"; . scripts/lib/common.sh; . scripts/lib/containers.sh; '
+        "end() { remove_containers server; echo continued; }; trap end EXIT; exit 130"
+    )
+    result = subprocess.run(
+        ["bash", "-c", interrupted],
+        env={**os.environ, "DOCKER": str(client)},
+        capture_output=True,
+        text=True,
+    )
+    assert (result.returncode, result.stdout) == (130, "continued\n")
+
+
 @pytest.mark.long
 def test_nodes_are_restarted_after_docker_engine_restart(prepared: Path) -> None:
     client = stand_in(prepared / "engine", "docker", ENGINE)
