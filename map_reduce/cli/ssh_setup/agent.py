@@ -4,7 +4,8 @@ Its source is sent over ssh, so it uses only the standard library. It reads requ
 input. Each request is a line of JSON, followed by the contents of any files, and each reply is a
 single line. The agent manages these files on the host:
 
-    FOLDER/CLUSTER/ADDRESS/     one per node, since hosts can share a home folder
+    FOLDER/CLUSTER/ADDRESS/     one per node, since hosts can share a home folder; it keeps its
+                                name if the host gets another address
         releases/ID/            a virtual environment
         certs/, data/, node.log
         node.json               the node's process id and setup, written when the node is up
@@ -31,7 +32,7 @@ import sysconfig
 import time
 import venv
 import zipfile
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -188,6 +189,24 @@ def _find_other_cluster(own_id: str, address: str, port: int) -> str:
     return ""
 
 
+def _is_foreign_address(address: str) -> bool:
+    """Return whether none of this host's interfaces has the address."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+            probe.bind((address, 0))
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
+
+
+def _choose_folder_name(address: str, taken: Collection[str]) -> str:
+    """Return the name for a new node's folder. Another host can have had the address before."""
+    name = address.replace(":", "-")
+    while name in taken:
+        name += "+"
+    return name
+
+
 def _list_packages(prefix: Path) -> str:
     return " ".join(sorted(path.name for path in prefix.glob("lib/*/site-packages/*.dist-info")))
 
@@ -219,26 +238,45 @@ class HostAgent:
         self._listeners: list[socket.socket] = []
 
     def inspect(
-        self, name: str, folder: str, cluster_id: str, address: str, port: int
+        self,
+        name: str,
+        folder: str,
+        cluster_id: str,
+        address: str,
+        port: int,
+        *,
+        follows_ssh: bool = False,
+        node_folder: str = "",
+        other_folders: Collection[str] = (),
     ) -> dict[str, Any]:
         """Return the fields of this host's ``HostFacts``.
 
-        If ``address`` is empty, use the address that ssh connected to.
+        Args:
+            address: the node's address, or "" to use the address that ssh connected to.
+            follows_ssh: whether to use that address too if the host has lost ``address``.
+            node_folder: the name of the node's folder, or "" for a new host.
+            other_folders: the folder names of the other hosts, which a new host must avoid.
         """
         if not Path("/proc/self/environ").exists():
             raise StepError("does not run Linux; start its node with map-reduce node")
         _kill_stale_agents(f"{cluster_id} {name}")
         connection = os.environ.get("SSH_CONNECTION", "").split()
-        self._address = address or (connection[2] if len(connection) == 4 else "")
+        ssh_address = connection[2] if len(connection) == 4 else ""
+        self._address = address or ssh_address
+        if follows_ssh and ssh_address not in ("", address) and _is_foreign_address(address):
+            self._address = ssh_address
         if not self._address:
             raise StepError("does not report its address; specify it, as in HOST=ADDRESS")
         base = Path.home() / os.path.expanduser(folder)
-        self._folder = base / cluster_id / self._address.replace(":", "-")
+        node_folder = node_folder or _choose_folder_name(self._address, other_folders)
+        self._folder = base / cluster_id / node_folder
         existing = next(path for path in (self._folder, *self._folder.parents) if path.exists())
         node = self._read_node("node.json")
         python = Path(sys._base_executable).resolve()  # type: ignore[attr-defined]
         return {
             "address": self._address,
+            "is_ssh_address": self._address == ssh_address,
+            "clock_s": time.time(),
             "folder": str(self._folder),
             "platform": describe_platform(),
             "free_bytes": shutil.disk_usage(existing).free,

@@ -5,12 +5,14 @@ from __future__ import annotations
 import getpass
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from map_reduce.cli.ssh_setup.hosts import SshHost
+from map_reduce.cli.ssh_setup.hosts import HostError, SshHost
 from map_reduce.cli.ssh_setup.state import NODE_PREFIX, certs_folder, node_certs_folder
 from map_reduce.dht.transport import authority
+from map_reduce.dht.transport.certificates import now, parse_certificate_holder
+from map_reduce.dht.transport.credentials import CERTIFICATE_NAME, format_utc
 from map_reduce.dht.transport.roles import Role
 
 VALID_DAYS = 365
@@ -32,6 +34,23 @@ def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) ->
         if renewed != client and not renewed.name.startswith(NODE_PREFIX):
             show(f"the certificate of {renewed.name} was renewed; give {renewed} to its holder")
     return client
+
+
+def check_host_clock(files: Mapping[str, str], clock_s: float) -> None:
+    """Raise HostError if a host's certificate is not valid at the time on the host's clock.
+
+    The certificate is valid on this machine, so one of the two clocks is wrong.
+    """
+    if CERTIFICATE_NAME not in files:
+        return
+    holder = parse_certificate_holder(files[CERTIFICATE_NAME].encode())
+    if not holder.start.timestamp() <= clock_s <= holder.end.timestamp():
+        raise HostError(
+            f"would reject its certificate, because its clock shows {format_utc(clock_s)}, and the "
+            f"clock of this machine, which makes the certificates, shows "
+            f"{format_utc(now().timestamp())}; correct the wrong clock, and run map-reduce up "
+            "again, which renews the certificates"
+        )
 
 
 def _user_name() -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import msgspec
@@ -41,6 +41,7 @@ class Fleet:
         self.failures: dict[str, HostError] = {}
         self.running: set[str] = set()
         self._deployment = deployment
+        self._saved = {host.name: host for host in deployment.hosts}
         self._show = show
         self._lock = threading.Lock()
         self._connections: dict[str, SshConnection] = {}
@@ -61,8 +62,18 @@ class Fleet:
 
     def _connect(self, name: str) -> None:
         self.report_progress(name, "connecting")
-        facts = self.facts[name] = self.log_in(self.hosts[name])
-        self.hosts[name] = msgspec.structs.replace(self.hosts[name], address=facts.address)
+        facts = self.log_in(self.hosts[name])
+        if name in self._saved and (earlier := self._saved[name].address) != facts.address:
+            self.report_progress(name, f"has moved from {earlier} to {facts.address}")
+            # A node that still runs at the old address is unreachable, so it counts as stopped.
+            facts = msgspec.structs.replace(facts, running=None)
+        self.facts[name] = facts
+        self.hosts[name] = msgspec.structs.replace(
+            self.hosts[name],
+            address=facts.address,
+            node_folder=PurePosixPath(facts.folder).name,
+            follows_ssh=facts.is_ssh_address,
+        )
 
     def log_in(self, host: SshHost) -> HostFacts:
         """Start the agent on a host, and return the host's facts. Raises HostError."""
@@ -81,6 +92,9 @@ class Fleet:
             cluster_id=self._deployment.cluster_id,
             address=host.address,
             port=self._deployment.port,
+            follows_ssh=host.follows_ssh,
+            node_folder=self._saved[name].folder_name if name in self._saved else host.node_folder,
+            other_folders=[other.folder_name for other in self._saved.values()],
         )
         return msgspec.convert(reply, HostFacts)
 

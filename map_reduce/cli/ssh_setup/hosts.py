@@ -31,12 +31,23 @@ class SshHost(msgspec.Struct, frozen=True):
         address: the address at which nodes and clients reach the host, or "" until it is known.
         python: the Python executable, "" to search for one, or None if the flag was not given.
         init: a shell command to run before Python, "" for none, or None if the flag was not given.
+        node_folder: the name of the node's folder on the host, or "" until it is known. Releases
+            up to 0.10.0 did not save it, but derived it from the address.
+        follows_ssh: whether the address is the one that ssh connected to. If the host loses such
+            an address, its node moves to the address that ssh then connects to.
     """
 
     name: str
     address: str = ""
     python: str | None = None
     init: str | None = None
+    node_folder: str = ""
+    follows_ssh: bool = False
+
+    @property
+    def folder_name(self) -> str:
+        """The name of the node's folder on the host, even if an old release saved this host."""
+        return self.node_folder or self.address.replace(":", "-")
 
     def with_flags(self, python: str | None = None, init: str | None = None) -> SshHost:
         """Return a copy of this host with the flags that are not None. Raises ConfigError."""
@@ -103,19 +114,21 @@ def _parse_line(line: str) -> list[SshHost]:
 
 
 def merge_hosts(known: Iterable[SshHost], named: Iterable[SshHost]) -> list[SshHost]:
-    """Merge two lists of hosts by name. Known hosts come first, and the latest flags win.
+    """Merge two lists of hosts by name. Known hosts come first, and the latest values win.
 
     Raises:
-        ConfigError: a host is given an address that differs from its current one.
+        ConfigError: ``named`` has two addresses for one host.
     """
     merged = {host.name: host for host in known}
+    addresses = dict[str, str]()
     for host in named:
         earlier = merged.get(host.name, host)
-        if earlier.address and host.address not in ("", earlier.address):
-            raise ConfigError(
-                f"{host.name} has the address {earlier.address}; to change it, first remove the "
-                f"host with map-reduce down {host.name}"
-            )
-        earlier = msgspec.structs.replace(earlier, address=earlier.address or host.address)
+        if host.address:
+            if addresses.setdefault(host.name, host.address) != host.address:
+                raise ConfigError(
+                    f"{host.name} has two addresses, {addresses[host.name]} and {host.address}; "
+                    "list each host once"
+                )
+            earlier = msgspec.structs.replace(earlier, address=host.address, follows_ssh=False)
         merged[host.name] = earlier.with_flags(host.python, host.init)
     return [*merged.values()]

@@ -75,6 +75,8 @@ class HostFacts(msgspec.Struct, frozen=True):
         certificates: a digest of the host's certificates.
         running: the setup of the host's node, or None if no node is running.
         other_cluster: the id of another cluster that is using the port, or "".
+        is_ssh_address: whether ``address`` is the address that ssh connected to.
+        clock_s: the host's Unix time.
     """
 
     address: str
@@ -85,6 +87,8 @@ class HostFacts(msgspec.Struct, frozen=True):
     certificates: str
     running: NodeSetup | None
     other_cluster: str = ""
+    is_ssh_address: bool = False
+    clock_s: float = 0.0
 
 
 class HostPlan(NamedTuple):

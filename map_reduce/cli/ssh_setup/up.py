@@ -12,13 +12,13 @@ import msgspec
 from map_reduce._version import describe_this_build
 from map_reduce.cli.ssh_setup import planning
 from map_reduce.cli.ssh_setup.agent import digest_files, find_closed_ports, read_certificates
-from map_reduce.cli.ssh_setup.certificates import issue_certificates
+from map_reduce.cli.ssh_setup.certificates import check_host_clock, issue_certificates
 from map_reduce.cli.ssh_setup.fleet import Fleet
 from map_reduce.cli.ssh_setup.hosts import HostError, SshHost, merge_hosts
 from map_reduce.cli.ssh_setup.membership import accept_nodes, await_health, use_cluster
 from map_reduce.cli.ssh_setup.planning import ClosedPort, HostPlan, HostPlatform, NodeSetup
 from map_reduce.cli.ssh_setup.requirements import read_requirements
-from map_reduce.cli.ssh_setup.route import check_forwarding
+from map_reduce.cli.ssh_setup.route import check_forwarding, find_listening_hosts
 from map_reduce.cli.ssh_setup.state import (
     Deployment,
     deployment_folder,
@@ -37,15 +37,29 @@ def start_cluster_nodes(
     """Ensure that a node runs on every known and named host, and return the remaining problems.
 
     Raises:
-        ConfigError: there are no hosts, or the requirements or certificates cannot be read.
+        ConfigError: there are no hosts, a running node would get another address, or the
+            requirements or certificates cannot be read.
     """
     if not (hosts := merge_hosts(deployment.hosts, named)):
         raise ConfigError("name the hosts, as in: map-reduce up alice@a alice@b alice@c")
+    _reject_moving_nodes(deployment, hosts)
     if deployment.requirements:
         read_requirements(Path(deployment.requirements))
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
         problems = Rollout(deployment, fleet, wait_s, show).run([host.name for host in named])
         return [*fleet.describe_failures(), *problems]
+
+
+def _reject_moving_nodes(deployment: Deployment, hosts: Sequence[SshHost]) -> None:
+    """Raise ConfigError if a host is given a new address while its node serves at the old one."""
+    addresses = {host.name: host.address for host in hosts}
+    moved = [host for host in deployment.hosts if host.address != addresses[host.name]]
+    if listening := find_listening_hosts(deployment, moved):
+        raise ConfigError(
+            f"a node is running at {listening[0].address}, the current address of "
+            f"{listening[0].name}; to change the address, first run map-reduce down, which keeps "
+            "the data"
+        )
 
 
 class Rollout:
@@ -228,6 +242,7 @@ class Rollout:
         facts = fleet.facts[name]
         release = self._releases[facts.platform]
         certificates = read_certificates(node_certs_folder(fleet.hosts[name]))
+        check_host_clock(certificates, facts.clock_s)
         setup = self._setup(name)
         plan = planning.plan_host(facts, setup, digest_files(certificates))
         self._plans[name] = plan

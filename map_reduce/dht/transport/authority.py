@@ -21,6 +21,7 @@ from pathlib import Path
 from map_reduce.dht.transport.certificates import (
     CertificateAndKey,
     CertificateHolder,
+    extend_authority,
     is_issued_by,
     issue,
     new_authority,
@@ -93,19 +94,27 @@ def issue_certificate(
 
 
 def renew_expiring(folder: Path, within_days: float, days: int) -> list[Path]:
-    """Renew all certificates that have expired or will expire within ``within_days``.
+    """Renew all certificates that are not valid now, or will expire within ``within_days``.
 
-    The new certificates are valid for ``days``. Returns their folders.
+    The new certificates are valid for ``days``. If the authority is not valid now, because it was
+    created with a wrong clock, its period is extended. Returns the folders that have changed.
 
     Raises:
         ConfigError: there is no authority, or a certificate cannot be read.
     """
-    _read_authority(folder)
+    authority = _read_authority(folder)
+    holders = {member: _load_certificate_holder(member) for member in members(folder)}
+    changed = set[Path]()
+    if extended := extend_authority(authority):
+        trusted = b"".join([extended.certificate, *_read_authority_certificates(folder)[1:]])
+        # The authority's own file is written last, so that an interrupted renewal is repeated.
+        changed.update(_distribute_authorities(folder, trusted))
+        _write(folder / AUTHORITIES_NAME, trusted)
     due = now() + datetime.timedelta(days=within_days)
-    renewed = [member for member in members(folder) if _load_certificate_holder(member).end < due]
-    for member in renewed:
-        issue_certificate(folder, member.name, Role.NODE, (), days, renew=True)
-    return renewed
+    for member, holder in holders.items():
+        if holder.start > now() or holder.end < due:
+            changed.add(issue_certificate(folder, member.name, Role.NODE, (), days, renew=True))
+    return sorted(changed)
 
 
 def _load_certificate_holder(member: Path) -> CertificateHolder:

@@ -47,7 +47,34 @@ def new_authority(days: int = AUTHORITY_DAYS) -> CertificateAndKey:
     """Create a certificate authority that can sign leaf certificates, but not intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _common_name(f"map-reduce authority {secrets.token_hex(4)}")
-    builder = _new_builder(name, name, key.public_key(), days, now() - BACKDATED)
+    return _sign_authority(name, key, days, now() - BACKDATED)
+
+
+def extend_authority(authority: CertificateAndKey) -> CertificateAndKey | None:
+    """Return the authority with a period that includes the present, or None if it already does.
+
+    The name and the key stay the same, and the period only grows. So all issued certificates stay
+    valid, even if this machine's clock is wrong.
+    """
+    old = x509.load_pem_x509_certificate(authority.certificate)
+    if old.not_valid_before_utc <= now() <= old.not_valid_after_utc:
+        return None
+    start = min(old.not_valid_before_utc, now() - BACKDATED)
+    end = max(old.not_valid_after_utc, now() + datetime.timedelta(days=AUTHORITY_DAYS))
+    return _sign_authority(old.subject, _load_signing_key(authority), (end - start).days + 1, start)
+
+
+def _load_signing_key(authority: CertificateAndKey) -> ec.EllipticCurvePrivateKey:
+    key = serialization.load_pem_private_key(authority.key, password=None)
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise ConfigError("the authority's key was not created by map-reduce certs init")
+    return key
+
+
+def _sign_authority(
+    name: x509.Name, key: ec.EllipticCurvePrivateKey, days: int, start: datetime.datetime
+) -> CertificateAndKey:
+    builder = _new_builder(name, name, key.public_key(), days, start)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_key_usage(signs_certificates=True), critical=True)
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
@@ -75,9 +102,7 @@ def issue(
         ConfigError: one of the hosts is not valid in a certificate.
     """
     issuer = x509.load_pem_x509_certificate(authority.certificate)
-    signing_key = serialization.load_pem_private_key(authority.key, password=None)
-    if not isinstance(signing_key, ec.EllipticCurvePrivateKey):
-        raise ConfigError("the authority's key was not created by map-reduce certs init")
+    signing_key = _load_signing_key(authority)
     key = ec.generate_private_key(ec.SECP256R1())
     builder = _new_builder(
         _common_name(name), issuer.subject, key.public_key(), days, start or now() - BACKDATED
@@ -99,10 +124,11 @@ def issue(
 
 
 class CertificateHolder(NamedTuple):
-    """The role, hosts and expiry time of a certificate, which may have expired."""
+    """The role, hosts and validity period of a certificate, which may have expired."""
 
     role: Role
     hosts: list[str]
+    start: datetime.datetime
     end: datetime.datetime
 
 
@@ -123,7 +149,9 @@ def parse_certificate_holder(certificate: bytes) -> CertificateHolder:
         ) from error
     hosts = [*names.get_values_for_type(x509.DNSName)]
     hosts += map(str, names.get_values_for_type(x509.IPAddress))
-    return CertificateHolder(role, sorted(hosts), parsed.not_valid_after_utc)
+    return CertificateHolder(
+        role, sorted(hosts), parsed.not_valid_before_utc, parsed.not_valid_after_utc
+    )
 
 
 def is_issued_by(certificate: bytes, authority: bytes) -> bool:

@@ -50,14 +50,19 @@ HOW_TO_GET_CERTIFICATES = (
     "MR_CERTS_FOLDER to the folder that they print"
 )
 
-_CLOCK = "(or this machine's clock is wrong)"
+_CLOCK = "If this machine's clock is right ({now})"
+
+_ISSUER_CLOCK = "correct the clock of the machine that made the certificate"
+
+_RENEW_ALL = "run map-reduce certs renew (or map-reduce up) on the machine that has the authority"
 
 _RENEW = "renew it with map-reduce certs issue NAME --renew"
 
 # Explanations for OpenSSL's certificate verification errors, by X509_V_ERR_* code.
 _REASONS = {
-    9: f"the certificate is not valid yet {_CLOCK}",
-    10: f"the certificate has expired {_CLOCK}; {_RENEW}",
+    9: f"the certificate is not valid yet. {_CLOCK}, {_ISSUER_CLOCK}, and {_RENEW_ALL}",
+    10: f"the certificate has expired. {_CLOCK}, {_RENEW_ALL}. If the certificate is new, "
+    f"{_ISSUER_CLOCK} first",
     18: "the certificate was not issued by any authority",
     19: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
     20: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
@@ -351,7 +356,14 @@ def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path
 
 def explain_rejection(error: ssl.SSLCertVerificationError) -> str:
     """Return a human-readable reason why this process rejected a certificate."""
-    return _REASONS.get(error.verify_code, f"the certificate is not valid: {error.verify_message}")
+    if error.verify_code not in _REASONS:
+        return f"the certificate is not valid: {error.verify_message}"
+    return _REASONS[error.verify_code].format(now=format_utc(time.time()))
+
+
+def format_utc(unix_s: float) -> str:
+    """Format a Unix time to the minute, in the same time zone on every machine."""
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_s))
 
 
 def explain_handshake_error(error: OSError) -> str:

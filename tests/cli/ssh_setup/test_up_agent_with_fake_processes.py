@@ -6,9 +6,10 @@ import json
 import os
 import signal
 import sys
+import time
 import zipfile
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from loop_fakes import Clock
@@ -49,11 +50,12 @@ class Host:
             "_send_signal": self._send_signal,
         }.items():
             monkeypatch.setattr(agent, name, fake)
+        agent.time.time = time.time
         monkeypatch.setattr(os, "umask", lambda _: 0o027)
         self.agent = agent.HostAgent()
 
-    def inspect(self, address="a.invalid", port=9000):
-        return self.agent.inspect("a", str(self.base), "id", address, port)
+    def inspect(self, address="a.invalid", port=9000, **saved):
+        return self.agent.inspect("a", str(self.base), "id", address, port, **saved)
 
     def add_process(self, pid, folder):
         self.processes[pid] = {"environ": [f"{OWNER_VARIABLE}={folder}".encode()]}
@@ -95,6 +97,27 @@ def test_address_defaults_to_server_side_of_ssh_connection(host, monkeypatch):
     monkeypatch.delenv("SSH_CONNECTION")
     with pytest.raises(StepError, match="does not report its address"):
         host.inspect("")
+
+
+@pytest.mark.parametrize(
+    ("follows_ssh", "is_lost", "expected"),
+    [(True, True, "127.0.0.2"), (True, False, "127.0.0.1"), (False, True, "127.0.0.1")],
+)
+def test_only_lost_ssh_address_is_replaced_and_folder_is_kept(
+    host, monkeypatch, follows_ssh, is_lost, expected
+):
+    monkeypatch.setenv("SSH_CONNECTION", "client 1 127.0.0.2 22")
+    agent.socket.socket = MagicMock()
+    if is_lost:
+        probe = agent.socket.socket().__enter__()
+        probe.bind.side_effect = OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+    facts = host.inspect("127.0.0.1", follows_ssh=follows_ssh, node_folder="first")
+    assert (facts["address"], facts["folder"]) == (expected, str(host.base / "id/first"))
+    assert facts["is_ssh_address"] == (expected == "127.0.0.2")
+
+
+def test_new_host_avoids_folder_of_host_that_had_its_address(host):
+    assert host.inspect(other_folders=["a.invalid"])["folder"] == f"{host.folder}+"
 
 
 def test_only_another_clusters_node_on_same_address_and_port_is_reported(host):

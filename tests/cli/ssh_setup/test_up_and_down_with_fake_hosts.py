@@ -3,13 +3,14 @@
 import json
 import random
 import shlex
+import time
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 import pytest
 
 from map_reduce.cli.parser import build_parser
-from map_reduce.cli.ssh_setup import down, fleet, route, state, up
+from map_reduce.cli.ssh_setup import certificates, down, fleet, route, state, up
 from map_reduce.cli.ssh_setup.agent import digest_files
 from map_reduce.cli.ssh_setup.hosts import HostError
 from map_reduce.cli.ssh_setup.planning import SPARE_BYTES
@@ -38,6 +39,7 @@ class Machine:
     failures: dict = field(default_factory=dict)  # how many more times each request fails
     requests: dict = field(default_factory=dict)  # the latest arguments of each request
     init: str | None = None
+    clock_offset_s: float = 0.0
 
 
 class Connection:
@@ -64,12 +66,17 @@ class Connection:
             self._world.events.append(f"{request} {self._name}")
         match request:
             case "inspect":
+                address = "" if arguments["follows_ssh"] else arguments["address"]
+                address = address or machine.address
                 return vars(machine) | {
-                    "address": arguments["address"] or machine.address,
-                    "folder": "/data",
+                    "address": address,
+                    "is_ssh_address": address == machine.address,
+                    "clock_s": time.time() + machine.clock_offset_s,
+                    "folder": f"/data/{arguments['node_folder'] or address}",
                     "platform": ("linux", machine.cpu, (2, 28)),
                 }
             case "listen":
+                machine.running = None
                 machine.is_listening = True
             case "try_ports":
                 return self._world.find_closed_ports(arguments["targets"], self._name)
@@ -242,6 +249,50 @@ def test_repeated_up_repairs_only_what_differs(three):
     assert [name for name in "abc" if "listen" in three[name].requests] == ["b"]
     probed = {address for address, _ in three["a"].requests["try_ports"]["targets"]}
     assert probed == {"b.invalid"}
+
+
+def test_node_follows_its_host_to_a_new_address_and_keeps_its_folder(three):
+    three["b"].address = "b.new.invalid"
+    three.run("up")
+    assert "has moved from b.invalid to b.new.invalid" in three.out
+    assert three.steps("start") == ["start b"]
+    assert three["b"].requests["start"]["own"]["MR_HOST"] == "b.new.invalid"
+    assert "b.new.invalid:9000" in cluster_file().addresses
+    three.run("down")
+    assert "its data stays in /data/b.invalid" in three.out
+
+
+def test_host_saved_by_old_release_keeps_its_folder_at_a_given_address(three):
+    three.run("down")
+    path = state.deployment_folder() / state.STATE_NAME
+    saved = json.loads(path.read_text())
+    saved["hosts"] = [{"name": "a", "address": "a.invalid"}]
+    path.write_text(json.dumps(saved))
+    three.run("up a=a.new.invalid")
+    assert cluster_file().addresses == ("a.new.invalid:9000",)
+    three.run("up")
+    assert cluster_file().addresses == ("a.new.invalid:9000",)
+    three.run("down")
+    assert "its data stays in /data/a.invalid" in three.out
+
+
+def test_running_node_is_not_given_another_address(three):
+    with pytest.raises(ConfigError, match="first run map-reduce down, which keeps the data"):
+        three.run("up a=a.new.invalid")
+    assert not three.events
+
+
+@pytest.mark.parametrize("days", [-1, 400])
+def test_host_that_would_reject_its_certificate_is_unchanged_and_both_clocks_are_named(
+    world, monkeypatch, days
+):
+    monkeypatch.setattr(up, "issue_certificates", certificates.issue_certificates)
+    world["a"].clock_offset_s = 3600
+    world["b"].clock_offset_s = days * 86400
+    world.run("up a b", 1)
+    assert world.steps(*CHANGES) == ["install a", "write_certificates a", "start a"]
+    assert "b: would reject its certificate, because its clock shows 2" in world.err
+    assert "the clock of this machine, which makes the certificates, shows 2" in world.err
 
 
 def test_upgrade_restarts_one_node_at_a_time_after_full_replication(three):

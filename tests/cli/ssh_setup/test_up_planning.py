@@ -40,8 +40,8 @@ def test_hosts_file_is_parsed_and_merged_with_known_hosts():
     named = parse_hosts_file("al@a  # first\n\nb=fd00::2\nal@a\n")
     known = SshHost("al@a", "10.0.0.1")
     assert merge_hosts([known], named) == [known, SshHost("b", "fd00::2")]
-    with pytest.raises(ConfigError, match="map-reduce down al@a"):
-        merge_hosts([known], [SshHost("al@a", "10.0.0.2")])
+    with pytest.raises(ConfigError, match="al@a has two addresses"):
+        merge_hosts([], [known, SshHost("al@a", "10.0.0.2")])
 
 
 def test_python_path_is_quoted_for_remote_shell(tmp_path):

@@ -1,8 +1,10 @@
 """Issuing, renewing and rolling over the certificates in an authority's folder."""
 
+import datetime
+
 import pytest
 
-from map_reduce.dht.transport import authority, credentials
+from map_reduce.dht.transport import authority, certificates, credentials
 from map_reduce.dht.transport.authority import issue_certificate
 from map_reduce.dht.transport.certificates import now, parse_certificate_holder
 from map_reduce.dht.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME
@@ -23,7 +25,7 @@ def folder(tmp_path):
 
 def summary(member):
     """Return the role, the hosts and the remaining days of a folder's certificate."""
-    role, hosts, end = parse_certificate_holder((member / CERTIFICATE_NAME).read_bytes())
+    role, hosts, _, end = parse_certificate_holder((member / CERTIFICATE_NAME).read_bytes())
     return role, hosts, round((end - now()).total_seconds() / 86400)
 
 
@@ -75,3 +77,32 @@ def test_old_certificates_are_trusted_until_roll_over_is_finished(folder):
     assert credentials.load(node).own.name == "n1"
     with pytest.raises(ConfigError, match="cannot be used"):
         credentials.load(bob)
+
+
+def set_clock(monkeypatch, days):
+    """Shift the clock with which certificates are made, but not the one that verifies them."""
+    for module in (authority, certificates):
+        monkeypatch.setattr(module, "now", lambda: now() + datetime.timedelta(days=days))
+
+
+@pytest.mark.parametrize("days", [1, 5000, -400, -5000])
+def test_certificates_made_with_wrong_clock_name_it_and_are_renewed(tmp_path, monkeypatch, days):
+    set_clock(monkeypatch, days)
+    authority.create_authority(tmp_path)
+    node = issue_certificate(tmp_path, "n1", Role.NODE, HOSTS, 365)
+    with pytest.raises(ConfigError, match="clock of the machine that made the certif") as raised:
+        credentials.load(node)
+    assert "map-reduce certs renew" in str(raised.value)
+    set_clock(monkeypatch, 0)
+    assert authority.renew_expiring(tmp_path, 30, 365) == [node]
+    assert credentials.load(node).own.role is Role.NODE
+    assert authority.renew_expiring(tmp_path, 30, 365) == []
+
+
+@pytest.mark.parametrize("days", [5000, -5000])
+def test_renewal_with_wrong_clock_keeps_issued_certificates_valid(folder, monkeypatch, days):
+    copy = (folder / "n1").rename(folder.parent / "copy")
+    set_clock(monkeypatch, days)
+    authority.renew_expiring(folder, 30, 365)
+    (copy / AUTHORITIES_NAME).write_bytes((folder / AUTHORITIES_NAME).read_bytes())
+    assert credentials.load(copy).own.role is Role.NODE
