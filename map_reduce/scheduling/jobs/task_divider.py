@@ -111,7 +111,7 @@ class TaskDivider:
         can_grow = self._ledger.stage.calls is None and not task.is_repeat
         records = self.sizer.records(
             end - task.first,
-            len(queue) + 1,
+            _count_remaining(end - task.first, queue),
             slots,
             streams=streams,
             can_be_long=can_be_long,
@@ -124,10 +124,9 @@ class TaskDivider:
         if not isinstance(task, MapTask) or task.settled or task.end is None:
             return
         length = task.end - task.first
-        waiting = len(queue) + 1
         if records >= length or not (capacity := self._ledger.count_divisions_left(task)):
             return
-        records = max(records, length * waiting // capacity)
+        records = max(records, _count_remaining(length, queue) // capacity)
         # A moved record's call decides whether the failed records before it are called again.
         records = max(records, max(task.moved, default=-1) + 1 - task.first)
         records += -records % self._granularity
@@ -259,6 +258,15 @@ class TaskDivider:
         for part in tasks:
             part.patience_s = patience_s
             queue.put_back(part, in_order=ledger.stage.streams)
+
+
+def _count_remaining(length: int, queue: TaskQueue) -> int:
+    """Estimate the total records of the queue and of a dequeued task with ``length`` records."""
+    total = length + queue.count_records(default=length)
+    # Tasks of similar lengths count as equal. Their boundaries, which float sums can depend on, are
+    # then the same as in earlier releases.
+    if_equal = length * (len(queue) + 1)
+    return if_equal if total / 2 <= if_equal <= 2 * total else total
 
 
 def _is_remote_archive(split: Split) -> bool:

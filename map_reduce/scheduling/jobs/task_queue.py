@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from map_reduce.messages.identifiers import Member
 from map_reduce.scheduling.jobs.placement import NodeTable
-from map_reduce.scheduling.jobs.tasks import NodeState, ReduceTask, Task
+from map_reduce.scheduling.jobs.tasks import MapTask, NodeState, ReduceTask, Task
 
 LOOK_AHEAD = 32
 """Number of queued tasks to search for one whose input block is local to a node."""
@@ -67,6 +67,9 @@ class TaskQueue:
         self._readers: deque[Task] = deque()
         self._anywhere: deque[Task] = deque()
         self._count = 0
+        # The number of records of each waiting task whose end is known, by id(), and their sum.
+        self._lengths: dict[int, int] = {}
+        self._records = 0
         for task in tasks:
             self.add(task)
 
@@ -75,6 +78,16 @@ class TaskQueue:
 
     def __iter__(self) -> Iterator[Task]:
         return chain(*self._restricted.values(), self._readers, self._anywhere)
+
+    def count_records(self, default: int) -> int:
+        """Return the waiting tasks' total records. A task without an end counts as ``default``."""
+        return self._records + default * (self._count - len(self._lengths))
+
+    def _count_added(self, task: Task) -> None:
+        self._count += 1
+        if isinstance(task, MapTask) and task.end is not None:
+            self._lengths[id(task)] = task.end - task.first
+            self._records += task.end - task.first
 
     def first_needing_reader(self) -> Task | None:
         """Return a waiting task that needs a node with access to the input files, or None."""
@@ -94,7 +107,7 @@ class TaskQueue:
             self.put_back(task)
         else:
             (self._readers if task.readers_only else self._anywhere).append(task)
-            self._count += 1
+            self._count_added(task)
 
     def put_back(self, task: Task, *, in_order: bool = False) -> None:
         """Requeue a previously assigned task at the front of the queue.
@@ -109,7 +122,7 @@ class TaskQueue:
             queue = self._readers if task.readers_only else self._anywhere
             earlier = takewhile(lambda other: in_order and other.place < task.place, queue)
             queue.insert(len([*earlier]), task)
-        self._count += 1
+        self._count_added(task)
 
     def has_task_for_node(self, node: NodeState, nodes: NodeTable) -> bool:
         """Return whether any waiting task should run on this node."""
@@ -130,6 +143,7 @@ class TaskQueue:
         task = queue[position]
         del queue[position]
         self._count -= 1
+        self._records -= self._lengths.pop(id(task), 0)
         if task.avoid and not queue:
             del self._restricted[NodeConstraints.of(task)]
         return task

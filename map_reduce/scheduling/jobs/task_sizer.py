@@ -138,7 +138,7 @@ class TaskSizer:
     def records(
         self,
         length: int,
-        waiting: int,
+        remaining: int,
         slots: int,
         *,
         streams: bool = False,
@@ -148,17 +148,16 @@ class TaskSizer:
         """Return how many of a task's ``length`` records to assign to the next attempt.
 
         Args:
-            waiting: the number of pending tasks, including this one. All are assumed to be equally
-                long.
+            remaining: the number of records in all pending tasks, including this one.
             can_be_long: whether :data:`JOURNALED_TASK_S` applies.
             can_grow: whether :data:`GROWN_SEEK_FRACTION` applies.
         """
         if not self.has_slow_records:
             return length
         task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._amortizing_s)
-        part = math.ceil(length * waiting / max(PARTS, PARTS_PER_SLOT * slots))
+        part = math.ceil(remaining / max(PARTS, PARTS_PER_SLOT * slots))
         # A longer task must leave enough records to keep all slots busy.
-        balanced = length * waiting // (2 * slots)
+        balanced = remaining // (2 * slots)
         if streams:
             part = min(part, int(STREAMED_TASK_S / self.record_s))
         elif can_be_long and 2 * self.record_s <= task_s:

@@ -38,7 +38,9 @@ from map_reduce.messages import (
 )
 from map_reduce.scheduling.jobs.effects import Commit, Finish, Share, Start, Stop
 from map_reduce.scheduling.jobs.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
-from map_reduce.scheduling.jobs.task_divider import count_parts
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.task_divider import TaskDivider, count_parts
+from map_reduce.scheduling.jobs.task_queue import TaskQueue
 from map_reduce.scheduling.jobs.task_sizer import TaskSizer
 from simulation.jobs.checks import SchedulerCheck
 
@@ -389,7 +391,7 @@ def test_tasks_of_cheap_records_grow_within_limits(record_s, record_bytes, slots
     sizer = TaskSizer()
     sizer.record_released_records(record_s, read_s=0.0)
     sizer.record_finished_task(10, 10 * record_s + 0.011, 0.011, 10 * record_bytes)
-    assert sizer.records(400, 1, slots, can_grow=True) == pytest.approx(records, abs=1)
+    assert sizer.records(400, 400, slots, can_grow=True) == pytest.approx(records, abs=1)
 
 
 def test_tasks_grow_if_seeking_to_first_record_is_slow():
@@ -398,14 +400,14 @@ def test_tasks_grow_if_seeking_to_first_record_is_slow():
     sizer.record_finished_task(records=6, seconds=0.13, seek_s=0.1)
     assert sizer.record_s == pytest.approx(0.005)
     # Seeking takes a quarter of a task that maps 80 records.
-    assert sizer.records(100, waiting=1, slots=2) == pytest.approx(80, abs=1)
+    assert sizer.records(100, remaining=100, slots=2) == pytest.approx(80, abs=1)
 
 
 def test_one_very_slow_seek_does_not_make_tasks_long():
     sizer = TaskSizer()
     sizer.record_released_records(record_s=0.005, read_s=0.0)
     sizer.record_finished_task(records=6, seconds=5.03, seek_s=5.0)
-    assert sizer.records(1000, waiting=1, slots=2) == pytest.approx(120, abs=1)
+    assert sizer.records(1000, remaining=1000, slots=2) == pytest.approx(120, abs=1)
 
 
 @pytest.mark.parametrize(
@@ -423,4 +425,25 @@ def test_length_of_journaled_tasks(record_s, length, slots, streams, expected):
     sizer = TaskSizer()
     sizer.record_released_records(record_s, 0.0)
 
-    assert sizer.records(length, 1, slots, streams=streams, can_be_long=True) == expected
+    assert sizer.records(length, length, slots, streams=streams, can_be_long=True) == expected
+
+
+@pytest.mark.parametrize(
+    ("length", "others", "expected"),
+    [
+        pytest.param(1260, 1, 21, id="long-task-among-tiny-ones"),
+        pytest.param(2, 1000, 2, id="tiny-task-among-long-ones"),
+        pytest.param(64, 60, 22, id="similar-tasks"),
+    ],
+)
+def test_task_length_follows_the_total_of_waiting_records(length, others, expected):
+    ledger = Ledger()
+    splits = [InlineItems(b"", count, 0, False) for count in (length, *[others] * 21)]
+    ledger.create_map_tasks(job(*splits))
+    divider = TaskDivider(ledger)
+    divider.sizer.record_released_records(record_s=1.0, read_s=0.0)
+    task, *waiting = ledger.maps
+
+    divider.trim(task, TaskQueue(waiting), slots=8)
+
+    assert task.end == expected
