@@ -209,6 +209,8 @@ class GetJob(ClientRequest, frozen=True):
         begun: whether the client already knows that the job has started.
         position: if set, also return the parts that are ready after this position. New parts count
             as an update, and so does a master of another epoch, whose list of parts starts over.
+        idle_warning: the warning about idle slots that the script has just printed, for the
+            dashboard. It is a field instead of a request, so that older nodes ignore it.
     """
 
     job_id: str
@@ -217,6 +219,7 @@ class GetJob(ClientRequest, frozen=True):
     hold_s: Seconds = 0.0
     begun: bool = False
     position: StreamPosition | None = None
+    idle_warning: Annotated[str, msgspec.Meta(max_length=2000)] = ""
 
 
 class CancelJob(ClientRequest, frozen=True):

@@ -102,6 +102,10 @@ class JobTasks(Response, frozen=True):
         waits_for: the reason why they have not been assigned.
         partitions: the partition sizes, each summed over ``per_bar`` adjacent partitions.
         reduced: the fraction of the bytes that has been reduced.
+        slots: the number of slots that the job can use, or 0 if unknown.
+        idle_slots: the number of these slots for which the job has no task.
+        idle_warning: the script's explanation of why the running map tasks are not divided.
+        slow_nodes: the nodes on which most tasks take much longer than on the others.
     """
 
     job_id: str
@@ -114,3 +118,7 @@ class JobTasks(Response, frozen=True):
     partitions: tuple[int, ...]
     per_bar: int
     reduced: float = 0.0
+    slots: int = 0
+    idle_slots: int = 0
+    idle_warning: str = ""
+    slow_nodes: tuple[Address, ...] = ()

@@ -96,6 +96,14 @@ class JobPoller:
             f"job {self._job_id}: the nodes are still loading its state; try again in a few seconds"
         )
 
+    def forward_idle_warning(self, text: str) -> None:
+        """Send the script's warning about idle slots to the job's master.
+
+        Raises:
+            JobLostError, ClusterError: as in :meth:`status`.
+        """
+        self._poll_round(GetJob(self._job_id, idle_warning=text))
+
     def _poll_round(self, message: GetJob) -> JobStatus | None:
         """Query each candidate node once. Return None if they are still loading the job."""
         newest: JobStatus | None = None

@@ -36,6 +36,10 @@ from map_reduce.messages.identifiers import RING_SIZE, Member, distance
 JsonObject = dict[str, Any]
 
 
+LONG_TASK_S = 2.0
+"""Minimum running time of a straggler."""
+
+
 _FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function>.*)')
 
 
@@ -129,7 +133,8 @@ def job_page_view(
         "state": progress.phase,
         "progress": _progress_view(progress),
         "pipeline": _pipeline_view(JobProgress.of(progress)),
-        "left": progress.left and (progress.left.low_s, progress.left.high_s),
+        "left": _left_view(progress, tasks),
+        "balance": None if tasks is None else _balance_view(tasks),
         "master": str(status.master) if status and status.master else "",
         "masters": job.epoch,
         "waiting_for": [*map(str, status.waiting_for)] if status else [],
@@ -148,6 +153,60 @@ def job_page_view(
         "timeline": None if current_timeline is None else timeline_view(current_timeline),
         "tasks": None if tasks is None else _tasks_view(tasks),
     }
+
+
+def _is_unbalanced(tasks: JobTasks) -> bool:
+    """Return whether at least half of the slots are idle while a long task runs."""
+    has_long_task = any(slow.for_s >= LONG_TASK_S for slow in tasks.slow)
+    return has_long_task and 0 < tasks.slots <= 2 * tasks.idle_slots
+
+
+def _left_view(progress: Progress, tasks: JobTasks | None) -> tuple[float, float] | None:
+    """Return the range of the remaining time, unless a straggler contradicts it."""
+    left = progress.left
+    if left is None or (tasks is not None and _guess_straggler_s(tasks) > left.high_s):
+        return None
+    return left.low_s, left.high_s
+
+
+def _guess_straggler_s(tasks: JobTasks) -> float:
+    """Return how much longer the slowest running task can plausibly take, or 0.0 if unknown."""
+    # A task that is far beyond its expected duration can well be as late again.
+    guesses = [
+        slow.for_s - slow.expected_s
+        for slow in tasks.slow
+        if slow.expected_s and slow.for_s > max(LONG_TASK_S, 2 * slow.expected_s)
+    ]
+    # If idle slots have not taken over a task's records, it finishes them at its own rate.
+    if _is_unbalanced(tasks):
+        guesses += [slow.for_s * (1 / slow.done - 1) for slow in tasks.slow if slow.done]
+    return max(guesses, default=0.0)
+
+
+def _balance_view(tasks: JobTasks) -> JsonObject | None:
+    """Return the idle slots with their reason, and the slow nodes. None if there are neither."""
+    is_unbalanced = _is_unbalanced(tasks)
+    if not (is_unbalanced or tasks.slow_nodes):
+        return None
+    return {
+        "slots": tasks.slots,
+        "idle": tasks.idle_slots if is_unbalanced else 0,
+        "why": _explain_idle_slots(tasks) if is_unbalanced else "",
+        "slow_nodes": [*map(str, tasks.slow_nodes)],
+    }
+
+
+def _explain_idle_slots(tasks: JobTasks) -> str:
+    if tasks.idle_warning:
+        return f"The script has warned: {tasks.idle_warning}"
+    if tasks.slow_nodes and all(slow.node in tasks.slow_nodes for slow in tasks.slow):
+        return "The remaining tasks run on a slow node"
+    if tasks.slow[0].phase == "reduce":
+        return (
+            "All values of a key go to one reduce task, so other slots cannot help with a very "
+            "frequent or slow key"
+        )
+    return "No task is waiting, and the running tasks have not handed over any more records"
 
 
 def _progress_view(progress: Progress) -> JsonObject:

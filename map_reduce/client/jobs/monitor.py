@@ -294,6 +294,10 @@ class JobMonitor:
         if self.idle_watch is not None and (text := self.idle_watch.check(status.progress)):
             self.idle_watch = None
             _warn(bar, text)
+            try:
+                self._poller.forward_idle_warning(text)
+            except (ClusterError, JobLostError) as error:
+                log.info("the dashboard cannot show the warning of job %s: %s", self._job_id, error)
 
     def _warn_of_missing_extension(self, bar: ProgressBar) -> None:
         # A cluster's workers have their own installations.

@@ -61,6 +61,7 @@ BACKUP_SLOTS_FRACTION = 0.25
 TIMEOUT_FRACTION = 0.5
 SIZES_KEPT_MAX = 501
 LAG_WEIGHT = 0.5
+LATENCY_S = 0.1
 
 
 class TaskTimes:
@@ -77,6 +78,8 @@ class TaskTimes:
         expected_s = self.expected_s(size_bytes)
         if expected_s:
             node.lag += LAG_WEIGHT * (seconds / expected_s - node.lag)
+            node.tasks_timed += 1
+            node.tasks_late += is_late(seconds, expected_s)
         if len(self._last) == SIZES_KEPT_MAX:
             for kept, old in zip((self._seconds, self._rates), self._last.popleft(), strict=True):
                 del kept[bisect_left(kept, old)]
@@ -90,6 +93,11 @@ class TaskTimes:
         if not self._last:
             return None
         return max(_median(self._seconds), _median(self._rates) * size_bytes)
+
+
+def is_late(seconds: float, expected_s: float) -> bool:
+    """Return whether a task has taken over twice as long as expected, allowing for latency."""
+    return seconds > 2 * expected_s + LATENCY_S
 
 
 def _median(ordered: list[float]) -> float:

@@ -9,7 +9,10 @@ import heapq
 from collections.abc import Sequence
 
 from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, get_split_path
+from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.jobs.scheduler import JobScheduler
+from map_reduce.scheduling.jobs.speculation import is_late
+from map_reduce.scheduling.jobs.states import JobPhase
 from map_reduce.scheduling.jobs.tasks import Attempt, ReduceTask
 from map_reduce.scheduling.jobs.time_left import reduced_fraction
 
@@ -22,9 +25,16 @@ STALLED_S = 2.0
 LARGE = 2.0
 """A task is reported as large or slow if it exceeds the typical value by this factor."""
 
+LATE_TASKS_MIN = 3
+"""Minimum number of late tasks on a slow node. Fewer are more likely to have slow records."""
 
-def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
-    """Describe a job's tasks. Takes linear time in the number of running attempts."""
+
+def describe_tasks(scheduler: JobScheduler, now_s: float, idle_warning: str = "") -> JobTasks:
+    """Describe a job's tasks. Takes linear time in the number of running attempts and nodes.
+
+    Args:
+        idle_warning: the script's explanation of why this stage's map tasks are not divided.
+    """
     now_s = scheduler.awake_time_s(now_s)
     ledger = scheduler.ledger
     timeline = scheduler.timeline
@@ -45,7 +55,38 @@ def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
         partitions=bars,
         per_bar=per_bar,
         reduced=reduced_fraction(ledger),
+        slots=scheduler.nodes.slots_total,
+        idle_slots=_count_idle_slots(scheduler),
+        idle_warning=idle_warning if scheduler.phase is JobPhase.MAP else "",
+        slow_nodes=_find_slow_nodes(scheduler, now_s),
     )
+
+
+def _count_idle_slots(scheduler: JobScheduler) -> int:
+    """Return the number of slots without a task, unless the job limits its calls on purpose."""
+    queue = scheduler.map_queue if scheduler.ledger.maps_missing else scheduler.final_queue
+    if queue or scheduler.ending or scheduler.calls is not None:
+        return 0
+    return max(0, scheduler.nodes.slots_total - len(scheduler.attempts))
+
+
+def _find_slow_nodes(scheduler: JobScheduler, now_s: float) -> tuple[Address, ...]:
+    """Return the nodes on which most of the finished and overdue tasks are late."""
+    slow = []
+    for node in scheduler.nodes:
+        overdue = sum(_is_overdue(scheduler, other, now_s) for other in node.attempts.values())
+        late = node.tasks_late + overdue
+        if late >= LATE_TASKS_MIN and 2 * late > node.tasks_timed + overdue:
+            slow.append(node.member.address)
+    # If most nodes seem slow, the cause is in the data.
+    return tuple(slow) if 2 * len(slow) <= len(scheduler.nodes) else ()
+
+
+def _is_overdue(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> bool:
+    expected_s = scheduler.backups.expected_s(attempt)
+    if attempt.is_queued or not expected_s:
+        return False
+    return is_late(now_s - attempt.since_s, expected_s)
 
 
 def _build_histogram(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:

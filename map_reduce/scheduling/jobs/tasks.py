@@ -474,6 +474,9 @@ class NodeState(msgspec.Struct, eq=False):
     taken_until_s: float = 0.0
     # Moving average of the ratio of actual to expected task duration.
     lag: float = 1.0
+    # Number of finished tasks that had an expected duration, and how many took much longer.
+    tasks_timed: int = 0
+    tasks_late: int = 0
     group: int = -1  # the node's current group in NodeTable
 
     @property

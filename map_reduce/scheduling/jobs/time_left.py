@@ -77,7 +77,10 @@ class PhaseThroughput:
                 del samples[1::2]
 
     def estimate(self, uncertainty: float) -> TimeLeft | None:
-        """Estimate the remaining time from overall and recent throughput. None if too early."""
+        """Estimate the remaining time from overall and recent throughput.
+
+        Return None if it is too early, or if a stall contradicts the estimate.
+        """
         if not self._samples or self._share is None:
             return None
         now_s = self._now_s
@@ -97,9 +100,11 @@ class PhaseThroughput:
         low_s = min(max(0.0, for_s - step_s) * times for for_s, times in spans)
         high_s = max((for_s + step_s) * times for for_s, times in spans)
         likely_s = sum(for_s * times for for_s, times in spans) / len(spans)
-        return TimeLeft(
-            max(0.0, low_s / uncertainty - step_s), likely_s, high_s * uncertainty + step_s
-        )
+        high_s = high_s * uncertainty + step_s
+        # The bytes say nothing about a straggler that is still working on what it has read.
+        if now_s - self._last_gain_s > min(recent_s, high_s):
+            return None
+        return TimeLeft(max(0.0, low_s / uncertainty - step_s), likely_s, high_s)
 
 
 class TimeLeftEstimator:

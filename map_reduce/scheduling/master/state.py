@@ -34,8 +34,8 @@ COUNTERS_IN_LINE_MAX = 20
 class MasterState:
     """The part of a master's state that other threads can read.
 
-    Only the master modifies it, with ``lock`` held. Status requests acquire the same lock, so they
-    never see a partial update.
+    Only the master modifies its public attributes, with ``lock`` held. Status requests acquire the
+    same lock, so they never see a partial update.
 
     Args:
         is_takeover: whether the job has had a master before.
@@ -56,6 +56,8 @@ class MasterState:
         self.scheduler: JobScheduler | None = None
         self.waiting_for: tuple[Address, ...] = ()  # unresponsive members of the job's record
         self.ending: JobEnd | None = None  # the job's final state, once it is written
+        # The script's warning about idle slots, and the number of the stage to which it applies.
+        self._idle_warning = "", 0
 
     def status(self, message: GetJob) -> JobStatus | Busy:
         """Handle a client's request for the job's progress and results."""
@@ -64,6 +66,8 @@ class MasterState:
                 # Make the client retry until the specification is loaded. Otherwise, a pipeline
                 # would be reported as a plain job.
                 return Busy()
+            if message.idle_warning and self.scheduler is not None:
+                self._idle_warning = message.idle_warning, self.scheduler.ledger.stage.number
             ending = self.ending
             first_part = message.first_part
             with_details = message.tally or (ending is not None and not first_part)
@@ -110,7 +114,9 @@ class MasterState:
         with self.lock:
             if self.scheduler is None:
                 return NoJob(self._job_id)
-            return describe_tasks(self.scheduler, self._context.clock.now_s())
+            text, stage = self._idle_warning
+            warning = text if stage == self.scheduler.ledger.stage.number else ""
+            return describe_tasks(self.scheduler, self._context.clock.now_s(), warning)
 
     def line(self, counters: bool = True) -> JobLine:
         """Summarize the job for the node's list of jobs."""

@@ -1,13 +1,25 @@
-"""The failure of a job, as the dashboard shows it."""
+"""The failure and the balance of a job, as the dashboard shows it."""
 
 from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.dashboard.views import failure_view, job_entry
+from map_reduce.client.dashboard.views import failure_view, job_entry, job_page_view
+from map_reduce.client.history.records import status_to_past_job
 from map_reduce.errors import MapError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.messages import AttemptId, Failure, JobLine, Progress
+from map_reduce.messages import (
+    AttemptId,
+    Failure,
+    JobLine,
+    JobStatus,
+    JobTasks,
+    Progress,
+    SlowTask,
+    TimeLeft,
+    Timeline,
+)
+from map_reduce.messages.identifiers import Address
 from map_reduce.messages.jobs import ItemProgress
 from map_reduce.messages.tally import Failures
 from map_reduce.workers.crashes import describe_exception
@@ -58,3 +70,51 @@ def test_running_job_entry_shows_item_counts_and_first_failure() -> None:
     progress = Progress("map", items=ItemProgress(103, 200, Failures(11, "KeyError: 'txet'")))
     items = job_entry(JobLine("0" * 64, "labels", progress), "")["items"]
     assert (items["counts"], items["first"]) == ("103/200, 11 failed", "KeyError: 'txet'")
+
+
+NODE = Address("127.0.0.1", 9000)
+
+
+def page(phase="map", for_s=10.0, expected_s=None, done=None, **balance):
+    """Return the page of a job on 18 slots that has 5 s left at most, and one running task."""
+    slow = (SlowTask(phase, 0, 0, NODE, for_s, expected_s, done, "runs"),)
+    tasks = JobTasks("0" * 64, 1, 0, Timeline(), slow, 0, "", (), 1, slots=18, **balance)
+    status = JobStatus(tasks.job_id, "job", Progress(phase, left=TimeLeft(1.0, 3.0, 5.0)), (), 0)
+    return job_page_view(status_to_past_job(status, ""), tasks, replicas=1)
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({}, "No task is waiting"),
+        ({"phase": "reduce"}, "frequent or slow key"),
+        ({"idle_warning": "it has state"}, "it has state"),
+        ({"slow_nodes": (NODE,)}, "on a slow node"),
+    ],
+)
+def test_idle_slots_are_shown_with_their_reason(fields, why) -> None:
+    balance = page(idle_slots=17, **fields)["balance"]
+    assert (balance["idle"], balance["slots"]) == (17, 18)
+    assert why in balance["why"]
+
+
+def test_few_or_briefly_idle_slots_are_not_shown_but_a_slow_node_is() -> None:
+    assert page(idle_slots=8)["balance"] is None
+    assert page(idle_slots=17, for_s=1.0)["balance"] is None
+    balance = page(slow_nodes=(NODE,))["balance"]
+    assert (balance["idle"], balance["slow_nodes"]) == (0, [str(NODE)])
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_estimate"),
+    [
+        ({"expected_s": 8.0}, True),
+        ({"expected_s": 1.0, "for_s": 4.0}, True),
+        ({"expected_s": 1.0, "done": 1.0}, False),
+        ({"done": 0.2}, True),
+        ({"done": 0.2, "idle_slots": 17}, False),
+        ({"done": 0.8, "idle_slots": 17}, True),
+    ],
+)
+def test_estimate_is_omitted_if_a_straggler_contradicts_it(fields, has_estimate) -> None:
+    assert page(**fields)["left"] == ((1.0, 5.0) if has_estimate else None)

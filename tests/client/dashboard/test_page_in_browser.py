@@ -8,6 +8,7 @@ import shutil
 import time
 import types
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.client.dashboard.server import DashboardServer
 from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.client.dashboard.views import large_ring_view
+from map_reduce.client.reporting.idle_slots import IdleWatch
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError, JobCancelledError
 from map_reduce.job import Options
@@ -162,6 +164,29 @@ def test_running_job_page_shows_first_failure_at_top(
     pipe.write_text("3")
     with pytest.warns(UserWarning, match="1 bad record"):
         assert job.result() == [1, 3]
+
+
+def test_job_page_explains_idle_slots_with_the_scripts_warning(
+    browser: Any, script: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(IdleWatch, "check", lambda _, progress: EVIL * (progress.phase == "map"))
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    job = script.startup([str(pipe)], blocking_map, total, name="straggler")
+    with ThreadPoolExecutor(1) as waiter, opened(browser, script.dashboard()) as page:
+        result = waiter.submit(job.result)
+        try:
+            page.get_by_role("link", name="straggler").click()
+            page.locator(".balance", has_text=EVIL).wait_for()
+            assert "leaves 1 of 2 slots idle" in page.locator(".balance").inner_text()
+            assert "depends on the slowest task" in page.locator(".under").inner_text()
+            assert "running normally" not in page.locator("main").inner_text()
+            assert page.locator("main img").count() == 0
+            fits(page)
+        finally:
+            pipe.write_text("key")
+        page.locator(".balance").wait_for(state="hidden")
+    assert result.result() == {"key": 0}
 
 
 def busy(number: int, item: str) -> list[tuple[str, int]]:

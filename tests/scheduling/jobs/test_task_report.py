@@ -1,8 +1,10 @@
 """The task report explains why tasks wait, and why attempts are slow."""
 
+import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, scheduler_of
 
 from map_reduce.messages import BARS_MAX
+from map_reduce.scheduling.jobs.speculation import TaskTimes
 from map_reduce.scheduling.jobs.task_report import describe_tasks
 
 
@@ -64,3 +66,40 @@ def test_partition_histogram_has_limited_bars_that_include_every_partition():
         report = describe_tasks(scheduler, 0.0)
         assert (report.per_bar, report.partitions[0]) == (per_bar, per_bar)
         assert sum(report.partitions) == partitions
+
+
+@pytest.mark.parametrize(("splits", "slots", "idle"), [(1, 8, 7), (8, 8, 0), (30, 8, 0)])
+def test_slots_without_a_task_are_idle(splits, slots, idle):
+    report = describe_tasks(start(splits, lines, slots).scheduler, 0.0)
+    assert (report.slots, report.idle_slots) == (slots, idle)
+
+
+def test_script_warning_is_reported_only_while_mapping():
+    cluster = start(2, lines)
+    assert describe_tasks(cluster.scheduler, 0.0, "why").idle_warning == "why"
+    cluster.end_one("map", 0)
+    cluster.end_one("map", 1)
+    assert describe_tasks(cluster.scheduler, 0.0, "why").idle_warning == ""
+
+
+@pytest.mark.parametrize(
+    ("durations", "slow"),
+    [
+        ([[1] * 9, [1] * 9, [3, 3, 1, 3]], [2]),
+        ([[1] * 9, [1] * 9, [1, 100, 100]], []),
+        ([[1] * 9, [1] * 9, [1, 1, 1, 3, 3, 3]], []),
+        ([[1] * 9, [3] * 3, [3] * 3], []),
+        ([[0.01] * 9, [0.01] * 9, [0.05] * 3], []),
+    ],
+)
+def test_node_is_slow_only_if_most_of_its_tasks_are_late_unlike_others(durations, slow):
+    cluster = start()
+    cluster.join(member(2), slots=1)
+    cluster.join(member(3), slots=1)
+    nodes = [cluster.scheduler.nodes.get(member(number)) for number in (1, 2, 3)]
+    times = TaskTimes()
+    for node, seconds in zip(nodes, durations, strict=True):
+        for one in seconds:
+            times.record_duration(node, one, 100)
+    expected = tuple(nodes[index].member.address for index in slow)
+    assert describe_tasks(cluster.scheduler, 0.0).slow_nodes == expected

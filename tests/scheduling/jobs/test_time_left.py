@@ -56,3 +56,13 @@ def test_reduce_phase_widens_range_and_uses_its_own_rate():
     for second in range(1, 6):
         estimator.record_reduce_progress(second / 10, 100 + second)
     assert estimator.estimate().likely_s == pytest.approx(5)
+
+
+@pytest.mark.parametrize("stalls_at", [0.5, 0.99, 1.0])
+def test_estimate_is_withdrawn_during_a_stall(stalls_at):
+    found = estimates(lambda at_s: min(stalls_at, at_s / 10), 30)
+    assert 10 * stalls_at <= max(found) <= 10 * stalls_at + 4
+
+
+def test_estimate_returns_after_a_stall():
+    assert 39 in estimates(lambda at_s: (min(at_s, 10) + max(0, at_s - 30)) / 100, 40)

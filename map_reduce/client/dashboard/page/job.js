@@ -25,6 +25,7 @@ export function jobView(main, id, told, scale = null) {
   main.replaceChildren(...[
     section("title", drawTitle, "div", { class: "title" }),
     section("trouble", drawTrouble, "section", { class: "card trouble" }),
+    section("balance", drawBalance, "section", { class: "card trouble balance" }),
     section("failure", drawFailure, "section", { class: "card failure" }),
     section("cancelled", (about) => about && h("p", {}, h("strong", {}, user(sentence(about.what))))),
     section("far", drawProgress),
@@ -53,6 +54,7 @@ export function jobView(main, id, told, scale = null) {
     if (wide < 100) return;
     const { progress, report, tasks, explanation, pipeline } = job;
     const over = ENDED.includes(job.state);
+    const straggles = job.balance?.idle > 0;
     let end = (!over && tasks?.now_ms) || (job.masters > 1 && lastMoment(job.timeline)) || progress.elapsed_s * 1000;
     if (scale) {
       if (end > scale.most) {
@@ -67,15 +69,16 @@ export function jobView(main, id, told, scale = null) {
     const values = {
       title: { id: job.id, name: job.title, state: job.state, master: job.master, masters: job.masters, ended: job.ended_at_s, owner: job.owner, cancels: job.can_cancel && !over },
       trouble: !over && trouble(job),
+      balance: !over && job.balance,
       cancelled: job.state === "cancelled" && job.failure,
       failure: job.state !== "cancelled" && job.failure && { failure: job.failure, command: job.command, id: job.id },
-      far: { state: job.state, progress, pipeline, left: job.left, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
+      far: { state: job.state, progress, pipeline, left: job.left, straggles, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
       steps: job.steps && { ...job.steps, state: job.state, at: job.totals_at_s },
       stages: pipeline,
       timeline: job.timeline && { line: job.timeline, end, phase: job.state, wide, masters: job.masters, stages: pipeline?.names },
       pace: points.length && { points, busy: job.timeline.hidden > 0 && job.timeline.marks.map((mark) => [mark[0], mark[4]]), end, half },
       partitions: uneven && { sizes: tasks.partitions, per: tasks.per_bar, half, reduce: explanation.reduce_tasks, stage: pipeline?.current },
-      slow: !over && tasks?.slow.length && { slow: tasks.slow },
+      slow: !over && tasks?.slow.length && { slow: tasks.slow, straggles },
       cost: { at: job.totals_at_s, report, explanation, progress, over, memory: Math.max(0, ...(job.timeline?.marks ?? []).map((mark) => mark[5])) },
       profile: job.stacks?.length > 0 && { stacks: job.stacks, wide },
       counters: job.counters.length && { counters: job.counters, state: job.state, at: job.totals_at_s },
@@ -154,6 +157,16 @@ function drawTrouble(about) {
   ];
 }
 
+function drawBalance(about) {
+  if (!about) return [];
+  const { slots, idle, why, slow_nodes: nodes } = about;
+  const [subject, where] = nodes.length > 1 ? ["These nodes are", "those machines"] : ["This node is", "that machine"];
+  return [
+    idle > 0 && h("p", {}, h("strong", {}, `This job leaves ${count(idle)} of ${many(slots, "slot")} idle. `), user(sentence(why))),
+    nodes.length > 0 && h("p", {}, h("strong", {}, `${subject} slow: `), user(nodes.join(", ")), `. Most tasks there take over twice as long as usual. Check the load of ${where}.`),
+  ];
+}
+
 const commandLine = (text) => h("div", { class: "command" }, h("code", {}, user(text)), copyButton(text));
 
 function copyButton(text) {
@@ -192,11 +205,11 @@ function drawFailure(about) {
   ];
 }
 
-function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
+function drawProgress({ state: phase, progress, pipeline, left: span, straggles, tasks }) {
   const share = ([done, total]) => (phase === "done" ? 1 : total ? done / total : 0);
   const mapped = progress.bytes_total && share(progress.maps) < 1 ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
-  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waiting for a node to start it" : progress.is_open ? "accepting more items" : left(span);
+  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waiting for a node to start it" : progress.is_open ? "accepting more items" : straggles && !span ? "the remaining time depends on the slowest task" : left(span);
   const { calls, items } = progress;
   const hasLaterStages = pipeline && pipeline.current < pipeline.count;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
@@ -301,7 +314,7 @@ function drawSlow(about) {
     table([["task", "one"], ["elapsed", "n"], ["typical duration", "n"], ["input read", "n"], ["status", "text"], ["node", "address"]],
       shown.map((task) => [
         [task.name, task.first > 0 && h("small", {}, `from record ${count(task.first)}`)], time(task.for_s), task.expected_s === null ? null : time(task.expected_s),
-        task.done === null ? null : percent(task.done), user(task.why === "runs" ? "running normally" : task.why), user(task.node)])),
+        task.done === null ? null : percent(task.done), user(task.why !== "runs" ? task.why : about.straggles ? "running while other slots are idle" : "running normally"), user(task.node)])),
   ];
 }
 
