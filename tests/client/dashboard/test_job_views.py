@@ -79,7 +79,8 @@ def page(phase="map", for_s=10.0, expected_s=None, done=None, **balance):
     """Return the page of a job on 18 slots that has 5 s left at most, and one running task."""
     slow = (SlowTask(phase, 0, 0, NODE, for_s, expected_s, done, "runs"),)
     tasks = JobTasks("0" * 64, 1, 0, Timeline(), slow, 0, "", (), 1, slots=18, **balance)
-    status = JobStatus(tasks.job_id, "job", Progress(phase, left=TimeLeft(1.0, 3.0, 5.0)), (), 0)
+    progress = Progress(phase, left=TimeLeft(1.0, 3.0, 5.0))
+    status = JobStatus(tasks.job_id, "job", progress, (), 0, failure=None, master=None)
     return job_page_view(status_to_past_job(status, ""), tasks, replicas=1)
 
 
