@@ -8,7 +8,7 @@ divided by the slots, or the longest call if that is more. Where a node is ten t
 slots count as a tenth. Every result must equal that of a plain loop.
 
 Dask has a worker process for each node, a thread for each slot, and hand-made partitions.
-The situations are in ``balance_situations.py``.
+The situations are in ``balance_situations.py`` and ``balance_user_situations.py``.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest import mock
 
+from cluster import balance_user_situations  # noqa: F401 (registers its situations)
 from cluster.balance_situations import SITUATIONS, Programs, Situation, map_programs
 from cluster.balance_work import (
     LOG_VARIABLE,
