@@ -25,6 +25,7 @@ def test_ideal_time_depends_on_capacity_and_longest_call(durations_s, depends_on
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_all_situations_match_results_of_loop():
     pytest.importorskip("distributed")
     pytest.importorskip("sqlalchemy")
