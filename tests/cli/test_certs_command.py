@@ -109,7 +109,7 @@ def test_issue_renews_an_expired_certificate(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "10.0.0.5")
     expire(folder / "n1")
-    with pytest.raises(ConfigError, match="has expired.*map-reduce certs renew"):
+    with pytest.raises(ConfigError, match=r"has expired.*map-reduce certs renew"):
         Certificates(folder / "n1")
     run("issue", "n1", "--renew")
     assert Certificates(folder / "n1").loaded.own.hosts == {"10.0.0.5", "node1"}
