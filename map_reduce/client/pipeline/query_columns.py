@@ -1,7 +1,7 @@
 """Completes saved files and data frames with the columns that a database reports for a query.
 
 Asking a database takes a connection, so plans never depend on a query's columns. They are requested
-after a run, and only if the result has no rows, or has a column without any value or type.
+after a run, and only if the result has no rows, or a Parquet column has no value or type.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ def find_query_schema(last: steps.Step) -> Schema:
 def complete_table(
     table: Any, names: Sequence[str] | None, find_schema: Callable[[], Schema]
 ) -> Any:
-    """Add the missing columns and types to an Arrow table, whose columns can have new ``names``."""
+    """Add the columns and types to an empty Arrow table, whose columns can have new ``names``."""
     import pyarrow as pa
 
     from map_reduce.writers.arrow_table import TableTypes
     from map_reduce.writers.items import items_to_table
 
-    if len(table) and pa.null() not in table.schema.types:
+    # A type would change the values of a table with rows: pandas turns None into NaN for numbers.
+    if len(table):
         return table
     if not (schema := find_schema()):
         return table
-    if not len(table):
-        table = items_to_table([], names, TableTypes("frame", schema))
+    table = items_to_table([], names, TableTypes("frame", schema))
     known = schema.by_name
     if names is not None:
         is_complete = len(names) == len(schema.columns)
@@ -46,7 +46,7 @@ def complete_table(
     for index, field in enumerate(table.schema):
         if field.type == pa.null() and field.name in known:
             kind = _choose_type(known[field.name], "frame")
-            table = table.set_column(index, field.with_type(kind), pa.nulls(len(table), kind))
+            table = table.set_column(index, field.with_type(kind), pa.nulls(0, kind))
     return table
 
 
