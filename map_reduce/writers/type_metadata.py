@@ -27,6 +27,7 @@ from map_reduce.writers.arrow_arrays import (
     prefer_decimals,
 )
 from map_reduce.writers.arrow_types import is_list
+from map_reduce.writers.chunking import has_fixed_chunks
 from map_reduce.writers.column_types import (
     is_convertible,
     to_utc_type,
@@ -39,6 +40,7 @@ from map_reduce.writers.portable_zones import (
     to_portable_field,
     with_recorded_offsets,
 )
+from map_reduce.writers.row_groups import with_default_item_names
 
 ORIGINAL_TYPE_KEY = b"map_reduce.own_type"
 """The field metadata key under which a column's original type is stored.
@@ -53,6 +55,8 @@ def with_original_type(field: Any, own: Any) -> Any:
         key: value for key, value in (field.metadata or {}).items() if key != ORIGINAL_TYPE_KEY
     }
     if own != field.type:
+        if has_fixed_chunks():
+            own = with_default_item_names(pa.field("", own)).type
         metadata[ORIGINAL_TYPE_KEY] = base64.b64encode(
             pa.schema([("", own)]).serialize().to_pybytes()
         )
@@ -67,6 +71,12 @@ def has_original_type(field: Any) -> bool:
     return ORIGINAL_TYPE_KEY in (field.metadata or {})
 
 
+def get_original_type(field: Any) -> Any:
+    """Return a field's original type, which is its type unless another one is recorded."""
+    own = _read_original_type(field)
+    return field.type if own is None else own
+
+
 def restored_type(field: Any) -> Any:
     """Return the type in which this library reads a saved column, based on the field's metadata."""
     own = _read_original_type(field)
@@ -76,11 +86,10 @@ def restored_type(field: Any) -> Any:
 def to_stored_field(field: Any) -> Any:
     """Return a field that Parquet can store (see ``empty_dicts.py``), and Polars can read."""
     stored = to_portable_field(field.with_type(insert_placeholders(field.type)))
-    own = _read_original_type(field)
     if stored.type == field.type:
         return stored
     # Releases up to 0.9.0 can restore a replaced offset only from the original type.
-    return with_original_type(stored, field.type if own is None else own)
+    return with_original_type(stored, get_original_type(field))
 
 
 def restore_schema_offsets(schema: Any) -> Any:
@@ -131,7 +140,10 @@ def are_schemas_equivalent(schema: Any, other: Any) -> bool:
 
 
 class OriginalTypes:
-    """Collects the original column types of several tables or files."""
+    """Collects the original column types of several tables or files.
+
+    The keys of a struct get the order in which they are first added.
+    """
 
     def __init__(self, schemas: Iterable[Any] = ()) -> None:
         self._by_name: defaultdict[str, dict[Any, None]] = defaultdict(dict)
@@ -140,8 +152,7 @@ class OriginalTypes:
 
     def add(self, schema: Any) -> None:
         for field in schema:
-            own = _read_original_type(field)
-            self._by_name[field.name][field.type if own is None else own] = None
+            self._by_name[field.name][get_original_type(field)] = None
 
     def annotate_schema(self, schema: Any) -> Any:
         """Return the schema with each column's common original type recorded in its metadata."""
@@ -150,7 +161,7 @@ class OriginalTypes:
         )
 
     def _find_common_type(self, field: Any) -> Any:
-        kinds = sorted(self._by_name[field.name], key=str) or [field.type]
+        kinds = [*self._by_name[field.name]] or [field.type]
         if len(kinds) == 1:
             return kinds[0]
         # The second attempt is for a column that is saved in UTC because its zones differ.

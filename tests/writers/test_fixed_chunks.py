@@ -15,12 +15,12 @@ from pyarrow import parquet
 from map_reduce.client.results.file_merging import join_files
 from map_reduce.client.results.save import finish_file
 from map_reduce.execution.outputs.file_writers import open_file_writer
+from map_reduce.util.schema import UNKNOWN, Column, Schema
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.chunking import fixed_chunks
 from map_reduce.writers.columns import PIPELINE
 from map_reduce.writers.formats import item_encoder
 from map_reduce.writers.row_groups import FixedRowGroups
-from map_reduce.writers.varying_types import types_depend_on_chunks
 
 ZONE = datetime.timezone(datetime.timedelta(hours=5, minutes=30))
 
@@ -39,8 +39,8 @@ def mixed_row(number):
     }
 
 
-def write(path, format, rows, size):
-    writer = open_file_writer(format, PIPELINE, path, digests=False)
+def write(path, format, rows, size, schema=UNKNOWN):
+    writer = open_file_writer(format, PIPELINE, path, digests=False, schema=schema)
     with closing(writer):
         for start in range(0, len(rows), size):
             writer.values += map(item_encoder(format), rows[start : start + size])
@@ -78,35 +78,43 @@ def test_chunked_and_joined_files_equal_a_file_written_at_once(
     assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
 
 
-def test_fixed_chunks_keep_the_schema_of_varying_rows(tmp_path):
-    zones = [datetime.timezone(datetime.timedelta(hours=hours)) for hours in (1, -5)]
-    times = [datetime.datetime(2026, 1, 1, tzinfo=zone) for zone in zones]
-    rows = [{"tags": {"z": 1}, "time": times[0]}, {"tags": {"a": 2}, "time": times[1]}]
-    with fixed_chunks():
-        schema = parquet.read_schema(write(tmp_path / "file", "parquet", rows, 1))
-    assert [field.name for field in schema.field("tags").type] == ["a", "z"]
-    assert schema.field("time").type.tz == "UTC"
+def at_offset(hours):
+    return datetime.datetime(2026, 1, 1, tzinfo=datetime.timezone(datetime.timedelta(hours=hours)))
 
 
 @pytest.mark.parametrize(
-    ("value", "expected"),
+    "values",
     [
-        ([{"a": 1}], True),
-        (Decimal(1), True),
-        (datetime.datetime.fromisoformat("2026-01-01T00:00+01:00"), True),
-        (datetime.datetime.fromisoformat("2026-01-01T00:00+00:00"), False),
-        (datetime.datetime.fromisoformat("2026-01-01T00:00"), False),
-        ([[1.5], []], False),
+        [{"language": "en"}, {"author": "a", "language": "en"}, {"editor": "b"}],
+        [[{"z": {"y": 1}}], [], [{"a": 2, "z": {"x": 1.5}}]],
+        [None, [{}], [None]],
+        [{"z": Decimal("1.5")}, {"a": Decimal("10.25"), "b": [None, None]}, None],
+        [0, Decimal("0.001"), 70],
+        [Decimal("1.5"), 2.25, None],
+        [Decimal(10**15), Decimal("1e-20"), Decimal(1)],
+        [at_offset(5.5), at_offset(1), at_offset(0)],
+        [{"z": at_offset(2)}, {"a": at_offset(1), "z": at_offset(3)}, {"a": at_offset(0)}],
     ],
 )
-def test_dicts_decimals_and_local_times_depend_on_chunks(value, expected):
-    rows = [item_encoder("parquet")({"value": one}) for one in (None, value)]
-    assert types_depend_on_chunks(rows) is expected
+def test_parquet_types_do_not_depend_on_where_tables_and_tasks_end(values, tmp_path):
+    rows = [{"value": value} for value in values]
+    with fixed_chunks():
+        whole = write(tmp_path / "whole", "parquet", rows, len(rows))
+        chunked = write(tmp_path / "chunked", "parquet", rows, 1)
+        parts = [write(tmp_path / str(at), "parquet", [row], 1) for at, row in enumerate(rows)]
+        parquet_files.align_schemas(parts, splits=[parts])
+        join_files([parts], tmp_path / "joined", "parquet", has_header=False)
+    assert chunked.read_bytes() == whole.read_bytes()
+    assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
+    earlier = write(tmp_path / "earlier", "parquet", rows, len(rows))
+    assert parquet.read_schema(whole) == parquet.read_schema(earlier)
 
 
-def test_decimal_next_to_a_list_of_nulls_is_saved(tmp_path):
-    rows = [{"value": {"a": Decimal("10.25"), "b": [None, None]}}]
-    assert parquet.read_table(write(tmp_path / "file", "parquet", rows, 1)).to_pylist() == rows
+def test_column_declared_as_decimal_holds_tables_of_ints_and_floats(tmp_path):
+    rows = [{"value": 2.5}, {"value": 1}]
+    with fixed_chunks():
+        path = write(tmp_path / "file", "parquet", rows, 1, Schema((Column("value", "Decimal"),)))
+    assert parquet.read_table(path).to_pylist() == rows
 
 
 @pytest.mark.parametrize(

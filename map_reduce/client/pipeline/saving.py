@@ -127,8 +127,10 @@ def save_parts(
     files = _open_files(parts, destination, format, header)
     files.on_aligned = partial(_finish_columns, files, metadata, find_query_schema)
     staging_folders: set[str] = set()
-    with fixed_chunks(any(part.joining for part in parts)), files.saving():
-        for part in prefetch_parts(filled, session):
+    is_repeatable = any(part.joining for part in parts)
+    with fixed_chunks(is_repeatable), files.saving():
+        for number, part in enumerate(prefetch_parts(filled, session)):
+            files.split = _find_split(part, number) if is_repeatable else None
             if not (part.is_staged or partitions.has_several_files(part)):
                 files.add_fetched(part, session)
                 continue
@@ -145,6 +147,13 @@ def save_parts(
         remove_staging(folder, storage)
     _warn_if_many_small_files(published, filled)
     return published
+
+
+def _find_split(part: OutputPart, number: int) -> int:
+    """Return a number that is equal for the parts that an undivided task would have written."""
+    if part.joining == "all":
+        return 0
+    return number if part.span is None else part.span.split
 
 
 def _finish_columns(
@@ -203,7 +212,6 @@ def _open_files(
     joining = FileLayoutDestination.for_divided_tasks(destination, format, limits, join_rule)
     files = NewFiles(joining, format, header, rule)
     files.on_add = joining.record_part
-    files.shared_splits = join_rule.shared_splits
     return files
 
 

@@ -36,13 +36,13 @@ def align_parts(
     rule: ColumnRule,
     outlines: Outlines | None = None,
     known: Mapping[Path, FileColumns] | None = None,
-    shared: Iterable[Sequence[Path]] = (),
+    splits: Iterable[Sequence[Path]] = (),
 ) -> None:
     """Rewrite the files to have all columns, and a CSV header unless ``header`` is False.
 
     Args:
         known: the columns of the CSV files that this process has written.
-        shared: groups of files that an undivided task would have written as one file.
+        splits: the files of each split that has several files in one folder.
 
     Raises:
         ConfigError: ``header`` has the wrong number of names.
@@ -51,7 +51,7 @@ def align_parts(
     """
     outlines = outlines or Outlines()
     if look_up_format(format).kind == "parquet":
-        _align_parquet(files, rule, outlines, shared)
+        _align_parquet(files, rule, outlines, splits)
     else:
         columns = known or {path: _read_columns(path, part, rule) for path, part in files.items()}
         _align_csv(columns, format, header, rule, outlines)
@@ -105,7 +105,7 @@ def _align_parquet(
     files: Mapping[Path, OutputPart],
     rule: ColumnRule,
     outlines: Outlines,
-    shared: Iterable[Sequence[Path]],
+    splits: Iterable[Sequence[Path]],
 ) -> None:
     # Imported lazily, because few runs save Parquet.
     from pyarrow import parquet
@@ -114,7 +114,7 @@ def _align_parquet(
 
     # Output parts with keys do not list their columns, so read the columns from the files.
     if rule.has_keys:
-        align_schemas([*files], shared=shared)
+        align_schemas([*files], splits=splits)
         return
     layouts = {
         path: part.columns or columns_from_names(parquet.read_schema(path).names)
@@ -122,4 +122,4 @@ def _align_parquet(
     }
     names = _name_all_columns(layouts.values(), rule)
     new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
-    align_schemas([*files], new_names, [*names.values()], outlines.fetch, shared)
+    align_schemas([*files], new_names, [*names.values()], outlines.fetch, splits)

@@ -128,7 +128,7 @@ class NewFiles:
         outlines: the local files that are only outlines of staged files.
         on_add: called with the name and output part of each added file.
         on_aligned: called with a CSV or Parquet file that has the final columns, before publishing.
-        shared_splits: as in ``JoinRule``.
+        split: the split whose files are being added, if they are written in fixed chunks.
     """
 
     def __init__(
@@ -139,12 +139,15 @@ class NewFiles:
         self.outlines: Outlines | None = None
         self.on_add: Callable[[str, OutputPart], None] = lambda name, part: None
         self.on_aligned: Callable[[Path], None] = lambda path: None
-        self.shared_splits: frozenset[int] = frozenset()
+        self.split: int | None = None
         self._destination = destination
         self._header = header
         self._rule = rule
         self._kind = look_up_format(format).kind
         self._waiting: dict[str, OutputPart] = {}
+        # The order and the types of the columns must not depend on where tasks end. So the files
+        # of a split are grouped by partition folder. Every other file is its own group.
+        self._groups: dict[object, list[str]] = {}
         self._columns: dict[Path, FileColumns] = {}
 
     @contextmanager
@@ -175,6 +178,8 @@ class NewFiles:
         self.on_add(name, part)
         if self._kind in ("csv", "parquet"):
             self._waiting[name] = replace(part, inline=b"")
+            source = name if self.split is None else (self.split, name.rpartition("/")[0])
+            self._groups.setdefault(source, []).append(name)
         else:
             self._complete(name, has_header=False)
 
@@ -200,8 +205,8 @@ class NewFiles:
 
     def publish(self) -> list[Any]:
         """Align the columns and headers of all files, and then publish them."""
-        groups = self._group_by_undivided_file()
-        parts = {path: part for group in groups for path, part in group.items()}
+        groups = self._groups.values()
+        parts = {self.paths[name]: self._waiting[name] for group in groups for name in group}
         has_names = any(part.ends_with_columns for part in parts.values())
         header = self._header
         rule = self._rule
@@ -215,27 +220,14 @@ class NewFiles:
             # Imported lazily, because the module imports csv.
             from map_reduce.client.results.alignment import align_parts
 
-            shared = [[*group] for group in groups if len(group) > 1]
-            align_parts(parts, self.format, header, rule, self.outlines, self._columns, shared)
+            splits = [[self.paths[name] for name in group] for group in groups if len(group) > 1]
+            align_parts(parts, self.format, header, rule, self.outlines, self._columns, splits)
         if parts:
             self.on_aligned(next(iter(parts)))
         by_default = self._kind == "csv" and (rule.has_header or has_names)
         for name in self._waiting:
             self._complete(name, has_header=by_default if header is None else bool(header))
         return self._destination.publish()
-
-    def _group_by_undivided_file(self) -> list[dict[Path, OutputPart]]:
-        """Return the waiting files, with those of each shared split grouped by partition folder.
-
-        Every other file is its own group. The order and the types of the columns must not depend
-        on where tasks end.
-        """
-        groups: dict[object, dict[Path, OutputPart]] = {}
-        for name, part in self._waiting.items():
-            split = part.span.split if part.span else None
-            source = (split, name.rpartition("/")[0]) if split in self.shared_splits else name
-            groups.setdefault(source, {})[self.paths[name]] = part
-        return [*groups.values()]
 
     def _complete(self, name: str, *, has_header: bool) -> None:
         staged = self.outlines.get(self.paths[name]) if self.outlines else None

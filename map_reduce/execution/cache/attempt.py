@@ -136,9 +136,7 @@ class CachedAttempt:
         else:
             writer = functions.open_writer(output, local.digests)
             self._joiner = PairJoiner(output, writer, work.partitions)
-            self._functions = functions._replace(
-                open_writer=lambda path, _: PartialOutputWriter(path, writer)
-            )
+            self._functions = functions._replace(open_writer=_open_partial_output_writer)
             if functions.can_join is not None:
                 can_join = partial(can_join_cached, partial(functions.can_join, work, writer))
                 self._functions = self._functions._replace(can_join=can_join)
@@ -336,6 +334,10 @@ class CachedAttempt:
         sums = {name: getattr(counts, name) + value for name, value in more.items()}
         self._counts = replace(counts, **sums)
         self._tracker.start_partial_output(self._counts.records_in, self._counts.bytes_in)
+
+
+def _open_partial_output_writer(path: Path, digests: bool) -> PartialOutputWriter:
+    return PartialOutputWriter(path, digests=False)
 
 
 def _add_tallies(tallies: list[Tally]) -> Tally:

@@ -168,18 +168,7 @@ class PairJoiner:
 
 
 class PartialOutputWriter(ResultWriter):
-    """Writes the pairs of a partial output in the format that :class:`PairJoiner` reads.
-
-    Args:
-        target: the task's writer, which receives the pairs after the partial output has ended.
-    """
-
-    def __init__(self, path: Path, target: ResultWriter) -> None:
-        super().__init__(path, digests=False)
-        self._target = target
-
-    def inspect(self, values: list[Any]) -> None:
-        self._target.inspect(values)
+    """Writes the pairs of a partial output in the format that :class:`PairJoiner` reads."""
 
     def _explain_unpicklable(
         self, keys: list[Any], values: list[Any], error: Exception

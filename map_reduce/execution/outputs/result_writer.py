@@ -67,9 +67,6 @@ class ResultWriter:
     defers = False
     """Whether some results were deferred to the next stage (``pipeline/later_steps.py``)."""
 
-    is_joinable = True
-    """Whether the script can join the outputs of shared tasks into that of an undivided task."""
-
     def __init__(self, path: Path, *, digests: bool = True) -> None:
         self.keys: list[Any] = []
         self.values: list[Any] = []
@@ -98,7 +95,6 @@ class ResultWriter:
             UserCodeFailure: a result cannot be pickled. The error names its key and type.
         """
         keys, values = self.keys, self.values
-        self.inspect(values)
         first = 0
         while first < len(keys):
             last = first + estimate_fitting_count(values, first, PART_RECORDS_MAX)
@@ -107,9 +103,6 @@ class ResultWriter:
         self.records += len(keys)
         keys.clear()
         values.clear()
-
-    def inspect(self, values: list[Any]) -> None:
-        """Update ``is_joinable`` for values that are about to be written."""
 
     def add_pickled(self, parts: Iterable[tuple[bytes, int]]) -> None:
         """Flush the buffer, and then write parts that are already pickled.

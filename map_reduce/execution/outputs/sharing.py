@@ -22,9 +22,9 @@ CONCURRENT_SPLITS_MAX = 16
 
 
 def is_cheap_to_join(work: MapWork, writer: ResultWriter, spent_s: float) -> bool:
-    """Return whether a task's output is joinable, and grows so slowly that a join is cheap."""
+    """Return whether a task writes so slowly that joining its output would be cheap."""
     splits = min(work.splits or CONCURRENT_SPLITS_MAX, CONCURRENT_SPLITS_MAX)
-    return writer.is_joinable and writer.encoded_bytes * splits <= JOINED_BYTES_PER_S_MAX * spent_s
+    return writer.encoded_bytes * splits <= JOINED_BYTES_PER_S_MAX * spent_s
 
 
 def can_join_items(work: MapWork, writer: ResultWriter, spent_s: float) -> bool:

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import signal
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 
@@ -54,15 +55,12 @@ def crash_once(flag, function, row):
 
 
 def add_late_columns(row):
-    """Give later rows more columns, and other types."""
+    """Give later rows more columns, more nested fields and other types."""
     quarter = 4 * row["n"] // ROWS
     late = {f"column {row['k']}": 1} if quarter > 2 - row["k"] else {}
-    return {**row, **late, "price": [None, 0, 0.25, 7][quarter]}
-
-
-def add_details(row):
-    late = {"author": "unknown"} if row["n"] > ROWS * 3 // 4 else {}
-    return {**row, "details": {**late, "language": "en"}}
+    details = {"z": 1, f"field {9 - quarter}": [None, "a"][quarter % 2]}
+    price = [None, 0, Decimal("0.25"), 7][quarter]
+    return {**row, **late, "details": details, "price": price}
 
 
 def is_new(seen, key):
@@ -154,16 +152,6 @@ def test_shared_save_of_varying_rows_writes_the_same_files(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("cache", "partition_by"), [(False, ()), (False, "k"), (True, ())])
-def test_parquet_save_of_nested_dicts_is_not_shared(
-    cache, partition_by, server, numbers, slow, pids
-):
-    rows = server.read(numbers, options=Options(cache=cache)).map(slow).map(add_details)
-    rows.save(pids.parent / "out", "parquet", partition_by=partition_by)
-    assert len(os.listdir(pids)) == 1
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("name", ["parquet", "gzip row limit", "sort", "groups"])
 def test_cached_rerun_writes_the_files_of_the_shared_run(name, server, numbers, slow, pids):
     rows = server.read(numbers, options=Options(cache=True)).map(slow)
@@ -171,10 +159,10 @@ def test_cached_rerun_writes_the_files_of_the_shared_run(name, server, numbers, 
 
 
 @pytest.mark.long
-def test_step_that_passes_a_set_to_a_helper_is_not_shared(server, numbers, slow):
-    seen = set()
+@pytest.mark.parametrize(("first", "seen"), [(0, {-1}), (ROWS // 2, set())])
+def test_step_that_passes_a_set_to_a_helper_is_not_shared(first, seen, server, numbers, slow):
     rows = server.read(numbers).map(slow)
-    unique = rows.filter(lambda row: is_new(seen, row["k"]))
+    unique = rows.filter(lambda row: row["n"] >= first and is_new(seen, row["k"]))
     assert unique.persist().count() == 3
 
 

@@ -1,8 +1,4 @@
-"""The script joins the Parquet files of shared splits into the files of undivided tasks.
-
-Each column has values whose type does not depend on where a task's tables end. Other values can
-give different files even without sharing (docs/reference/saved-files.md).
-"""
+"""The script joins the Parquet files of shared splits into the files of undivided tasks."""
 
 import random
 from contextlib import closing
@@ -33,28 +29,35 @@ def in_zone(hours):
     return TIME.replace(tzinfo=timezone(timedelta(hours=hours)))
 
 
-# Each column has variants. A split uses one variant, and takes its values in order.
+# Each column has variants. A split uses one variant, and takes its values in any order.
 COLUMNS = {
     "number": [[None, 1, 0.5]],
     "list": [[None, [], [None], [1], (0.5, 2)]],
     "tuple": [[None, (1, "a"), (0.5, "b")]],
-    "price": [[None, Decimal("0.5"), Decimal("1234.125")]],
-    "prices": [[None, [], [Decimal("0.5")], [Decimal("1234.125")]]],
-    "order": [[None, {"prices": []}, {"prices": [Decimal("0.5")]}]],
-    "time": [[None, in_zone(1)], [None, in_zone(5.5)]],
-    "times": [[None, [], [in_zone(1)]], [None, [], [in_zone(-5)]]],
+    "price": [
+        [None, Decimal("0.5"), Decimal("1234.125")],
+        [7, Decimal("0.5"), 0, Decimal("1e-12"), 10**12],
+        [Decimal(10**15), None, Decimal("1e-20")],
+    ],
+    "prices": [[None, [], [Decimal("0.5")], [3], [Decimal("1234.125")]]],
+    "order": [[None, {"prices": []}, {"prices": [Decimal("0.5")], "a": Decimal(1)}]],
+    "time": [[None, in_zone(1), in_zone(2)], [in_zone(5.5), None, in_zone(0)]],
+    "times": [[None, [], [in_zone(1)], [in_zone(3)]], [None, [], [in_zone(5.5)]]],
     "details": [
         [None, {}, {"z": 1}, {"z": 0.5, "b": "x"}, {"z": 1, "b": None, "a": [1]}],
         [None, {"m": None}, {"m": 1, "z": 1}],
+        [{"z": 1}, {"c": {"y": 1}}, {"a": [1], "c": {"x": in_zone(1)}}, {"c": {"x": in_zone(2)}}],
     ],
+    "events": [[None, [{}], [{"z": 1}], [{"a": "x"}, {"z": 0.5}]], [[{}], [], None]],
 }
 
 
 def make_split(draws, names):
-    """Return rows in which each column starts late, and then gets wider values."""
+    """Return rows in which each column has runs of different values."""
     rows = [{"id": number} for number in range(40)]
     for name in names:
-        values = draws.choice(COLUMNS[name])
+        variant = draws.choice(COLUMNS[name])
+        values = draws.sample(variant, len(variant))
         starts = [0, *sorted(draws.sample(range(1, len(rows)), len(values) - 1)), len(rows)]
         for value, (start, end) in zip(values, pairwise(starts), strict=True):
             for row in rows[start:end]:
@@ -85,7 +88,7 @@ def save(draws, splits, folder, *, is_divided):
     return save_parts(parts, open_destination(folder), "parquet", SimpleNamespace(is_embedded=True))
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(60))
 def test_shared_splits_give_the_files_of_undivided_tasks(seed, tmp_path):
     draws = random.Random(seed)
     names = draws.sample([*COLUMNS], 3)
