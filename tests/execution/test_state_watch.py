@@ -146,7 +146,6 @@ STATEFUL = {
     "bytearray": lambda: closure(bytearray(8), increment),
     "array": lambda: closure(np.zeros(8), increment),
     "large set": lambda: closure({*range(2, 20_000)}, set.add),
-    "empty set": lambda: with_default(set()),
     "large list": lambda: closure([0] * 20_000, increment_last),
     "large dict": lambda: closure(dict.fromkeys(range(20_000), 0), increment_last),
     "large bytearray": lambda: closure(bytearray(200_000), increment_last),
@@ -169,6 +168,7 @@ def test_changed_data_counts_as_state(name, monkeypatch):
     "function",
     [
         defaultdict(int).__getitem__,
+        with_default(set()),
         itertools.count().__next__,
         defaultdict(itertools.count(1).__next__, old=0).__getitem__,
     ],

@@ -122,12 +122,14 @@ class HeldItemWatch:
     Attributes:
         get_record: returns the record that the steps are processing.
         copy: takes an item and its record, and returns a copy, or the item if that is impossible.
+        is_known_to_steps: returns whether the steps also have an object in their own variables.
         constants: the objects that several of the first records contain, and that have not changed.
     """
 
     def __init__(self) -> None:
         self.get_record: Callable[[], Any] = lambda: None
         self.copy: Callable[[Any, Any], Any] = lambda item, _: item
+        self.is_known_to_steps: Callable[[Any], bool] = lambda part: False
         self.constants: list[Any] = []
         self._sample = ItemWindow()
         self._is_sampling = False
@@ -201,7 +203,7 @@ class HeldItemWatch:
             has_changed = has_changed or any(iter_changes(latest, is_deep=True))
             self._record_parts = None
             copy = self.copy(record, record)
-            is_suspect = has_changed or _can_be_reused(record, facts, is_first=not number)
+            is_suspect = has_changed or self._can_be_reused(record, facts, is_first=not number)
             self._is_copy = is_suspect and copy is not record
             yield (copy if self._is_copy else record,)
             self._sample.close_item()
@@ -235,6 +237,19 @@ class HeldItemWatch:
         yield map(self._copy_record, self._watch_grown(chain(following, records)))
         if self._grown:
             warn_of_missed_change(_READER, Verdict.COMPLETED)
+
+    def _can_be_reused(self, record: Any, facts: GeneratorFacts, *, is_first: bool) -> bool:
+        """Return whether the reader looks as if it could change a record, before that is seen."""
+        parts = [part for part, _ in outline_parts(record).values()]
+        kinds = {*map(type, parts)}
+        # Compiled code can overwrite an array, whatever the reader's own code does.
+        if facts.can_change or facts.is_opaque or any(map(is_buffer, kinds)):
+            return True
+        # From the second record on, the comparison shows whether a function returns one object.
+        if not (facts.calls_kept or (is_first and facts.yields_results)):
+            return False
+        # These signs are too weak for a copy that a step could tell from its original.
+        return not (any(map(has_identity, kinds)) or any(map(self.is_known_to_steps, parts)))
 
     def _watch_grown(self, records: Iterator[Any]) -> Iterator[Any]:
         return chain(forget_if_reused(records, self._grown), records) if self._grown else records
@@ -273,18 +288,6 @@ class HeldItemWatch:
     def _warn_of_lost(self, window: ItemWindow) -> None:
         if window.lost and self._has_originals:
             _warn_of_held_object(next(iter(window.lost.values())))
-
-
-def _can_be_reused(record: Any, facts: GeneratorFacts, *, is_first: bool) -> bool:
-    """Return whether a reader looks as if it could change a record, before that can be seen."""
-    kinds = {type(part) for part, _ in outline_parts(record).values()}
-    # Compiled code can overwrite an array, whatever the reader's own code does.
-    if facts.can_change or facts.is_opaque or any(map(is_buffer, kinds)):
-        return True
-    # From the second record on, the comparison shows whether a function returns the same object.
-    is_possible = facts.calls_kept or (is_first and facts.yields_results)
-    # These signs are too weak for a copy that would not equal its original.
-    return is_possible and not any(map(has_identity, kinds))
 
 
 def _is_stream(part: Any) -> bool:

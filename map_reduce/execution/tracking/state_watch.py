@@ -121,6 +121,10 @@ class StateWatch:
         self._next_check_s = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start_s)
         return self._has_state
 
+    def can_reach(self, value: object) -> bool:
+        """Return whether an object is part of the steps' data."""
+        return self._first.contains(value)
+
     @contextmanager
     def warning_if_shared(self, is_shared: bool, has_shared: Callable[[], bool]) -> Iterator[None]:
         """Warn if the steps change their data while the block maps a part of a shared task.
@@ -145,7 +149,8 @@ class _Snapshot:
 
     Attributes:
         implies_state: whether the steps have state even if the first records leave it unchanged.
-            That is an iterator, or a named empty ``defaultdict``, which any lookup fills.
+            That is an iterator, a named empty ``defaultdict``, which any lookup fills, or a named
+            empty set if the code calls ``add`` or ``update``.
     """
 
     def __init__(self, steps: tuple[object, ...]) -> None:
@@ -157,6 +162,7 @@ class _Snapshot:
         self._contents: deque[Any] = deque()
         self._seen: set[int] = set()
         self._cost = 0
+        self._has_empty_set = False
         # The names in the code so far, and the values of the attributes with other names.
         self._names: set[str] = set()
         self._unnamed: defaultdict[str, list[Any]] = defaultdict(list)
@@ -165,6 +171,7 @@ class _Snapshot:
         except RuntimeError:
             # Another thread has resized a container during its iteration.
             self.implies_state = True
+        self.implies_state |= self._has_empty_set and not self._names.isdisjoint(("add", "update"))
         self._contents.clear()
         self._named.clear()
         self._unnamed.clear()
@@ -176,6 +183,9 @@ class _Snapshot:
             or self._data != earlier._data
             or any(self._definitions.get(key) != old for key, old in earlier._definitions.items())
         )
+
+    def contains(self, value: object) -> bool:
+        return id(value) in self._seen
 
     def _inspect_all(self) -> None:
         while self._named or (self._contents and self._cost < COST_MAX):
@@ -271,6 +281,7 @@ class _Snapshot:
             length, values = _read_container(value, base)
         if is_named and length > CONTAINER_VALUES_MAX and base is not tuple:
             checksum = _sum_ids(value, base)
+        self._has_empty_set |= is_named and base is set and not length
         if kind is defaultdict:
             self.implies_state |= is_named and not length
             self._named.append(value.default_factory)

@@ -483,6 +483,20 @@ def test_dataset_of_a_source_points_to_persist(server):
         server.dataset(Source([1], count_up))
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_first_record_keeps_the_identity_of_an_object_that_a_step_knows(read, is_nested):
+    levels = {"debug": {"rank": 0}, "error": {"rank": 1}}
+
+    def parse(name):
+        return {"level": levels[name]} if is_nested else levels[name]
+
+    def is_error(record):
+        return (record["level"] if is_nested else record) is levels["error"]
+
+    records = read(Source([["error", "debug", "error"]], lambda names: map(parse, names)))
+    assert records.map(is_error).collect() == [True, False, True]
+
+
 @pytest.mark.parametrize("kind", ["call", "variable", "map"])
 def test_first_record_is_kept_if_a_function_refills_the_same_row(read, kind):
     row = {}
