@@ -41,6 +41,19 @@ class CallResultKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rejected: tuple[int, ...] = ()
 
 
+class NamedFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A file that a call's item names (``execution/calls/named_files.py``). The format is stored.
+
+    Attributes:
+        stamp: a digest of its size and modification time.
+        content: a digest of its content, or b"" if that is unknown.
+    """
+
+    path: bytes
+    stamp: bytes
+    content: bytes
+
+
 class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cached result of a successful call.
 
@@ -52,6 +65,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
         edit: the pickled change, if it can be applied again (``execution/cache/by_item/edits.py``).
         duration_s: how long the call took, or 0 if its step has call limits.
         is_recorded: whether the result is a list of the items of the iterator that was returned.
+        files: the files whose edits invalidate the result, if its step has call limits.
     """
 
     id: int
@@ -63,6 +77,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     edit: bytes = b""
     duration_s: float = 0.0
     is_recorded: bool = False
+    files: tuple[NamedFile, ...] = ()
 
 
 FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]

@@ -215,8 +215,9 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         skipped: the first records and keys that were skipped.
         stacks: if the job is profiled, the seconds that workers spent in each call stack, written
             as "caller (file:line);callee (file:line)".
-        uncertain: the number of tasks that skipped something because of a possibly transient error,
-            such as a lost connection.
+        uncertain: the number of tasks whose output keeps their stage out of the cache. They have
+            skipped something because of a possibly transient error, such as a lost connection, or
+            have results that depend on files.
         bad_blocks: the blocks that contain everything that was skipped, in order
             (``pickling/skipped_records.py``).
         bad_list: a block that lists the ``bad_blocks`` instead, if a job finishes with many.

@@ -451,6 +451,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
         avoided_nodes: the nodes that get no tasks because their packages do not match.
         sends_lines: whether printed lines are sent to the loop's script instead of being stored.
         item_cache: set if the results of slow calls are cached by item.
+        tracks_files: whether managed calls record the files that their items name.
     """
 
     skips: bool = False
@@ -468,6 +469,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     divide_by_time: bool = False
     sends_lines: bool = False
     item_cache: ItemCachePlan | None = None
+    tracks_files: bool = False
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

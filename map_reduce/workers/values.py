@@ -23,6 +23,7 @@ import re
 import sys
 import threading
 import traceback
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -166,6 +167,8 @@ class _Value:
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
         if clean_up is not None:
             self._store.clean_ups[self] = clean_up
+        if _is_for_state(result):
+            PROCESS.stateful_makers.add(self.maker)
         self._report_end_of_set_up()
         self.future.set_result(result)
 
@@ -297,6 +300,14 @@ def get(maker: PerWorkerFunction) -> Any:
 def clean_up() -> None:
     """Run the code after the ``yield`` of each ``per_worker`` generator."""
     _stores.get().clean_up()
+
+
+def _is_for_state(value: Any) -> bool:
+    """Return whether a new value can only be meant to change, unlike a model or a lookup table."""
+    kind = type(value)
+    if kind in (set, dict, list, deque, Counter, defaultdict, OrderedDict):
+        return not value
+    return kind in (itertools.count, itertools.cycle)
 
 
 def _is_async(function: Callable[[], Any]) -> bool:

@@ -18,6 +18,7 @@ import msgspec
 
 from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
+from map_reduce.messages.call_cache import NamedFile
 
 try:
     # This implementation is several times faster than zlib's.
@@ -57,6 +58,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     edit: bytes = b""
     duration_s: float = 0.0
     is_recorded: bool = False
+    files: tuple[NamedFile, ...] = ()
 
 
 class IndexRow(NamedTuple):
@@ -142,6 +144,7 @@ def to_row(row: JournalRow, answer_id: int, token_set: int) -> AnswerRow:
         row.needs_origin,
         token_set,
         row.changes_item,
+        files=row.files,
     )
 
 

@@ -237,6 +237,7 @@ def _to_result(index: CallResultIndex, row: AnswerRow) -> CachedCallResult:
         row.edit,
         row.duration_s,
         row.is_recorded,
+        row.files,
     )
 
 

@@ -8,6 +8,7 @@ paid call. The script therefore keeps a *stamp* of the file for each result, in 
     the result is computed                   erase the stamp, and stamp the file after the call
 
 A file that changes during its call is considered the function's output, and is never reported.
+Neither is a file that the call's result records itself (``execution/calls/named_files.py``).
 Stamps never affect which results are reused.
 """
 
@@ -38,16 +39,22 @@ OPEN_COST_BYTES = 16 << 10
 _STATUS = struct.Struct("<qd")
 """A file's size and modification time. In a stamp, the digest of its contents can follow."""
 
-_OUTPUT = b"output"
-"""The stamp of a file that the function writes."""
+_EXEMPT = b"output"
+"""The stamp of a file that is never reported."""
 
 
 class PathUse(NamedTuple):
-    """A path in one of a run's items. ``result_id`` identifies the item's cached result."""
+    """A path in one of a run's items.
+
+    Attributes:
+        result_id: identifies the item's cached result.
+        is_tracked: whether a new result records the file, so that an edit invalidates it.
+    """
 
     path: str
     result_id: bytes
     is_reused: bool
+    is_tracked: bool = False
 
 
 class _Unstamped(NamedTuple):
@@ -97,8 +104,11 @@ class FileWatch:
 
     def stamp(self, uses: Iterable[PathUse]) -> None:
         """Stamp the files of items whose calls have finished."""
-        files = filter(None, (self._unstamped.pop(use, None) for use in uses))
-        store_metadata({file.key: self._make_stamp(file) for file in files})
+        stamps = {}
+        for use in uses:
+            if (file := self._unstamped.pop(use, None)) is not None:
+                stamps[file.key] = _EXEMPT if use.is_tracked else self._make_stamp(file)
+        store_metadata(stamps)
 
     def finish_job(self, status: JobStatus | None) -> None:
         """Stamp a job's files, given its final status, or None if it was abandoned."""
@@ -111,7 +121,7 @@ class FileWatch:
     def _make_stamp(self, file: _Unstamped) -> bytes:
         status = _read_status(file.path)
         if status != file.status:
-            return _OUTPUT
+            return _EXEMPT
         if status and (cost := _get_size(status) + OPEN_COST_BYTES) <= self._read_bytes_left:
             self._read_bytes_left -= cost
             return status + _read_digest(file.path)
@@ -154,7 +164,7 @@ def _without_failures(uses: Sequence[PathUse], tally: Tally) -> set[PathUse]:
 
 
 def _is_edited(path: str, stamp: bytes) -> bool:
-    if stamp == _OUTPUT:
+    if stamp == _EXEMPT:
         return False
     status = _read_status(path)
     if not status or stamp.startswith(status):

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable
 
 from map_reduce.cache.store import CacheStore
-from map_reduce.execution.cache.by_item.file_stamps import read_stamp
+from map_reduce.execution.calls.file_stamps import read_stamp
 from map_reduce.messages import CacheEntry
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.entry_names import USED_IDS_PREFIX

@@ -84,6 +84,7 @@ class LoopCache:
         self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
         self._finder = PathFinder()
         self._files = FileWatch()
+        self._tracks_files = lookup.cache.per_item
         # The paths in the unfinished items, by item number.
         self._running_paths: dict[int, list[PathUse]] = {}
         self._finished_paths: list[PathUse] = []
@@ -140,7 +141,8 @@ class LoopCache:
         for position, path, _ in self._finder.find(item for _, item, _, _ in items):
             number, _, _, query = items[position]
             assert query is not None
-            use = PathUse(path, self.key.encode() + query.key.digest, found[position] is not None)
+            result_id = self.key.encode() + query.key.digest
+            use = PathUse(path, result_id, found[position] is not None, self._tracks_files)
             self._running_paths.setdefault(number, []).append(use)
             uses.append(use)
         self._files.check(uses)

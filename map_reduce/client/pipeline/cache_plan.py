@@ -185,7 +185,8 @@ class PipelineCache:
         warn_about_pipeline_inputs(self._plan, sources, per_item=self._lookup.cache.per_item)
         self._lookup.record_run(use, job_id, (*self._list_code(lineage), *self._list_item_code()))
         store = self._lookup.store
-        readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)
+        per_item = self._lookup.cache.per_item
+        readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store, per_item)
         # Such a run reads the edited files again, so the watch's warning would be false.
         if not any(found.has_edited_files for found in use.feeds):
             self.file_watch = readers.watch(sources)

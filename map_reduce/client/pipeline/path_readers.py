@@ -38,13 +38,16 @@ class PathReaders(NamedTuple):
     lineage: Lineage
     lookup: JobLookupResult
     store: CacheStore
+    per_item: bool
 
     def watch(self, sources: Sequence[SourceSplits]) -> FileWatch | None:
         """Warn about the first edited file. Return a watch if the run must stamp its files."""
         watch = FileWatch(assumes_reuse=bool(self.calls))
+        is_tracked = self.per_item and bool(self.calls)
         for number, source in enumerate(sources):
             if any(content and content.paths for content in source.contents):
-                watch.check([*self._list_uses(number, source.contents)])
+                uses = self._list_uses(number, source.contents)
+                watch.check([use._replace(is_tracked=is_tracked) for use in uses])
         policies = (stage.call.policy for stage in self.pipeline.stages if stage.call)
         return None if any(policy.is_dry or policy.calls_max == 0 for policy in policies) else watch
 

@@ -165,6 +165,7 @@ class AttemptCalls:
         self._answers = UsedResultIds()
         self._warnings: Warnings = ()
         self._has_reconnected = False
+        self._names_files = False
         self._streak = FailureStreak()
         self._streak_since_s = 0.0
         end = count_split_records(order.work.split) if order.work.last is None else order.work.last
@@ -248,6 +249,7 @@ class AttemptCalls:
             stops_at_error=order.skipping is None,
             can_move=self._calls.can_move,
             step=self._calls.limits.step,
+            tracks_files=order.rules.tracks_files,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         return Dispatcher(
@@ -397,6 +399,7 @@ class AttemptCalls:
             counter(name).add(amount)
         self._counts["records_reused"] += call.is_cached
         self._counts["items_reused"] += call.count_cached()
+        self._names_files |= any(one.files for one in (call, *call.list_items()))
         limits = self._calls.limits
         if self._managed.keeps_items and any(one.changes_item for one in call.list_items()):
             warn(describe_lost_changes(limits.step), subject=f"lost changes of {limits.step}")
@@ -486,6 +489,8 @@ class AttemptCalls:
         tally = replace(
             output.tally,
             warnings=warnings,
+            # A stored stage would be reused without a check of these files.
+            uncertain=output.tally.uncertain or int(self._names_files),
             answers=self._answers.get_attempt_ids(),
             records_kept=self._records_kept,
             extra_failed=self._extra_failed,

@@ -65,6 +65,7 @@ class BatchCall(RecordCall):
         """Adopt a batch result that was cached without ``per_item``. Return False if invalid."""
         self.counters = whole.counters
         self.needs_origin = whole.needs_origin
+        self.files = whole.files
         self.conclude(whole.result, None)
         self.is_cached = self.error is None
         self.error = None
@@ -115,6 +116,9 @@ class BatchCall(RecordCall):
     def list_items(self) -> list[RecordCall]:
         # The call for a subset has no parts of its own.
         return self.parts or self.missing
+
+    def list_called_items(self) -> list[RecordCall]:
+        return self.missing
 
     def count_failed(self) -> int:
         return super().count_failed() or sum(type(part.result) is FailedItem for part in self.parts)

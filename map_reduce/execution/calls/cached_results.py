@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.execution.calls.alternate_keys import iter_decimal_variants
+from map_reduce.execution.calls.named_files import is_edited
 from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.fingerprints.legacy_items import LegacyItemDigester
@@ -157,17 +158,26 @@ class CallResultLookup:
             keys = keys[len(stored) :]
 
     def _load(self, key: CallResultKey, stored: CachedCallResult | None) -> FoundCallResult | None:
-        """Unpickle a cached result, trying the next if it is invalid or has a changed secret."""
-        while stored is not None and len(key.rejected) < REJECTED_MAX:
-            try:
-                return FoundCallResult(self.load_part(stored, stored.pickled), stored, key.digest)
-            except MemoryError:
-                raise
-            except Exception as error:  # noqa: BLE001  user classes can raise anything
-                log.info("cannot use a cached call result: %r", error)
+        """Unpickle a cached result, trying the next if it is outdated or cannot be loaded."""
+        # A file has a result for each of its versions, so those do not count towards the limit.
+        outdated = 0
+        while stored is not None and len(key.rejected) - outdated < REJECTED_MAX:
+            if any(map(is_edited, stored.files)):
+                outdated += 1
+            elif (found := self._try_to_load(key, stored)) is not None:
+                return found
             key = replace(key, rejected=(*key.rejected, stored.id))
             [stored] = self._find([key])
         return None
+
+    def _try_to_load(self, key: CallResultKey, stored: CachedCallResult) -> FoundCallResult | None:
+        try:
+            return FoundCallResult(self.load_part(stored, stored.pickled), stored, key.digest)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  user classes can raise anything
+            log.info("cannot use a cached call result: %r", error)
+            return None
 
     def load_part(self, stored: CachedCallResult, pickled: bytes) -> Any:
         """Load one of a result's pickles, so that it refers to this run's classes and markers."""

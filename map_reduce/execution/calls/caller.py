@@ -28,6 +28,7 @@ from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.item_changes import has_changed, outline_item
+from map_reduce.execution.calls.named_files import describe_inputs, stamp_files
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
@@ -55,6 +56,7 @@ class CallRunner:
     Args:
         can_move: as in ``CallWork``.
         skips: whether the job continues after a record has failed.
+        tracks_files: as in ``TaskRules``.
     """
 
     def __init__(
@@ -68,8 +70,10 @@ class CallRunner:
         *,
         can_move: bool,
         skips: bool,
+        tracks_files: bool,
     ) -> None:
         self.beats = 0
+        self._tracks_files = tracks_files
         self._managed = managed
         self._timeout_s = timeout_s
         self._tracker = tracker
@@ -246,6 +250,8 @@ class CallRunner:
                 call.set_seeds()
             watched = call.list_items() if managed.keeps_items else []
             outlines = [outline_item(one.item) for one in watched]
+            tracked = call.list_called_items() if self._tracks_files else []
+            stamps = [stamp_files(one.item) for one in tracked]
             self._in_flight += 1
             self._started += 1
             stamp = self._held.stamp(self._started)
@@ -256,6 +262,8 @@ class CallRunner:
                 self._in_flight -= 1
             for one, outline in zip(watched, outlines, strict=True):
                 one.changes_item |= has_changed(one.item, outline)
+            for one, own in zip(tracked, stamps, strict=True):
+                one.files = describe_inputs(own)
             call.conclude(*returned)
             self._held.record_call(stamp, call.error)
             if number == second_try:

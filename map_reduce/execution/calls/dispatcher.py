@@ -56,6 +56,7 @@ class DispatchRules(NamedTuple):
         stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
         can_move: as in ``CallWork``.
         step: names the step in warnings.
+        tracks_files: as in ``TaskRules``.
     """
 
     allowance: Allowance
@@ -65,6 +66,7 @@ class DispatchRules(NamedTuple):
     stops_at_error: bool
     can_move: bool = False
     step: str = ""
+    tracks_files: bool = False
 
 
 class Dispatcher(CallRunner):
@@ -95,6 +97,7 @@ class Dispatcher(CallRunner):
             pacer,
             can_move=rules.can_move,
             skips=not rules.stops_at_error,
+            tracks_files=rules.tracks_files,
         )
         self.handovers: list[Handover] = []
         # The records whose calls have started, and that have no outcome yet.

@@ -16,7 +16,7 @@ import msgspec
 
 from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
-from map_reduce.messages.call_cache import CallResultKey
+from map_reduce.messages.call_cache import CallResultKey, NamedFile
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.system import require_module
@@ -37,6 +37,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
         answer_id: the unique id of this call result (``shared_results.py``). Earlier releases
             stored no id, so their rows are assigned one when they are read.
         changes_item: whether the call is known to have changed its item (``item_changes.py``).
+        files: the files whose edits invalidate the result (``named_files.py``).
     """
 
     number: int
@@ -49,6 +50,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     printed: list[tuple[str, bytes]]
     answer_id: int = 0
     changes_item: bool = False
+    files: tuple[NamedFile, ...] = ()
 
 
 def make_result_id(unique: bytes) -> int:

@@ -22,6 +22,7 @@ from map_reduce.execution.diagnostics.error_text import (
 )
 from map_reduce.execution.diagnostics.symptoms import find_declaration
 from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.messages.call_cache import NamedFile
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord, Handover
 from map_reduce.pickling import PROTOCOL, dumps
@@ -48,6 +49,7 @@ class RecordCall:
         digest: the record's digest, if the job has a cache.
         needs_origin: whether the function has queried the record's origin.
         changes_item: whether a call is known to have changed the item (``item_changes.py``).
+        files: the files whose edits invalidate the result (``named_files.py``).
         is_cached: whether the outcome comes from an earlier run.
         is_restored: whether the outcome comes from an earlier run or attempt, so no call is needed.
         answer_id: the id of the outcome's journal row, or 0 if it has no row.
@@ -87,6 +89,7 @@ class RecordCall:
     is_rejected: bool = False
     earlier_causes: tuple[str, ...] = ()
     changes_item: bool = False
+    files: tuple[NamedFile, ...] = ()
 
     def resume(self, handover: Handover | None) -> None:
         """Continue from the calls that the record has had in an earlier worker, if any."""
@@ -119,6 +122,10 @@ class RecordCall:
 
     def list_items(self) -> list[RecordCall]:
         """Return a ``RecordCall`` for each item that has its own result."""
+        return [self]
+
+    def list_called_items(self) -> list[RecordCall]:
+        """Return those of :meth:`list_items` that the function receives."""
         return [self]
 
     def count_failed(self) -> int:
@@ -169,6 +176,7 @@ class RecordCall:
                 printed,
                 self.answer_id,
                 self.changes_item,
+                self.files,
             )
         ]
 
@@ -184,6 +192,7 @@ class RecordCall:
         self.is_restored = True
         self.needs_origin = row.needs_origin
         self.changes_item = row.changes_item
+        self.files = row.files
         self.answer_id = row.answer_id
         self.size_bytes += len(row.pickled)
         # The node filters out the lines that an earlier attempt has already printed.
@@ -199,6 +208,7 @@ class RecordCall:
         self.is_restored = True
         self.needs_origin = stored.needs_origin
         self.changes_item = stored.changes_item
+        self.files = stored.files
         self.answer_id = stored.id
         self.size_bytes += len(stored.pickled)
 

@@ -224,6 +224,7 @@ class _CallStreamRunner(CallRunner):
             _pacer.get(),
             can_move=calls.can_move,
             skips=order.skipping is not None,
+            tracks_files=order.rules.tracks_files,
         )
         self.feeds_begun = self._feeds_taken = 0
         self._is_single = is_in_script()

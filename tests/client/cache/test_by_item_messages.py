@@ -275,14 +275,14 @@ def test_edited_file_stays_fresh_when_a_later_step_changes(server, runs, paths):
     assert runs.run(run, BY_ITEM, lambda text: text.upper()) == (["A", "B2", "C"], 0, [])
 
 
-def test_step_with_call_limits_still_warns_about_an_edited_file(server, runs, paths):
-    def run():
-        items = server.read(iter(paths), options=BY_ITEM)
+def test_result_from_a_run_without_the_option_warns_of_an_edited_file(server, runs, paths):
+    def run(options):
+        items = server.read(iter(paths), options=options)
         return items.map(partial(read_file, runs.pay), retry=1).collect()
 
-    runs.run(run)
+    runs.run(run, Options(cache=True))
     Path(paths[1]).write_text("b2")
     for _ in range(2):
-        result, calls, [text] = runs.run(run)
+        result, calls, [text] = runs.run(run, BY_ITEM)
         assert (result, calls) == (["a", "b", "c"], 0)
         assert "was modified" in text

@@ -5,16 +5,31 @@ import random
 import warnings
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from waiting import take_time
 
-from map_reduce import Cache, Options, ServerInterface, Source, counter, origin, reducers
+from map_reduce import (
+    Cache,
+    Options,
+    ServerInterface,
+    Source,
+    counter,
+    origin,
+    per_worker,
+    reducers,
+)
 from map_reduce.errors import MapError, MapReduceWarning
+from map_reduce.execution.calls.cached_results import REJECTED_MAX
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.long
+
+reports_no_edit = pytest.mark.filterwarnings(
+    "ignore:.* starts over", "error:the file .* was modified"
+)
 
 BY_ITEM = Options(cache=Cache(per_item=True))
 COUNT = 24
@@ -338,6 +353,128 @@ def test_edited_file_that_an_item_names_is_read_again(server, calls, tmp_path, k
     run(paths[1:])
     paths[1].write_text("edited")
     assert run(paths) == (["old", "edited", "old"], 2)
+
+
+def make_file_programs(read):
+    """Return programs that call ``read`` for each path, and return the sorted results."""
+
+    def rows(server, paths, options):
+        return server.read([{"path": str(path)} for path in paths], options=options)
+
+    def read_all(paths):
+        return [*map(read, paths)]
+
+    def read_group(pair):
+        return read(pair[1][0]["path"])
+
+    def get_text(row):
+        return row["text"]
+
+    steps = {
+        "with_column": lambda rows: rows.with_column("text", read, "path").map(get_text),
+        "batches": lambda rows: rows.with_column("text", read_all, "path", batch_size=2).map(
+            get_text
+        ),
+        "retry": lambda rows: rows.map(lambda row: read(row["path"]), retry=1),
+        "dedupe": lambda rows: rows.map(lambda row: read(row["path"]), dedupe=True),
+        "group": lambda rows: rows.group_by("path").map(read_group),
+        "frames": lambda rows: rows.map_batches(
+            lambda frame: read_all(frame["path"]), 1, format="pandas"
+        ),
+    }
+    programs = {
+        name: lambda *arguments, step=step: step(rows(*arguments)).sort().collect()
+        for name, step in steps.items()
+    }
+    programs["loop"] = lambda server, paths, options: sorted(
+        server.map(read, paths, retry=1, options=options)
+    )
+    return programs
+
+
+def write_files(folder):
+    paths = [folder / f"{number}.txt" for number in range(3)]
+    for path in paths:
+        path.write_text(path.stem)
+    return paths
+
+
+def read_slowly(slow, path):
+    slow()
+    return Path(path).read_text()
+
+
+@reports_no_edit
+@pytest.mark.parametrize("name", make_file_programs(None))
+def test_only_the_edited_file_is_read_again(anywhere, calls, tmp_path, name):
+    program = make_file_programs(partial(read_slowly, calls.slow))[name]
+    paths = write_files(tmp_path)
+    assert (program(anywhere, paths, BY_ITEM), calls.take()) == (["0", "1", "2"], 3)
+    paths[2].write_text("edited")
+    for count in (1, 0):
+        assert (program(anywhere, paths, BY_ITEM), calls.take()) == (["0", "1", "edited"], count)
+
+
+@reports_no_edit
+@pytest.mark.parametrize("name", ["with_column", "loop"])
+def test_paid_call_is_repeated_only_for_new_content(server, calls, tmp_path, name):
+    program = make_file_programs(partial(read_slowly, calls.slow))[name]
+    paths = write_files(tmp_path)
+    program(server, paths, BY_ITEM)
+    for version in range(REJECTED_MAX + 2):
+        paths[2].write_text("x" * (version + 2))
+        program(server, paths, BY_ITEM)
+    assert calls.take() == 3 + REJECTED_MAX + 2
+    for options in (BY_ITEM, Options(cache=True)):
+        write_files(tmp_path)
+        assert (program(server, paths, options), calls.take()) == (["0", "1", "2"], 0)
+
+
+@reports_no_edit
+@pytest.mark.parametrize("limits", [{}, {"retry": 1}])
+def test_quick_step_reads_an_edited_file_again(anywhere, tmp_path, limits):
+    paths = [tmp_path / f"{number}.txt" for number in range(1500)]
+    for path in paths:
+        path.write_text("old")
+    listing = tmp_path / "listing"
+    listing.write_text("".join(f"{path}\n" for path in paths))
+    texts = anywhere.read(listing, options=BY_ITEM).map(lambda path: Path(path).read_text())
+    edited = texts.filter(lambda text: text != "old").map(str.upper, **limits)
+    assert edited.collect() == []
+    paths[-1].write_text("edited")
+    assert edited.collect() == ["EDITED"]
+
+
+def test_file_that_the_paid_calls_write_is_not_their_input(server, calls, tmp_path):
+    log = tmp_path / "log.txt"
+    log.touch()
+
+    def append(item, slow=calls.slow):
+        slow()
+        with open(item[1], "a") as file:
+            return file.write("x")
+
+    for count in (3, 0):
+        assert [*server.map(append, [(n, log) for n in range(3)], retry=1, options=BY_ITEM)]
+        assert calls.take() == count
+
+
+def test_function_that_fills_a_per_worker_set_is_not_reused(calls):
+    @per_worker
+    def seen():
+        return set()
+
+    def is_new(number, slow=calls.slow):
+        slow()
+        count = len(seen())
+        seen().add(number % 20)
+        return len(seen()) > count
+
+    with ServerInterface("inline", quiet=True) as server:
+        for numbers in (range(20), [20, *range(20)]):
+            with pytest.warns(MapReduceWarning, match="fills a per_worker container"):
+                kept = server.read(numbers, options=BY_ITEM).filter(is_new).collect()
+    assert kept == [20, *range(1, 20)]
 
 
 def test_version_keeps_results_across_edits_but_tells_lambdas_apart(server, calls):

@@ -105,7 +105,7 @@ class AttemptItemCache:
         """
         self._flush()
         used = self._log.used
-        if used.ids:
+        if used.ids or used.files:
             self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}", used)
             self._log.used = UseRecord([], set())
 
@@ -118,6 +118,9 @@ class AttemptItemCache:
         log = self._log
         warnings = log.losses.list_warnings()
         tally = replace(outcome.tally, warnings=join_warnings(outcome.tally.warnings, warnings))
+        # No note lists these files, so a stored stage would be reused without a check of them.
+        if log.used.files:
+            tally = replace(tally, uncertain=1)
         counts = replace(outcome.counts, results_reused=len(log.reused_ids))
         return replace(outcome, tally=tally, counts=counts)
 
@@ -142,7 +145,7 @@ class AttemptItemCache:
         log = self._log
         for memo, results in log.new.items():
             name = memo.cached.name
-            if memo.state.has_state(is_exact=True):
+            if memo.has_state(is_exact=True):
                 log.losses.add(name, STATE, log.losses.saved_s.pop(name, 0.0))
             else:
                 new = NewResults(memo.cached.key, memo.list_tokens(), results)

@@ -7,6 +7,7 @@ A call is known to be slow only afterwards, but its item must be digested before
 
 from __future__ import annotations
 
+import math
 import os
 import pickle
 from collections import defaultdict
@@ -20,6 +21,7 @@ from map_reduce.execution.cache.by_item.channel import ItemChannel
 from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
 from map_reduce.execution.cache.by_item.recording import Recording
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
+from map_reduce.execution.calls.file_stamps import list_paths, read_stamps
 from map_reduce.execution.calls.outcomes import pickle_result
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.state_watch import StateWatch
@@ -28,6 +30,7 @@ from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CachedFunction
 from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
 from map_reduce.messages.item_cache import CHUNK_BITS, FileStamp, UseRecord
+from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
 
@@ -51,8 +54,9 @@ WARNING_S_MIN = 0.05
 """The time that a worker's calls of one step must lose before the reason is reported."""
 
 STATE = (
-    "it changes a global variable, a closure or an attribute. If that only holds a model, a client "
-    "or a memo, create it with per_worker, or use functools.cache"
+    "it changes a global variable, a closure or an attribute, or fills a per_worker container. If "
+    "that only holds a model or a client, create it with per_worker. For a memo, use "
+    "functools.cache"
 )
 _ORIGIN = "it calls origin(). Add the origin to the item in an earlier step"
 _UNKNOWN_ITEMS = "its items are too large, or cannot be identified. Pass plain values"
@@ -118,9 +122,8 @@ class AttemptLog:
         self.used = UseRecord([], set())
         self.reused_ids: list[int] = []
 
-    def add_result(self, name: str, result: CachedCallResult, stamps: list[FileStamp]) -> None:
+    def add_result(self, name: str, result: CachedCallResult) -> None:
         self.used.ids.append(result.id)
-        self.used.files.update(stamps)
         self.losses.saved_s[name] += result.duration_s
 
 
@@ -133,16 +136,21 @@ class _Call:
         self.digest = digest
         item = arguments[-1]
         self.row = dict(item) if type(item) is dict else None
-        self.paths = identity.list_paths(arguments) if digest else []
-        self.stamps: list[FileStamp] = []
+        self.paths = list_paths(arguments)
+        self._final_stamps: list[FileStamp] | None = None
         self.duration_s = 0.0
         self.counts: dict[str, int] = {}
         self.needs_origin = False
 
-    def add_file_stamps(self) -> bytes:
-        """Return the digest of the item and of its files, as they are now."""
-        self.stamps = identity.read_stamps(self.paths, self.arguments[-1])
-        return identity.add_stamps(self.digest, self.stamps)
+    def read_stamps(self) -> list[FileStamp]:
+        """Return the stamps of the item's files, as they are now."""
+        return read_stamps(self.paths, self.arguments[-1]) if self.paths else []
+
+    def read_final_stamps(self) -> list[FileStamp]:
+        """Return the stamps after the call, which can have written the files."""
+        if self._final_stamps is None:
+            self._final_stamps = self.read_stamps()
+        return self._final_stamps
 
     def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         tracker = self.log.tracker
@@ -169,11 +177,18 @@ class ItemMemo:
     ) -> None:
         self.cached = cached
         self.digester = StageDigester()
-        self.state = StateWatch((function,))
+        self._state = StateWatch((function,))
         self._tokens = tokens
         self._credit_s = FIRST_LOOKUP_CREDIT_S if cached.has_results else FIRST_CREDIT_S
         self._has_watched = False
         self._next_id = 0
+
+    def has_state(self, *, is_exact: bool = False) -> bool:
+        """Return whether the function's results can depend on its earlier calls."""
+        makers = PROCESS.stateful_makers
+        if makers and any(map(self._state.can_reach, makers)):
+            return True
+        return self._state.has_state(is_exact=is_exact)
 
     def list_tokens(self) -> ObjectTokens:
         return tuple(sorted({*self._tokens, *self.digester.tokens}))
@@ -217,7 +232,7 @@ class ItemMemo:
     ) -> Any:
         start_s = thread_time()
         values = arguments if self.cached.uses_key else (None, arguments[-1])
-        has_state = self.state.has_state()
+        has_state = self.has_state()
         call = _Call(log, values, b"" if has_state else self._digest(values))
         can_find = call.digest and self.cached.has_results
         found = self._find(call, lookup, expands=expands) if can_find else None
@@ -236,14 +251,23 @@ class ItemMemo:
             return self._record(call, result)
         elif call.duration_s >= SLOW_S:
             self._store(call, result)
+        self._track_files(call)
         return result
+
+    def _track_files(self, call: _Call) -> None:
+        """Record a finished call's files, because its split's entry depends on them in any case."""
+        if stamps := call.read_final_stamps():
+            call.log.used.files.update(stamps)
+            # A quick function can read its files too, so all further calls are watched.
+            self._credit_s = math.inf
 
     def _digest(self, arguments: Sequence[Any]) -> bytes:
         return identity.digest_arguments(self.digester, arguments)
 
     def _find(self, call: _Call, lookup: CallResultLookup, *, expands: bool) -> tuple[Any] | None:
         """Repeat the effects of a stored call, and return its result in a tuple."""
-        key = CallResultKey(call.add_file_stamps(), b"")
+        stamps = call.read_stamps()
+        key = CallResultKey(identity.add_stamps(call.digest, stamps), b"")
         # Without the values, the lookup tries none of the digests of earlier releases.
         [found] = lookup.look_up([CacheQuery(key, ())])
         if found is None:
@@ -258,7 +282,8 @@ class ItemMemo:
             return None
         for name, count in stored.counters.items():
             Counter(name).add(count)
-        call.log.add_result(self.cached.name, stored, call.stamps)
+        call.log.add_result(self.cached.name, stored)
+        call.log.used.files.update(stamps)
         call.log.reused_ids.append(stored.id)
         # A step with call limits does not record its durations, but its calls are worth a lookup.
         self._credit_s += stored.duration_s or FIRST_LOOKUP_CREDIT_S
@@ -274,7 +299,9 @@ class ItemMemo:
                 del recording
                 call.log.losses.add(self.cached.name, _UNSTORABLE, call.duration_s)
                 yield from results
+                self._track_files(call)
                 return
+        self._track_files(call)
         if call.duration_s < SLOW_S:
             return
         if recording.has_changed_items():
@@ -311,10 +338,9 @@ class ItemMemo:
             duration_s=call.duration_s,
             is_recorded=is_recorded,
         )
-        # The files are inspected after the call, which can have written them.
-        digest = call.add_file_stamps()
+        digest = identity.add_stamps(call.digest, call.read_final_stamps())
         log.new.setdefault(self, []).append((digest, stored))
-        log.add_result(name, stored, call.stamps)
+        log.add_result(name, stored)
         log.on_new(len(pickled))
 
     def _pickle_edit(self, call: _Call, result: Any) -> bytes:
