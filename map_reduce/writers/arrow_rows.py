@@ -90,9 +90,15 @@ def _prepare_for_saving(
     field: Any, array: Any, known: Column | None, *, is_from_values: bool
 ) -> tuple[Any, Any]:
     """Return the field and array to save for a frame's column, recording its original type."""
-    from map_reduce.writers.column_types import EMPTY_DECIMALS, cast_to_saved_type, widen_decimals
+    from map_reduce.writers.column_types import (
+        EMPTY_DECIMALS,
+        cast_to_saved_type,
+        replace_views_in_structs,
+        widen_decimals,
+    )
     from map_reduce.writers.type_metadata import restored_type, with_original_type
 
+    array = replace_views_in_structs(array)
     own = array.type
     saved = known and known.saved_field()
     if own == EMPTY_DECIMALS and array.null_count == len(array):

@@ -137,6 +137,14 @@ def type_for_null_column(kind: Any) -> Any:
     return EMPTY_DECIMALS if is_too_long else kind
 
 
+def replace_views_in_structs(array: Any) -> Any:
+    """Cast the view types inside a column's structs, which pyarrow cannot write to Parquet."""
+    name = str(array.type)
+    if "struct<" in name and any(view in name for view in _WITHOUT_VIEWS):
+        return array.cast(_plain_storage_type(array.type))
+    return array
+
+
 def widen_decimals(array: Any) -> Any:
     """Widen the decimals in a column with an inferred type, for saving to a file."""
     kind = widen_decimal_type(array.type)

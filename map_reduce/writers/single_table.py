@@ -30,13 +30,16 @@ from map_reduce.writers.type_metadata import (
 
 Tables = Callable[[], Iterable[Any]]
 
+Zones = dict[tuple[str, ...], str]
+"""Maps the path of each nested time to its zone."""
+
 
 def reconcile_columns(schemas: Iterable[Any], tables: Tables) -> dict[str, list[Any]]:
     """Return fields for each column, whose unification in this order gives a single table's field.
 
     Args:
         schemas: the schemas of the tables that have rows, in the order of their rows.
-        tables: returns the tables. They are read only if a column mixes kinds of decimals.
+        tables: returns the tables. They are read only if a column mixes zones or kinds of numbers.
     """
     columns = defaultdict(list)
     for schema in schemas:
@@ -46,11 +49,11 @@ def reconcile_columns(schemas: Iterable[Any], tables: Tables) -> dict[str, list[
 
 
 def _reconcile(fields: list[Any], tables: Tables) -> list[Any]:
-    # The type of an all-null column is only a default, which the values of other tables override.
+    # A column without values has only a default type, which the values of other tables override.
     fields = [field for field in fields if not types.is_null(get_original_type(field))] or fields
     if all(field.equals(fields[0], check_metadata=True) for field in fields):
         return fields[:1]
-    zones: dict[tuple[str, ...], str] = {}
+    zones = _find_first_zones(fields, tables)
     fields = [
         with_original_type(
             field.with_type(_with_first_zones(field.type, zones)),
@@ -64,9 +67,21 @@ def _reconcile(fields: list[Any], tables: Tables) -> list[Any]:
     return fields
 
 
-def _with_first_zones(
-    kind: Any, zones: dict[tuple[str, ...], str], path: tuple[str, ...] = ()
-) -> Any:
+def _find_first_zones(fields: list[Any], tables: Tables) -> Zones:
+    """Return the time zones of a column's first values, if the zones of its tables differ."""
+    zones: Zones = {}
+    if all(_with_first_zones(field.type, zones) == field.type for field in fields):
+        return zones
+    # A data frame's column can have a zone but no values.
+    name = fields[0].name
+    zones = {}
+    for table in tables():
+        if name in table.column_names and table[name].null_count < len(table):
+            _with_first_zones(table[name].type, zones)
+    return zones
+
+
+def _with_first_zones(kind: Any, zones: Zones, path: tuple[str, ...] = ()) -> Any:
     """Replace each time zone in a type with the first one that ``zones`` has seen at its path."""
     if types.is_timestamp(kind) and kind.tz:
         return pa.timestamp(kind.unit, zones.setdefault(path, kind.tz))
@@ -82,7 +97,7 @@ def _reconcile_decimals(fields: list[Any], tables: Tables) -> list[Any]:
     """Return a single field if the column has decimals, whose digits depend on all its numbers."""
     originals = [*map(get_original_type, fields)]
     decimals = {path for kind in originals for path in _find_leaves(kind, types.is_decimal)}
-    # Without a recorded original type, the decimal types are a data frame's own choice.
+    # If no original type is recorded, data frames have chosen these types.
     if not any(map(has_original_type, fields)):
         return fields
     # Ints that a declared type has turned into decimals cannot be cast back.
@@ -96,6 +111,9 @@ def _reconcile_decimals(fields: list[Any], tables: Tables) -> list[Any]:
         own = _promote(originals)
     is_uniform = all(field.type == fields[0].type for field in fields)
     stored = fields[0].type if is_uniform else widen_decimal_type(own)
+    # A frame's type can have far more digits than its values need, so let the values decide.
+    if types.is_decimal256(stored) and not is_uniform:
+        return fields
     return [with_original_type(fields[0].with_type(stored), own)]
 
 

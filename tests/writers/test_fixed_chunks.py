@@ -17,6 +17,7 @@ from map_reduce.client.results.save import finish_file
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.util.schema import UNKNOWN, Column, Schema
 from map_reduce.writers import parquet as parquet_files
+from map_reduce.writers.arrow_rows import ArrowRows
 from map_reduce.writers.chunking import fixed_chunks
 from map_reduce.writers.columns import PIPELINE
 from map_reduce.writers.formats import item_encoder
@@ -108,6 +109,39 @@ def test_parquet_types_do_not_depend_on_where_tables_and_tasks_end(values, tmp_p
     assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
     earlier = write(tmp_path / "earlier", "parquet", rows, len(rows))
     assert parquet.read_schema(whole) == parquet.read_schema(earlier)
+
+
+def write_tables(path, columns):
+    with fixed_chunks():
+        tables = [pa.table({"value": column}) for column in columns]
+        parquet_files.write_parquet(path, lambda: tables)
+    return path
+
+
+def test_frames_with_different_scales_stay_within_38_digits(tmp_path):
+    columns = [pa.array([Decimal(1)], pa.decimal128(38, scale)) for scale in (2, 3, 0)]
+    whole = write_tables(tmp_path / "whole", columns)
+    parts = [write_tables(tmp_path / "a", columns[:2]), write_tables(tmp_path / "b", columns[2:])]
+    with fixed_chunks():
+        parquet_files.align_schemas(parts, splits=[parts])
+    assert {parquet.read_schema(path)[0].type for path in (whole, *parts)} == {pa.decimal128(38, 9)}
+
+
+def test_column_without_values_does_not_decide_the_zone(tmp_path):
+    columns = [pa.array([None], pa.timestamp("us", "UTC")), pa.array([at_offset(9)])]
+    assert parquet.read_schema(write_tables(tmp_path / "file", columns))[0].type.tz == "+09:00"
+
+
+def test_frame_with_string_views_in_a_struct_is_saved(tmp_path):
+    rows = [{"value": {"text": str(number)}} for number in range(3000)]
+    kind = pa.struct([("text", pa.string_view())])
+    frame = ArrowRows(pa.Table.from_pylist(rows, pa.schema([("value", kind)])))
+    writer = open_file_writer("parquet", PIPELINE, tmp_path / "file", digests=False)
+    with closing(writer):
+        writer.keys.append(None)
+        writer.values.append(frame)
+        finish_file(writer, tmp_path / "file")
+    assert parquet.read_table(tmp_path / "file").to_pylist() == rows
 
 
 def test_column_declared_as_decimal_holds_tables_of_ints_and_floats(tmp_path):

@@ -150,7 +150,7 @@ def save_parts(
 
 
 def _find_split(part: OutputPart, number: int) -> int:
-    """Return a number that is equal for the parts that an undivided task would have written."""
+    """Return the number of a part's split. Parts that are all joined count as one split."""
     if part.joining == "all":
         return 0
     return number if part.span is None else part.span.split

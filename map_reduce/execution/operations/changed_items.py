@@ -248,7 +248,7 @@ class HeldItemWatch:
         # From the second record on, the comparison shows whether a function returns one object.
         if not (facts.calls_kept or (is_first and facts.yields_results)):
             return False
-        # These signs are too weak for a copy that a step could tell from its original.
+        # Reuse is unlikely here, so do not copy a record if a step could notice that with ``is``.
         return not (any(map(has_identity, kinds)) or any(map(self.is_known_to_steps, parts)))
 
     def _watch_grown(self, records: Iterator[Any]) -> Iterator[Any]:

@@ -97,12 +97,16 @@ _get_class_variables = vars(type)["__dict__"].__get__
 
 
 class StateWatch:
-    """Compares the steps' data with a snapshot. Create the watch before the steps' first call."""
+    """Compares the steps' data with a snapshot. Create the watch before the steps' first call.
 
-    def __init__(self, steps: tuple[object, ...]) -> None:
+    Args:
+        suspects_sets: whether an empty set that the steps could fill counts as state in advance.
+    """
+
+    def __init__(self, steps: tuple[object, ...], *, suspects_sets: bool = True) -> None:
         self._steps = steps
         self._first = _Snapshot(steps)
-        self._has_state = self._first.implies_state
+        self._has_state = self._first.implies_state or (suspects_sets and self._first.can_fill_set)
         self._next_check_s = 0.0
 
     def has_state(self, *, is_exact: bool = False) -> bool:
@@ -149,8 +153,8 @@ class _Snapshot:
 
     Attributes:
         implies_state: whether the steps have state even if the first records leave it unchanged.
-            That is an iterator, a named empty ``defaultdict``, which any lookup fills, or a named
-            empty set if the code calls ``add`` or ``update``.
+            That is an iterator, or a named empty ``defaultdict``, which any lookup fills.
+        can_fill_set: whether the steps name an empty set, and call ``add`` or ``update``.
     """
 
     def __init__(self, steps: tuple[object, ...]) -> None:
@@ -171,7 +175,7 @@ class _Snapshot:
         except RuntimeError:
             # Another thread has resized a container during its iteration.
             self.implies_state = True
-        self.implies_state |= self._has_empty_set and not self._names.isdisjoint(("add", "update"))
+        self.can_fill_set = self._has_empty_set and not self._names.isdisjoint(("add", "update"))
         self._contents.clear()
         self._named.clear()
         self._unnamed.clear()

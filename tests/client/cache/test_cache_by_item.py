@@ -459,6 +459,20 @@ def test_file_that_the_paid_calls_write_is_not_their_input(server, calls, tmp_pa
         assert calls.take() == count
 
 
+def test_function_that_only_reads_an_empty_set_is_reused(server, calls):
+    blocked = set()
+
+    def mark(row, slow=calls.slow):
+        slow()
+        marked = {}
+        marked.update(row, is_blocked=row["id"] in blocked)
+        return marked
+
+    for rows, count in ((ROWS, COUNT), (EDITED, 1)):
+        server.read(rows, options=BY_ITEM).map(mark).collect()
+        assert calls.take() == count
+
+
 def test_function_that_fills_a_per_worker_set_is_not_reused(calls):
     @per_worker
     def seen():
