@@ -452,6 +452,8 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
         sends_lines: whether printed lines are sent to the loop's script instead of being stored.
         item_cache: set if the results of slow calls are cached by item.
         tracks_files: whether managed calls record the files that their items name.
+        shares_small_shuffle: whether a ``startup`` job's map tasks are shared if its shuffle stays
+            small, and its map function keeps no state.
     """
 
     skips: bool = False
@@ -470,6 +472,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     sends_lines: bool = False
     item_cache: ItemCachePlan | None = None
     tracks_files: bool = False
+    shares_small_shuffle: bool = False
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):
@@ -489,6 +492,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
         expected: the estimated exclusive end of the attempt's records.
         is_for_idle_slots: whether the records are returned only because slots are idle.
         handover: set if the first record has raised ``WorkerBrokenError``.
+        expects_small_shuffle: whether a single task would reduce the undivided stage's output.
     """
 
     first: Count
@@ -499,6 +503,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
     expected: Count = 0
     is_for_idle_slots: bool = False
     handover: Handover | None = None
+    expects_small_shuffle: bool = False
 
 
 class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):

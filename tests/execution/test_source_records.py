@@ -407,6 +407,28 @@ def test_spool_starts_at_the_end_of_a_batch(attempt):
     assert len(mapped) == 100
 
 
+@pytest.mark.parametrize(
+    ("is_write", "has_state", "records", "is_spooled"),
+    [
+        (True, False, 400, True),
+        (False, False, 400, False),
+        (True, True, 400, False),
+        (True, False, 90, False),
+    ],
+    ids=["write", "map_batches", "state", "short part"],
+)
+def test_slow_steps_end_only_the_batch_of_a_write_early(
+    attempt, is_write, has_state, records, is_spooled
+):
+    window = attempt.tracker.window
+    window.batch_records = 20_000
+    window.has_write_batches = is_write
+    window.has_state = lambda: has_state
+    mapped, spooled = attempt.run(ROWS[:records], lambda _: 0.02)
+    assert mapped + [record for _, record in spooled] == ROWS[:records]
+    assert (len(mapped) < 40) is is_spooled
+
+
 def test_urgent_attempt_maps_only_one_record(attempt):
     mapped, spooled = attempt.run(ROWS, lambda _: 0.0, is_urgent=True)
     assert (len(mapped), len(spooled)) == (1, 399)

@@ -529,14 +529,36 @@ def test_fast_records_are_released_to_idle_slots_only_if_pipeline_allows(
         assert (outcome.rest.expected, outcome.rest.is_for_idle_slots) == (10, True)
 
 
-def test_idle_slots_do_not_change_result_order_of_single_task_job(tmp_path: Path) -> None:
+@pytest.mark.parametrize("reduce", [total, reducers.sum, reducers.mean, reducers.collect])
+@pytest.mark.parametrize(
+    ("pair", "is_shared"),
+    [
+        (lambda number: (number % 5, 1), True),
+        (lambda number: (str(number % 5), 0.5), True),
+        (lambda number: (f"{number:050}", 1), False),
+        (lambda number: (f"{number // 3:0200}", 0.5), False),
+    ],
+    ids=["few keys", "floats", "distinct keys", "sorted keys"],
+)
+def test_single_task_is_shared_only_if_its_shuffle_stays_small(
+    pair: Any, is_shared: bool, reduce: Any, tmp_path: Path
+) -> None:
     tracker = ProgressTracker()
 
-    def share(key: Any, value: Any) -> Any:
-        tracker.window.release(time.monotonic() + LATER_S, has_idle_slots=True)
-        return [(value, 1)]
+    def share(number: int, value: Any) -> Any:
+        if number < 3000:
+            tracker.window.release(time.monotonic() + LATER_S, has_idle_slots=True)
+        return [pair(number)]
 
-    work = WholeWork(items_split([*"cab"]), patience_s=10 * LATER_S)
-    functions = assemble(share, total, None)._replace(shows_borders=False)
-    done = attempt(work, functions, tmp_path / "whole", tracker=tracker)
-    assert results_of(*done) == [("c", 1), ("a", 1), ("b", 1)]
+    work = WholeWork(items_split([0] * 20_000), patience_s=10 * LATER_S)
+    functions = assemble(share, reduce, None)
+    whole = results_of(*attempt(work, functions, tmp_path / "whole", tracker=tracker))
+    tracker = ProgressTracker()
+    functions = functions._replace(shows_borders=False, needs_small_shuffle=True)
+    outcome, path = attempt(work, functions, tmp_path / "shared", tracker=tracker)
+    if is_shared:
+        assert isinstance(outcome, MapOutput)
+        assert outcome.rest is not None
+        assert outcome.rest.expects_small_shuffle
+    else:
+        assert results_of(outcome, path) == whole

@@ -32,8 +32,9 @@ from map_reduce.client.inputs.inference import (
 )
 from map_reduce.client.inputs.kinds import AnyInput, SourceInput, collect_converters
 from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.job_division import find_job_reason
 from map_reduce.client.jobs.submission import SubmittedJob, submit_dataset
-from map_reduce.client.reporting.idle_slots import find_job_reason, watch_idle_slots
+from map_reduce.client.reporting.idle_slots import watch_idle_slots
 from map_reduce.errors import InputTypeError
 from map_reduce.files import Parquet
 from map_reduce.job import Job, Options

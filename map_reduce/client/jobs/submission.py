@@ -55,6 +55,7 @@ from map_reduce.client.inputs.splitter import (
     has_many_splits,
 )
 from map_reduce.client.jobs.acceptance import await_acceptance
+from map_reduce.client.jobs.job_division import shares_small_shuffle
 from map_reduce.client.jobs.task_settings import (
     check_placement,
     describe_imports,
@@ -575,6 +576,7 @@ class _Submission:
         avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
         self.pending.flush()
         rules = make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline))
+        shares = bool(splits) and plan is None and shares_small_shuffle(self._job)
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),
@@ -587,7 +589,9 @@ class _Submission:
             input_bytes=input_bytes,
             python=PYTHON,
             submitted_at_s=time.time(),
-            rules=msgspec.structs.replace(rules, item_cache=self._item_cache),
+            rules=msgspec.structs.replace(
+                rules, item_cache=self._item_cache, shares_small_shuffle=shares
+            ),
             bounds=bounds,
             plan=plan,
             cache=cache,

@@ -1,8 +1,8 @@
 """Warns the user if most slots are idle because a job's tasks cannot be divided.
 
 The rules that prevent division are in ``client/pipeline/planning/task_division.py`` for pipelines,
-and in :func:`find_job_reason` for ``startup`` jobs. :class:`IdleWatch` uses the progress that the
-waiting script already polls, and has no clock of its own.
+and in ``client/jobs/job_division.py`` for ``startup`` jobs. :class:`IdleWatch` uses the progress
+that the waiting script already polls, and has no clock of its own.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from map_reduce.job import Job, Options
+from map_reduce.job import Options
 from map_reduce.messages import NodeStatus, Progress
 from map_reduce.messages.work import HEAVY_S
 from map_reduce.session.cluster import Session
@@ -40,29 +40,6 @@ class Reason(NamedTuple):
 
     cause: str
     remedy: str
-
-
-def find_job_reason(job: Job, progress: Progress) -> Reason | None:
-    """Return why a ``startup`` job's map tasks are not divided, or None if they are."""
-    # Imported lazily, to keep startup fast.
-    from map_reduce.execution.user_code.functions import reducers_depend_on_boundaries
-
-    if progress.map_tasks_total == 1 and not (job.sort or job.options.cache):
-        return Reason(
-            "a job with one task returns its keys in input order",
-            "If that order does not matter, pass the records to startup() as a list",
-        )
-    if reducers_depend_on_boundaries(job.reduce, job.combine):
-        return Reason(
-            "the result of your combiner can depend on task boundaries",
-            f"Use a plain reduce function without a combiner, and {PASS_OPTION} to startup()",
-        )
-    if job.options.divide_by_time:
-        return None
-    return Reason(
-        "startup() uses the same task boundaries in every run",
-        f"If your functions keep no state between records, {PASS_OPTION} to startup()",
-    )
 
 
 class IdleWatch:

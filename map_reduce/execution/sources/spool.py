@@ -22,10 +22,10 @@ from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.execution.sources.copies import RecordPickler
 from map_reduce.execution.sources.live_records import UNIT
 from map_reduce.execution.tracking.progress import ProgressTracker
-from map_reduce.execution.tracking.work_stealing import REST_S_MIN
+from map_reduce.execution.tracking.work_stealing import FILLING_S_MAX, REST_S_MIN
 from map_reduce.messages.local_files import SPOOL_FILE
 from map_reduce.messages.splits import PartItems
-from map_reduce.messages.work import HEAVY_S, Rest
+from map_reduce.messages.work import HEAVY_S, SHARED_S_MIN, Rest
 from map_reduce.system.files import delete_file
 from map_reduce.util.user_warnings import warn
 
@@ -104,8 +104,8 @@ class Spooler:
 
     def _yield_until_slow(
         self, records: Iterator[Any], first: int
-    ) -> Generator[Iterable[Any], None, tuple[int, float] | None]:
-        """Return the next record's number and the steps' time per record, or None at the end."""
+    ) -> Generator[Iterable[Any], None, tuple[int, float, float] | None]:
+        """Return the last arguments of :meth:`_spool`, or None at the end of the records."""
         now = time.perf_counter
         tracker = self._tracker
         period_first = first
@@ -133,9 +133,12 @@ class Spooler:
                     steps_s = 0.0
                     was_slow = False
                 run_start_s = end_s
-            if end_s < period_end_s or (number - first) % tracker.window.batch_records:
+            if end_s < period_end_s:
                 continue
             record_s = steps_s / (number - period_first)
+            filling = (first - number) % tracker.window.batch_records
+            if filling and not self._can_end_batch(filling, record_s, end_s - first_start_s):
+                continue
             # If reading takes most of the time, other workers would gain little.
             threshold_s = self._find_threshold(end_s - first_start_s)
             is_slow = record_s > threshold_s and 2 * steps_s > end_s - period_start_s
@@ -143,7 +146,7 @@ class Spooler:
             is_wanted = tracker.has_idle_slots or tracker.is_preempted
             is_allowed = math.isfinite(tracker.window.patience_s)
             if is_allowed and (self._is_urgent or (is_due and is_wanted)):
-                return number, record_s
+                return number, record_s, FILLING_S_MAX if filling else REST_S_MIN
             checks_runs = record_s < RECORD_S_MIN and not self._is_urgent
             was_slow = is_slow
             period_first = number
@@ -152,13 +155,29 @@ class Spooler:
             steps_s = 0.0
         return None
 
+    def _can_end_batch(self, filling: int, record_s: float, spent_s: float) -> bool:
+        """Return whether a write's batch can end now, although ``filling`` records are missing."""
+        window = self._tracker.window
+        is_slow = record_s > HEAVY_S and filling * record_s > FILLING_S_MAX
+        # The later tasks get batches of the same length, which must not be tiny.
+        is_due = is_slow and spent_s > SHARED_S_MIN
+        return is_due and window.has_write_batches and window.can_share(spent_s)
+
     def _find_threshold(self, spent_s: float) -> float:
         """Return the time per record above which the steps count as slow."""
         # As for files, idle slots alone never justify a division that could change the results.
         return RECORD_S_MIN if self._tracker.window.can_share(spent_s) else HEAVY_S
 
-    def _spool(self, records: Iterator[Any], first: int, record_s: float) -> Iterator[Any]:
-        """Spool and release the records, or else yield those that were read for the spool."""
+    def _spool(
+        self, records: Iterator[Any], first: int, record_s: float, rest_s_min: float
+    ) -> Iterator[Any]:
+        """Spool and release the records, or else yield those that were read for the spool.
+
+        Args:
+            first: the number of the next record.
+            record_s: the steps' time per record.
+            rest_s_min: the minimum time for all remaining records that justifies a release.
+        """
         writer = _SpoolWriter(self._path, self._name, first)
         pickler = RecordPickler()
         kept = []
@@ -175,7 +194,7 @@ class Spooler:
             if not self._is_urgent and writer.size_bytes * BYTE_S > writer.count * record_s:
                 break
         else:
-            is_long = self._is_urgent or writer.count * record_s >= REST_S_MIN
+            is_long = self._is_urgent or writer.count * record_s >= rest_s_min
             if writer.count and is_long and writer.flush():
                 self._release(first, first + writer.count, record_s)
                 return

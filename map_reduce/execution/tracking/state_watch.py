@@ -1,4 +1,4 @@
-"""Observes whether a pipeline's steps keep state in a worker, so that their tasks are not shared.
+"""Observes whether steps or a map function keep state in a worker, so that tasks are not shared.
 
 The script finds direct changes in the bytecode (``shipping/function_state.py``). This module finds
 the others, such as those through a helper function, an alias or a lookup in a ``defaultdict``. It
@@ -69,7 +69,7 @@ _LATE_STATE = (
     "part of its task. Each worker has its own copy of that data, so the result can be wrong if it "
     "depends on earlier items. To keep such a task in one worker, store the data in a per_worker "
     "value. If it does not matter which worker gets which items, as for a memo, use "
-    "functools.cache, or pass options=Options(divide_by_time=True) to read()"
+    "functools.cache, or pass options=Options(divide_by_time=True) to read() or startup()"
 )
 
 _SCALAR_IDS = frozenset(map(id, (NoneType, bool, int, float, complex, str, bytes)))

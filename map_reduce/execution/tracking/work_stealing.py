@@ -189,12 +189,14 @@ class RecordWindow:
         released_from: the first record that was released before it started, or 0.
         seek_s: the time spent on reading the split up to the first record.
         batch_records: the number of records that fill a batch of the task's steps.
+        has_write_batches: whether only a ``write`` has batches, so that they can end anywhere.
         has_frames: whether each record is a frame of rows.
         shows_borders: whether results can depend on the boundaries between tasks. If so, records
             are not released merely because slots are idle.
         has_state: returns whether the steps keep state, which then counts like ``shows_borders``.
         can_join: set if the script joins the outputs of shared records. Given the mapping time, it
             returns whether that is possible and cheap.
+        needs_small_shuffle: whether ``can_join`` instead predicts that the shuffle stays small.
         paused_until_s: the time at which the last pause ended. Infinite during a pause.
     """
 
@@ -210,6 +212,8 @@ class RecordWindow:
         self.released_from = 0
         self.seek_s = 0.0
         self.batch_records = 1
+        self.has_write_batches = False
+        self.needs_small_shuffle = False
         self.has_frames = False
         self.shows_borders = False
         self.has_state: Callable[[], bool] = bool
@@ -368,6 +372,13 @@ class RecordWindow:
         """Return the number of the last record taken, within the split."""
         assert self._range is not None
         return self._range.number + self.position()
+
+    def count_records(self) -> tuple[int, float]:
+        """Return the number of records up to the end of the current range, and the likely total."""
+        part = self._range
+        assert part is not None
+        mapped = part.read.number + part.stop - self._first
+        return mapped, mapped + part.end - part.stop + self._estimate_unread(part.read)
 
     def leave(self) -> tuple[int, int]:
         """Finish the current range. Return the counts of released records and consumed bytes."""
@@ -585,6 +596,7 @@ class RecordWindow:
             read_s=max(0.0, self._start_s - self._created_s),
             expected=expected,
             is_for_idle_slots=is_for_idle_slots,
+            expects_small_shuffle=is_for_idle_slots and self.needs_small_shuffle,
         )
         return self.rest
 

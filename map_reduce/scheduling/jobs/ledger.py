@@ -45,6 +45,7 @@ from map_reduce.scheduling.jobs.cache_work import StageCache
 from map_reduce.scheduling.jobs.partitioning import (
     DIVIDED_CELLS_MAX,
     PARTITIONS_PER_SLOT,
+    SHARED_SHUFFLE_BYTES_MAX,
     group_partitions,
     reduce_tasks_max,
 )
@@ -108,6 +109,8 @@ class Ledger:
         self.splits: tuple[Split, ...] = ()
         # The splits from which idle slots have taken records.
         self.shared_splits: set[int] = set()
+        # Whether a shared task has predicted that one task would reduce the undivided stage.
+        self._expects_small_shuffle = False
         self._cache: StageCache | None = None
         # (split, first record) -> task, for the tasks that start in the middle of a split.
         self._parts: dict[tuple[int, int], MapTask] = {}
@@ -226,9 +229,11 @@ class Ledger:
             self._fine_boundaries = self._choose_boundaries(slots, self.reduces_per_slot)
 
     def _choose_boundaries(self, slots: int, per_slot_min: int) -> tuple[int, ...]:
-        useful = reduce_tasks_max(
-            sum(self.partition_bytes), slots, len(self.maps), self.stage.task_bytes_max
-        )
+        total_bytes = sum(self.partition_bytes)
+        useful = reduce_tasks_max(total_bytes, slots, len(self.maps), self.stage.task_bytes_max)
+        # The parts of a shared task repeat the same keys, which must not add reduce tasks.
+        if total_bytes <= SHARED_SHUFFLE_BYTES_MAX and self._expects_small_shuffle:
+            useful = 1
         ranges = group_partitions(self.partition_bytes, max(useful, per_slot_min * slots))
         return tuple(last for _, last in ranges)
 
@@ -395,6 +400,7 @@ class Ledger:
             task.settled = True
             task.lost = None
             self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
+            self._expects_small_shuffle |= bool(output.rest and output.rest.expects_small_shuffle)
             self.maps_missing -= 1
             self.records += output.counts.records_in
             if output.kept is not None:

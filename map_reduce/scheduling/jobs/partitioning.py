@@ -60,6 +60,10 @@ REDUCE_TASK_BYTES_MIN = 1 << 20
 """Minimum input size that justifies a separate reduce task."""
 
 
+SHARED_SHUFFLE_BYTES_MAX = 32 << 20
+"""Size above which a shuffle gets several reduce tasks, although it was predicted to be small."""
+
+
 LONG_REDUCE_TASKS_PER_SLOT = 4
 """Maximum number of reduce tasks per slot in a job with enough data for long tasks.
 

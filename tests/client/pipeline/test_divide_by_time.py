@@ -47,7 +47,7 @@ def can_share(monkeypatch):
 @pytest.mark.parametrize(
     "run",
     [
-        lambda rows, out: rows.count_by("n").start().result(),
+        lambda rows, out: rows.group_by("n").start().result(),
         lambda rows, out: rows.map(lambda row, seen=[]: seen.append(1) or row).save(out, "csv.gz"),
         lambda rows, out: rows.map(lambda row, seen=[]: seen.append(row)).collect(),
         collect_with_set_up,

@@ -6,7 +6,7 @@ import warnings
 import pytest
 from waiting import take_time
 
-from map_reduce import Options, ServerInterface
+from map_reduce import Options, ServerInterface, reducers
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.slow
@@ -65,3 +65,36 @@ def test_state_that_changes_after_sharing_causes_one_warning(divide_by_time, tmp
     assert len(os.listdir(pids)) > 1
     about_state = [one for one in caught if "after idle workers had taken over" in str(one.message)]
     assert len(about_state) == (0 if divide_by_time else 1)
+
+
+def save_totals(server, source, score, out):
+    rows = server.read(source).map(score).aggregate(0, total=(1, reducers.sum))
+    return [path.read_bytes() for path in rows.save(out, "csv")]
+
+
+def run_job(server, source, score, out):
+    return server.startup(source, lambda _, line: [score(line)], reducers.sum).result()
+
+
+@pytest.mark.parametrize("run", [save_totals, run_job])
+def test_shared_steps_give_the_result_of_a_single_worker(run, tmp_path):
+    pids = tmp_path / "pids"
+    pids.mkdir()
+
+    def score(line):
+        return int(line) % 7, 1 / (int(line) + 1)
+
+    def score_slowly(line):
+        """Be slow until a second process takes some items."""
+        if int(line) % 100 == 99:
+            (pids / str(os.getpid())).touch()
+            if len(os.listdir(pids)) == 1:
+                take_time(0.012)
+        return score(line)
+
+    source = tmp_path / "numbers.txt"
+    source.write_text("".join(f"{number}\n" for number in range(ITEMS // 4)))
+    with ServerInterface(slots=2, quiet=True) as server:
+        expected = run(server, source, score, tmp_path / "whole")
+        assert run(server, source, score_slowly, tmp_path / "shared") == expected
+    assert len(os.listdir(pids)) > 1

@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from waiting import take_time
 
 from map_reduce import Job, Options, ServerInterface, reducers
+from map_reduce.client.jobs import job_division
 from map_reduce.client.pipeline.planning.task_division import STORED_PARTS
 from map_reduce.client.reporting import idle_slots
 from map_reduce.client.reporting.idle_slots import (
     IdleWatch,
     Reason,
-    find_job_reason,
     watch_idle_slots,
 )
 from map_reduce.messages import CallProgress, Progress, StageProgress, TimeLeft
@@ -90,18 +90,21 @@ def test_idle_warning_is_disabled_if_user_chose_the_limit(options, inline, is_wa
 
 
 @pytest.mark.parametrize(
-    ("combine", "by_time", "tasks", "expected"),
+    ("function", "combine", "options", "is_shared", "expected"),
     [
-        (None, False, 2, "same task boundaries in every run"),
-        (None, True, 2, None),
-        (max, True, 2, "your combiner"),
-        (None, True, 1, "input order"),
+        (divmod, None, {}, True, job_division.RESULT_PARTS),
+        (divmod, None, {"cache": True}, False, job_division.RESULT_PARTS),
+        (divmod, None, {"divide_by_time": True}, False, None),
+        (divmod, max, {}, False, job_division.COMBINER),
+        (lambda key, value, seen=[]: seen.append(key), None, {}, False, job_division.STATE),
     ],
 )
-def test_startup_job_reports_why_its_tasks_cannot_be_divided(combine, by_time, tasks, expected):
-    job = Job(divmod, reducers.sum, combine, options=Options(divide_by_time=by_time))
-    reason = find_job_reason(job, Progress(map_tasks_total=tasks))
-    assert reason is None if expected is None else expected in reason.cause
+def test_startup_job_reports_why_its_tasks_cannot_be_divided(
+    function, combine, options, is_shared, expected
+):
+    job = Job(function, reducers.sum, combine, options=Options(**options))
+    assert job_division.shares_small_shuffle(job) is is_shared
+    assert job_division.find_job_reason(job, Progress()) == expected
 
 
 def test_idle_warning_is_disabled_if_user_cannot_pass_options():
@@ -132,8 +135,8 @@ def test_idle_warning_is_logged_during_run_even_if_warnings_are_errors(
     caplog.handler.addFilter(mark_warned)
     with warnings.catch_warnings(), ServerInterface("embedded", slots=32, quiet=True) as server:
         warnings.simplefilter("error")
-        counts = server.read(numbers).map(work_until_warned).count_by()
-        assert counts.start().result() == [("1", 200_000)]
+        lines = server.read(numbers).map(work_until_warned).sort()
+        assert lines.start().result() == ["1"] * 200_000
     caplog.handler.removeFilter(mark_warned)
     [message] = caplog.messages
     assert STORED_PARTS.remedy in message

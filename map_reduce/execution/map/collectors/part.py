@@ -62,6 +62,9 @@ class PartCollector:
         self._writer.flush()
         return self
 
+    def peek(self) -> tuple[list[Any], list[Any]]:
+        return [], []
+
     def spill(self) -> Collector:
         return self
 

@@ -81,6 +81,9 @@ class SumTableCollector:
     def optimize(self, new_pairs: int) -> Collector:
         return self
 
+    def peek(self) -> tuple[list[Any], list[Any]]:
+        return [*table_to_dict(self.table)], []
+
     def spill(self) -> Collector:
         self._context.spiller.spill(self.table)
         return self
@@ -117,6 +120,9 @@ class SumDictCollector:
 
     def optimize(self, new_pairs: int) -> Collector:
         return self
+
+    def peek(self) -> tuple[list[Any], list[Any]]:
+        return [*self._sums], []
 
     def spill(self) -> Collector:
         self._context.spiller.spill(self._sums, plain=self._has_plain_keys, listed=False)
@@ -166,6 +172,9 @@ class SumProbe:
     def optimize(self, new_pairs: int) -> Collector:
         is_enough = sum(map(len, self._groups.values())) >= PROBED_PAIRS
         return self._choose_collector() if is_enough else self
+
+    def peek(self) -> tuple[list[Any], list[Any]]:
+        return [*self._groups], [*chain.from_iterable(self._groups.values())]
 
     def spill(self) -> Collector:
         return self._choose_collector().spill()
