@@ -5,11 +5,14 @@ The rules for pipelines are in ``client/pipeline/planning/task_division.py``.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from map_reduce.client.reporting.idle_slots import PASS_OPTION, Reason
 from map_reduce.counters import PerTask
 from map_reduce.job import Job
 from map_reduce.maps import is_ready_made
-from map_reduce.messages import Progress
+from map_reduce.messages import Progress, Split, count_split_records
+from map_reduce.messages.work import HEAVY_S, SHARED_S_MIN
 
 COMBINER = Reason(
     "the result of your combiner can depend on task boundaries",
@@ -25,7 +28,7 @@ RESULT_PARTS = Reason(
 )
 
 
-def shares_small_shuffle(job: Job) -> bool:
+def shares_small_shuffle(job: Job, splits: Sequence[Split]) -> bool:
     """Return whether the job's map tasks are shared if one task will reduce all their pairs."""
     options = job.options
     # Without backups, even a small shuffle has several reduce tasks.
@@ -34,7 +37,12 @@ def shares_small_shuffle(job: Job) -> bool:
     # A built-in map mostly reads, and each part would repeat that.
     if is_ready_made(job.map) or isinstance(job.map, PerTask) or isinstance(job.reduce, PerTask):
         return False
-    return not (_has_user_combiner(job) or _keeps_state(job))
+    # Few records take long only if each is slow, and slow records are shared in any case.
+    counts = (count_split_records(split) for split in splits)
+    if not any(count is None or count * HEAVY_S > SHARED_S_MIN for count in counts):
+        return False
+    # The workers check for a combiner, because that needs many imports.
+    return not _keeps_state(job)
 
 
 def find_job_reason(job: Job, progress: Progress) -> Reason | None:

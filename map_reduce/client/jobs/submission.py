@@ -576,7 +576,7 @@ class _Submission:
         avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
         self.pending.flush()
         rules = make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline))
-        shares = bool(splits) and plan is None and shares_small_shuffle(self._job)
+        shares = plan is None and shares_small_shuffle(self._job, splits)
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),

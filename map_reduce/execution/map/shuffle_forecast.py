@@ -67,8 +67,8 @@ class ShuffleForecast:
         if records <= self._records:
             return
         keys, values = collector.peek()
-        key_bytes = KEY_BYTES + _estimate_mean_bytes(keys)
-        value_bytes = _estimate_mean_bytes(values)
+        key_bytes = KEY_BYTES + estimate_mean_bytes(keys)
+        value_bytes = estimate_mean_bytes(values)
 
         # New keys usually become rarer, so their recent rate is an upper bound. It is never zero.
         new_keys = max(0, len(keys) - self._keys) + 1
@@ -86,7 +86,8 @@ class ShuffleForecast:
         self._keys = len(keys)
 
 
-def _estimate_mean_bytes(objects: Sequence[Any]) -> float:
+def estimate_mean_bytes(objects: Sequence[Any]) -> float:
+    """Estimate the mean size of the objects' pickles from a sample."""
     sample = objects[:: 1 + len(objects) // SAMPLES]
     return sum(map(_estimate_bytes, sample)) / max(1, len(sample))
 

@@ -16,7 +16,7 @@ from map_reduce.client.reporting.idle_slots import (
     Reason,
     watch_idle_slots,
 )
-from map_reduce.messages import CallProgress, Progress, StageProgress, TimeLeft
+from map_reduce.messages import CallProgress, PartItems, Progress, StageProgress, TimeLeft
 
 REASON = Reason("of a rule", "Lift it")
 
@@ -95,7 +95,7 @@ def test_idle_warning_is_disabled_if_user_chose_the_limit(options, inline, is_wa
         (divmod, None, {}, True, job_division.RESULT_PARTS),
         (divmod, None, {"cache": True}, False, job_division.RESULT_PARTS),
         (divmod, None, {"divide_by_time": True}, False, None),
-        (divmod, max, {}, False, job_division.COMBINER),
+        (divmod, max, {}, True, job_division.COMBINER),
         (lambda key, value, seen=[]: seen.append(key), None, {}, False, job_division.STATE),
     ],
 )
@@ -103,7 +103,8 @@ def test_startup_job_reports_why_its_tasks_cannot_be_divided(
     function, combine, options, is_shared, expected
 ):
     job = Job(function, reducers.sum, combine, options=Options(**options))
-    assert job_division.shares_small_shuffle(job) is is_shared
+    assert job_division.shares_small_shuffle(job, [PartItems(b"", None, 10_000, 0)]) is is_shared
+    assert not job_division.shares_small_shuffle(job, [PartItems(b"", None, 10, 0)])
     assert job_division.find_job_reason(job, Progress()) == expected
 
 
