@@ -116,8 +116,11 @@ def combine_before(reduce: KeyFunction, combine: KeyFunction) -> KeyFunction:
     """Return a reduce function that first makes the combiner calls that map tasks postponed."""
 
     def combine_and_reduce(key: Any, values: list[Any]) -> Any:
-        if Uncombined in map(type, values):
-            values[:] = _combine_each_split(combine, key, values)
+        # Most keys have few values, for which a plain loop is the fastest check.
+        for value in values:
+            if type(value) is Uncombined:
+                values[:] = _combine_each_split(combine, key, values)
+                break
         return reduce(key, values)
 
     return combine_and_reduce
