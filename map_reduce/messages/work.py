@@ -338,6 +338,8 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
         rows: for each source, the index of its node in ``nodes``, its name without ``prefix``, its
             offset and its length.
         is_divisible: whether a long-running attempt returns the partitions that it has not started.
+        can_share: whether the attempt can also return them once it is notified of idle slots. It
+            does so only if no result depends on the boundaries between the reduce tasks.
     """
 
     first_partition: int
@@ -347,6 +349,7 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     nodes: tuple[Address, ...]
     rows: tuple[tuple[int, str, int, int], ...]
     is_divisible: bool = False
+    can_share: bool = False
 
     def __post_init__(self) -> None:
         if not {row[0] for row in self.rows} <= set(range(len(self.nodes))):

@@ -45,6 +45,7 @@ class StageTask(NamedTuple):
         has_idle_slots: returns whether other slots could take over part of the task's work.
         held_items: watches the held items, if the records come straight from a ``Source``.
         item_cache: set if the job caches slow calls by item.
+        count_keys: returns the number of keys in the batch that is being reduced.
     """
 
     stage: int
@@ -61,6 +62,7 @@ class StageTask(NamedTuple):
     has_idle_slots: Callable[[], bool] = lambda: False
     held_items: HeldItemWatch | None = None
     item_cache: ItemCache | None = None
+    count_keys: Callable[[], int] = int
 
 
 class StagedFunctions:

@@ -222,6 +222,11 @@ class ProgressTracker:
         return self._earlier[0] + batch.before + batch.position() + 1
 
     @property
+    def batch_length(self) -> int:
+        """Number of records, or keys in a reduce task, in the current batch."""
+        return self._batch.length
+
+    @property
     def bytes_in(self) -> int:
         """Estimated input bytes consumed, assuming that a batch's records are equally large."""
         batch = self._batch

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.shuffle.memory import BatchSizer
+from map_reduce.execution.tracking.partition_window import ESTIMATE_AFTER_S, SPLIT_REDUCE_S_MIN
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import SHARED_S_MIN, Rest
 
@@ -191,6 +192,8 @@ class RecordWindow:
         batch_records: the number of records that fill a batch of the task's steps.
         has_write_batches: whether only a ``write`` has batches, so that they can end anywhere.
         has_frames: whether each record is a frame of rows.
+        resumes_groups: whether the records can be deferred groups. Like a reduce task, a short task
+            then keeps them all, so that steps with state see the same groups.
         shows_borders: whether results can depend on the boundaries between tasks. If so, records
             are not released merely because slots are idle.
         has_state: returns whether the steps keep state, which then counts like ``shows_borders``.
@@ -215,6 +218,7 @@ class RecordWindow:
         self.has_write_batches = False
         self.needs_small_shuffle = False
         self.has_frames = False
+        self.resumes_groups = False
         self.shows_borders = False
         self.has_state: Callable[[], bool] = bool
         self.can_join: Callable[[float], bool] | None = None
@@ -508,6 +512,9 @@ class RecordWindow:
             if not started:
                 return None
             record_s = spent_s / started
+            is_short = spent_s < ESTIMATE_AFTER_S or spent_s + left * record_s < SPLIT_REDUCE_S_MIN
+            if self.resumes_groups and is_short:
+                return None
 
             # Keep the records that complete the current batch, unless they are too slow.
             filling = -started % self.batch_records

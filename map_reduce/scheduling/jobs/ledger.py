@@ -93,6 +93,8 @@ class Ledger:
         self.reduce_planned = False
         # Minimum number of reduce tasks per slot, or 0 for no minimum.
         self.reduces_per_slot = 0
+        # Whether reduce attempts can release partitions to idle slots. They then have no backups.
+        self.can_share_partitions = False
         # Number of reduce tasks that were replaced when the partitions were redistributed.
         self.replaced = 0
         # The end of each reduce task's partition range, by task index.
@@ -247,7 +249,12 @@ class Ledger:
         Return new tasks for the remaining partitions, largest first. They get new indices, so that
         no existing task is renumbered.
         """
-        ends = (*self._fine_boundaries_between(at, task.last), task.last)
+        cuts = self._fine_boundaries_between(at, task.last)
+        if not self._fine_boundaries_between(task.first, task.last):
+            # The task has released its partitions because slots are idle.
+            ranges = group_partitions(self.partition_bytes[at : task.last], PARTITIONS_PER_SLOT)
+            cuts = tuple(at + first for first, _ in ranges[1:])
+        ends = (*cuts, task.last)
         rest = [
             ReduceTask(index, first=first, last=last)
             for index, (first, last) in enumerate(pairwise((at, *ends)), len(self.finals))
@@ -301,9 +308,8 @@ class Ledger:
         if isinstance(task, ReduceTask):
             sources = self._sources(task.first, task.last)
             work = ReduceWork.of(task.first, task.last, self.partitions, sources)
-            return replace(
-                work, is_divisible=bool(self._fine_boundaries_between(task.first, task.last))
-            )
+            is_divisible = bool(self._fine_boundaries_between(task.first, task.last))
+            return replace(work, is_divisible=is_divisible, can_share=self.can_share_partitions)
         assert isinstance(task, MapTask)
         split = self.splits[task.index]
         head_output = self.maps[task.index].output

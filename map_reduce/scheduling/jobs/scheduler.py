@@ -39,7 +39,8 @@ The rules:
     ledger entries never overlap. If keys are slow and slots are free, the reduce phase restarts
     with more tasks, provided that none of its tasks has finished. If backups are disabled (rule 8),
     there are several reduce tasks per slot from the outset. If such a job starts small, a long
-    reduce attempt instead releases its unprocessed partitions, which become these tasks. A
+    reduce attempt instead releases its unprocessed partitions, which become these tasks.
+    These tasks release partitions in turn if slots are idle and no result depends on that. A
     part of a ``Source`` has its own rules (``spools.py``).
 4.  **Commit.** Only a task's first successful attempt counts. Reports about attempts that are not
     in flight (duplicate, late or abandoned) are ignored. Committed results are written to the job's
@@ -292,6 +293,7 @@ class JobScheduler:
         self.ledger.reduces_per_slot = (
             0 if allows_backups or stage.reduces_quickly else REDUCE_TASKS_PER_SLOT
         )
+        self.ledger.can_share_partitions = bool(self.ledger.reduces_per_slot)
         counts = [*map(count_split_records, spec.splits)]
         records = sum(filter(None, counts))
         total = 0 if None in counts else records

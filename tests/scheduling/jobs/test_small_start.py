@@ -10,6 +10,7 @@ from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
 from map_reduce.execution.tracking.partition_window import PartitionWindow
 from map_reduce.messages import PartItems
+from map_reduce.scheduling.jobs.partitioning import PARTITIONS_PER_SLOT
 from map_reduce.scheduling.jobs.split_coalescing import join_kept_parts
 from map_reduce.scheduling.jobs.tasks import StageTasks
 
@@ -91,6 +92,37 @@ def test_partition_window_stops_yielding_released_partitions():
     assert window.release(time.monotonic() + 0.1).first == window.last == 4
     assert [*partitions] == []
     assert [*window] == [1]
+
+
+@pytest.mark.parametrize("has_idle_slots", [False, True])
+@pytest.mark.parametrize("can_share", [False, True])
+def test_task_shares_partitions_only_with_idle_slots(has_idle_slots, can_share):
+    window = PartitionWindow([1, 4], 8, can_share=lambda: can_share)
+    next(iter(window))
+    rest = window.release(math.inf, has_idle_slots=has_idle_slots)
+    assert (rest is not None) == (has_idle_slots and can_share)
+
+
+@pytest.mark.parametrize("takes_over", [False, True])
+def test_partitions_released_to_idle_slots_are_reduced_once(takes_over):
+    cluster = FakeCluster(scheduler_of(job(items(0)), stage=StageTasks(1), backups=False))
+    cluster.join(member(1), slots=1)
+    cluster.settle("reduce")
+    cluster.take_all()
+    at, attempt = cluster.running()[0]
+    work = cluster.nodes[at].running[attempt]
+    assert work.can_share
+    assert not work.is_divisible
+    ledger = cluster.scheduler.ledger
+    before = len(ledger.finals)
+
+    cluster.feed(cluster.give_back_partitions(at, attempt))
+
+    assert len(ledger.finals) - before == PARTITIONS_PER_SLOT
+    if takes_over:
+        cluster.take_over()
+    cluster.settle()
+    cluster.check_result()
 
 
 def test_indivisible_task_keeps_its_partitions():

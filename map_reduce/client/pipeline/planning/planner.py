@@ -90,6 +90,8 @@ class PlanWithSources(NamedTuple):
         planning_s: the time that planning took, including the earlier jobs.
         choose_basis: for a ``persist``, returns what identifies the stored items on any cluster,
             given the stages of the finished job.
+        rebalances: the stage number and the number of earlier steps on groups, for each
+            ``rebalance`` among such steps.
 
     The other flags are as in ``StagePlan`` and ``PipelineProgram``.
     """
@@ -113,6 +115,7 @@ class PlanWithSources(NamedTuple):
     signs_receipts: bool = False
     # Whether the cache is on, and all steps are known to be cheap (``costly_steps.py``).
     is_cheap: bool = False
+    rebalances: tuple[tuple[int, int], ...] = ()
 
 
 def plan_pipeline(
@@ -170,6 +173,7 @@ class _Planner(StageBuilder):
         self._isolates_write = skips or is_cached
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
+        self._rebalances: list[tuple[int, int]] = []
         ordered = steps.topological_order(last)
         has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
         self._is_preview = has_limit and all(isinstance(step, STREAMING) for step in ordered)
@@ -209,7 +213,11 @@ class _Planner(StageBuilder):
             for operation in operations:
                 flow = self.add(flow, action, operation)
             self.finish_stage(flow, action, output)
-        return PlanWithSources(PipelinePlan(tuple(self.stages)), tuple(self._sources))
+        return PlanWithSources(
+            PipelinePlan(tuple(self.stages)),
+            tuple(self._sources),
+            rebalances=tuple(self._rebalances),
+        )
 
     def _store_write_input(self, flow: Flow, action: steps.Step) -> Flow:
         """Return a flow without operations, so that a ``write`` is alone in its stage."""
@@ -289,10 +297,12 @@ class _Planner(StageBuilder):
             return flow._replace(feeds=tuple(feeds))
         if flow.is_fresh_group:
             # Keep the steps on groups in their stage and only mark a boundary: the items there need
-            # not be picklable, and cache keys include all of the stage's steps.
+            # not be picklable, and cache keys include all of the stage's steps. The reduce tasks
+            # can still defer the later steps (``deferred_groups.py``).
             index = flow.feeds[0].input.stage - 1
             output = self.stages[index].output
             assert isinstance(output, plan.CollectGroups)
+            self._rebalances.append((index + 1, len(output.operations)))
             output = replace(output, operations=self._with_boundary(output.operations))
             self.stages[index] = replace(self.stages[index], output=output)
         return self.store(flow._replace(names=(*flow.names, step.name)))

@@ -33,7 +33,8 @@ def find_probed_side(
 ) -> int | None:
     """Return the side that a join has probed, given the plan and the stages of its finished job."""
     sides: set[int | None] = set()
-    for planned, ended in zip(pipeline.stages, stages, strict=True):
+    # The job can have one more stage, for deferred steps on groups.
+    for planned, ended in zip(pipeline.stages, stages, strict=False):
         output = planned.output
         if not isinstance(output, plan.JoinGroups):
             continue

@@ -1,0 +1,143 @@
+"""Map tasks share slow steps on groups, and the results are those of the reduce task."""
+
+import os
+import threading
+from collections import defaultdict
+
+import pytest
+from waiting import eventually, take_time
+
+from map_reduce import Options, ServerInterface, errors, origin, reducers
+from map_reduce.client.pipeline.planning import deferred_groups
+
+pytestmark = pytest.mark.workers
+
+ROWS = [{"id": number} for number in range(40)]
+IDS = [*range(40)]
+
+
+def one_group(read, **options):
+    return read(ROWS, options=Options(**options)).group_by(lambda _: "all")
+
+
+def get_id(row):
+    take_time(0.004)
+    return row["id"]
+
+
+def list_rows(group):
+    return group[1]
+
+
+def copy_rows(group):
+    for row in group[1]:
+        yield {**row}
+
+
+def reuse_one_row(group):
+    reused = {}
+    for row in group[1]:
+        reused["id"] = row["id"]
+        yield reused
+
+
+def add_locks_later(group):
+    return [{**row, "lock": threading.Lock() if row["id"] > 30 else None} for row in group[1]]
+
+
+@pytest.mark.parametrize("expand", [list_rows, copy_rows, reuse_one_row, add_locks_later])
+def test_steps_after_rebalance_keep_order_and_are_called_once(read, calls, expand):
+    rows = one_group(read).flat_map(expand).rebalance()
+    assert rows.map(calls.wrap("step", get_id)).collect() == IDS
+    assert calls.count("step") == len(IDS)
+
+
+@pytest.mark.parametrize("container", [list, iter])
+def test_items_keep_sharing_a_mutable_object(read, container):
+    def share_a_list(group):
+        seen = []
+        return container([(row, seen) for row in group[1]])
+
+    def count_earlier(pair):
+        row, seen = pair
+        seen.append(get_id(row))
+        return len(seen) - 1
+
+    assert one_group(read).flat_map(share_a_list).rebalance().map(count_earlier).collect() == IDS
+
+
+def test_steps_with_hidden_state_stay_in_one_worker(read):
+    counts = defaultdict(int)
+
+    def count():
+        counts["rows"] += 1
+        return counts["rows"] - 1
+
+    rows = one_group(read).flat_map(list_rows).rebalance()
+    assert rows.map(lambda row: get_id(row) - count()).collect() == [0] * len(IDS)
+
+
+def test_later_stages_get_the_results_of_deferred_steps(read):
+    ids = one_group(read).flat_map(list_rows).rebalance().map(get_id)
+    assert ids.filter(lambda number: number % 2).count() == 20
+    assert ids.sort(reverse=True).collect() == IDS[::-1]
+    assert ids.map(lambda number: (0, number)).reduce_by_key(reducers.sum).collect() == [(0, 780)]
+
+
+def test_later_stage_gets_an_iterator_of_a_deferred_group_as_a_list(read):
+    lazy = one_group(read).rebalance().map(lambda group: iter(group[1]))
+    assert lazy.count_by(len).collect() == [(40, 1)]
+
+
+@pytest.mark.parametrize("fail", [lambda _: 1 / 0, lambda _: origin()], ids=["error", "origin"])
+def test_failure_of_a_deferred_step_names_its_group(read, fail):
+    with pytest.raises(errors.ReduceError, match="key 'all'"):
+        one_group(read).rebalance().map(fail).collect()
+
+
+@pytest.mark.parametrize(
+    ("step", "options", "expected"),
+    [
+        (lambda _: os.getpid(), {}, {1: 0}),
+        (lambda group: sum(row["id"] for row in group[1]), {}, {}),
+        (lambda _: os.getpid(), {"on_bad_record": "skip"}, {}),
+        (lambda _: os.getpid(), {"seed": 1}, {}),
+    ],
+    ids=["library call", "built-in functions", "bad records", "seed"],
+)
+def test_which_groups_can_be_deferred(read, monkeypatch, step, options, expected):
+    found = []
+    find = deferred_groups.find_deferrals
+
+    def record(*arguments):
+        found.append(find(*arguments))
+        return found[-1]
+
+    monkeypatch.setattr(deferred_groups, "find_deferrals", record)
+    one_group(read, **options).map(step).collect()
+    assert found[-1] == expected
+
+
+def test_workers_share_a_large_group_after_rebalance(read, tmp_path):
+    def meet(row):
+        take_time(0.06 if row["id"] == 0 else 0.002)
+        if row["id"]:
+            (tmp_path / str(os.getpid())).touch()
+            eventually(lambda: len([*tmp_path.iterdir()]) >= 2)
+        return row["id"]
+
+    assert one_group(read).flat_map(list_rows).rebalance().map(meet).collect() == IDS
+
+
+@pytest.mark.long
+def test_groups_of_one_partition_run_concurrently(tmp_path):
+    months = ["January", "February", "March", "April", "May", "June", "July", "August"]
+    months += ["September", "October", "November", "December"]
+
+    def meet(group):
+        (tmp_path / group[0]).touch(exist_ok=False)
+        eventually(lambda: len([*tmp_path.iterdir()]) == len(months))
+        return group[0]
+
+    with ServerInterface("embedded", slots=len(months), quiet=True) as server:
+        assert sorted(server.read(months).group_by(str).map(meet).collect()) == sorted(months)
