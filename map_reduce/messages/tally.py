@@ -215,9 +215,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         skipped: the first records and keys that were skipped.
         stacks: if the job is profiled, the seconds that workers spent in each call stack, written
             as "caller (file:line);callee (file:line)".
-        uncertain: the number of tasks whose output keeps their stage out of the cache. They have
-            skipped something because of a possibly transient error, such as a lost connection, or
-            have results that depend on files.
+        uncertain: the number of tasks that skipped something because of a possibly transient error,
+            such as a lost connection.
         bad_blocks: the blocks that contain everything that was skipped, in order
             (``pickling/skipped_records.py``).
         bad_list: a block that lists the ``bad_blocks`` instead, if a job finishes with many.
@@ -241,6 +240,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
             as only one bad record.
         separated: the number of bad items that were skipped individually, while the other items of
             their record continued.
+        file_readers: the number of tasks whose items name files that no cache entry's note lists.
+            A run that caches by item does not reuse their stage, since it cannot check these files.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -266,6 +267,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     defaults: int = 0
     extra_failed: int = 0
     separated: int = 0
+    file_readers: int = 0
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

@@ -75,8 +75,8 @@ class ProcessState:
         """Descriptions of the worker's file limits, by the ``errno`` that each limit causes."""
         self.holds_values = False
         """Whether a ``per_worker`` function has been called in this process."""
-        self.stateful_makers: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The ``per_worker`` functions whose value was an empty container or an iterator."""
+        self.containers_by_maker: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+        """The ``per_worker`` values that are state unless they are empty, by their function."""
         self.get_values_id: Callable[[], str] = lambda: ""
         """Callback that returns the id of the ``per_worker`` values, or "" if none needs it.
 

@@ -167,8 +167,8 @@ class _Value:
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
         if clean_up is not None:
             self._store.clean_ups[self] = clean_up
-        if _is_for_state(result):
-            PROCESS.stateful_makers.add(self.maker)
+        if _can_hold_state(result):
+            PROCESS.containers_by_maker[self.maker] = result
         self._report_end_of_set_up()
         self.future.set_result(result)
 
@@ -302,8 +302,8 @@ def clean_up() -> None:
     _stores.get().clean_up()
 
 
-def _is_for_state(value: Any) -> bool:
-    """Return whether a new value can only be meant to change, unlike a model or a lookup table."""
+def _can_hold_state(value: Any) -> bool:
+    """Return whether a new value is an empty container or a counter, unlike a lookup table."""
     kind = type(value)
     if kind in (set, dict, list, deque, Counter, defaultdict, OrderedDict):
         return not value

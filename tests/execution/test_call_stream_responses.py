@@ -391,10 +391,10 @@ def test_linker_looks_up_only_missing_results_and_also_their_former_digests(stre
         linked_calls, "pickle", SimpleNamespace(loads=lambda data: resolve(data.decode()))
     )
     stream.cache.add(b"former", pickled=b"old", tokens=(("Point", "old"),))
-    linker = CallLinker(stream.loop, stream.tracker, has_answers=True)
+    linker = CallLinker(stream.loop, stream.tracker, has_answers=True, tracks_files=False)
     linker.link(FeedCallStream(LANE, (), tokens=TOKENS), [])
     assert link(linker, is_restored=True).to_rows() == []
-    link(CallLinker(stream.loop, stream.tracker, has_answers=False))
+    link(CallLinker(stream.loop, stream.tracker, has_answers=False, tracks_files=False))
     assert stream.cache.keys == []
     assert_fields(link(linker), result="1", digest=b"former")
     linker.close()

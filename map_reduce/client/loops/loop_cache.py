@@ -94,7 +94,11 @@ class LoopCache:
         if lookup.cache.per_item and self.has_answers:
             self._before_first_call = None
         self._lookup = CallResultLookup(
-            self._reader.find, self._digester, self._function_tokens, unpickle
+            self._reader.find,
+            self._digester,
+            self._function_tokens,
+            unpickle,
+            accepts_outdated=not self._tracks_files,
         )
 
     @property

@@ -340,11 +340,14 @@ class PipelineCache:
             lost |= gone
 
     def _list_outdated_stages(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> set[int]:
-        """Return the reused stages whose items name a file that has been edited."""
+        """Return the reused stages whose items name a file that can have been edited."""
         if not (self._lookup.cache.per_item and lineage.reused):
             return set()
         feeds = (lookup.found for lookup in self._look_up_all(lineage, sources))
-        return {one.feed.stage for one in feeds if one.has_edited_files} & lineage.reused.keys()
+        edited = {one.feed.stage for one in feeds if one.has_edited_files}
+        return {
+            n for n, stored in lineage.reused.items() if n in edited or stored.tally.file_readers
+        }
 
     def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_FeedLookup]:
         """Look up the cache entries of the feeds that might have to run.

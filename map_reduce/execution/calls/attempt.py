@@ -211,6 +211,7 @@ class AttemptCalls:
                 self._calls.tokens,
                 has_cache=bool(self._calls.limits.cache_key),
                 digester=digester,
+                tracks_files=self._order.rules.tracks_files,
             )
             dispatcher = self._create_dispatcher()
             loop = (
@@ -399,7 +400,7 @@ class AttemptCalls:
             counter(name).add(amount)
         self._counts["records_reused"] += call.is_cached
         self._counts["items_reused"] += call.count_cached()
-        self._names_files |= any(one.files for one in (call, *call.list_items()))
+        self._names_files |= any(one.files for one in call.list_items())
         limits = self._calls.limits
         if self._managed.keeps_items and any(one.changes_item for one in call.list_items()):
             warn(describe_lost_changes(limits.step), subject=f"lost changes of {limits.step}")
@@ -489,8 +490,7 @@ class AttemptCalls:
         tally = replace(
             output.tally,
             warnings=warnings,
-            # A stored stage would be reused without a check of these files.
-            uncertain=output.tally.uncertain or int(self._names_files),
+            file_readers=int(self._names_files),
             answers=self._answers.get_attempt_ids(),
             records_kept=self._records_kept,
             extra_failed=self._extra_failed,

@@ -65,7 +65,8 @@ class BatchCall(RecordCall):
         """Adopt a batch result that was cached without ``per_item``. Return False if invalid."""
         self.counters = whole.counters
         self.needs_origin = whole.needs_origin
-        self.files = whole.files
+        for part in self.missing:
+            part.files = whole.files
         self.conclude(whole.result, None)
         self.is_cached = self.error is None
         self.error = None

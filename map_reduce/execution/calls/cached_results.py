@@ -60,6 +60,7 @@ class CallResultLookup:
         asker: the digester that computed the digests in the queries, if it is not ``digester``.
             Its tokens are used for the objects that the other tokens do not identify.
         fallback: computes a second digest for an item that has no result under its primary digest.
+        accepts_outdated: whether the result for an edited file is used if there is no other.
     """
 
     def __init__(
@@ -70,7 +71,10 @@ class CallResultLookup:
         unpickle: Callable[[bytes], Any],
         asker: ItemDigester | None = None,
         fallback: ItemDigester | None = None,
+        *,
+        accepts_outdated: bool = False,
     ) -> None:
+        self._accepts_outdated = accepts_outdated
         self._find = find
         self._digester = digester
         self._asker = asker or digester
@@ -160,15 +164,15 @@ class CallResultLookup:
     def _load(self, key: CallResultKey, stored: CachedCallResult | None) -> FoundCallResult | None:
         """Unpickle a cached result, trying the next if it is outdated or cannot be loaded."""
         # A file has a result for each of its versions, so those do not count towards the limit.
-        outdated = 0
-        while stored is not None and len(key.rejected) - outdated < REJECTED_MAX:
+        outdated: list[CachedCallResult] = []
+        while stored is not None and len(key.rejected) - len(outdated) < REJECTED_MAX:
             if any(map(is_edited, stored.files)):
-                outdated += 1
+                outdated.append(stored)
             elif (found := self._try_to_load(key, stored)) is not None:
                 return found
             key = replace(key, rejected=(*key.rejected, stored.id))
             [stored] = self._find([key])
-        return None
+        return self._try_to_load(key, outdated[0]) if outdated and self._accepts_outdated else None
 
     def _try_to_load(self, key: CallResultKey, stored: CachedCallResult) -> FoundCallResult | None:
         try:

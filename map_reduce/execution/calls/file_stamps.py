@@ -22,21 +22,29 @@ FOLDER_FILES_MAX = 1000
 """Maximum number of entries that are inspected in a folder."""
 
 FIELDS_MAX = 10_000
-"""Maximum number of an item's values that are searched for paths."""
+"""Maximum number of values that are searched in an item, or in one row of a batch or a group."""
+
+SAMPLED_ROWS = 64
+"""Number of rows that decide whether all rows of a batch, a group or a frame are searched."""
 
 PATH_CHARACTERS_MAX = 1024
 
 
-def list_paths(arguments: Sequence[Any]) -> list[str | PurePath]:
-    """Return the values in a call's arguments that can be the path of a file."""
+def list_paths(arguments: Sequence[Any], *, is_row: bool = False) -> list[str | PurePath]:
+    """Return the values in a call's arguments that can be the path of a file.
+
+    Args:
+        is_row: whether the arguments are only rows inside an item.
+    """
     paths: list[str | PurePath] = []
     fields = [*arguments]
+    items = 0 if is_row else len(arguments)
     # This is a breadth-first search, so the list grows during the loop.
     for number, value in enumerate(islice(fields, FIELDS_MAX)):
         kind: Any = type(value)
         if kind is str:
             # Inside an item, a string needs a folder or an extension.
-            is_name = number < len(arguments) or "." in value or "/" in value or os.sep in value
+            is_name = number < items or "." in value or "/" in value or os.sep in value
             if is_name and len(value) <= PATH_CHARACTERS_MAX and "\n" not in value:
                 paths.append(value)
         elif kind in SCALARS:
@@ -45,18 +53,27 @@ def list_paths(arguments: Sequence[Any]) -> list[str | PurePath]:
             paths.append(value)
         elif issubclass(kind, dict):
             fields += islice(dict.values(value), FIELDS_MAX)
-        elif kind is list or issubclass(kind, tuple):
-            fields += value[:FIELDS_MAX]
-        elif is_frame_class(kind):
-            fields += _list_rows(value)
-        else:
+        elif not (kind is list or issubclass(kind, tuple) or is_frame_class(kind)):
             fields += _list_attributes(value)
+        elif not is_row and len(value) > SAMPLED_ROWS and _has_files(value):
+            paths += (path for row in _to_rows(value) for path in list_paths([row], is_row=True))
+        else:
+            fields += _to_rows(value[: SAMPLED_ROWS if is_frame_class(kind) else FIELDS_MAX])
     return paths
 
 
-def _list_rows(frame: Any) -> list[Any]:
+def _has_files(rows: Any) -> bool:
+    """Return whether the first or the last rows of a sequence or a frame name an existing file."""
+    count = SAMPLED_ROWS // 2
+    sample = [*_to_rows(rows[:count]), *_to_rows(rows[len(rows) - count :])]
+    return any(map(os.path.isfile, list_paths(sample, is_row=True)))
+
+
+def _to_rows(rows: Any) -> Sequence[Any]:
+    if isinstance(rows, list | tuple):
+        return rows
     try:
-        return frame_rows(frame[:FIELDS_MAX]) or []
+        return frame_rows(rows) or []
     except ValueError:
         # Two columns have the same name.
         return []
@@ -78,6 +95,13 @@ def read_stamps(paths: Sequence[str | PurePath], item: Any) -> list[FileStamp]:
         if stamp := read_stamp(path, can_be_folder=path is item or isinstance(path, PurePath)):
             stamps.append((os.fsencode(path), stamp))
     return stamps
+
+
+def is_awaited(path: str | PurePath) -> bool:
+    """Return whether a value names a missing file that can appear later, unlike a URL or a word."""
+    folder = os.path.dirname(path)
+    is_path = isinstance(path, PurePath) or (len(folder) > 1 and os.path.isdir(folder))
+    return is_path and not os.path.exists(path)
 
 
 def read_stamp(path: str | PurePath, *, can_be_folder: bool = True) -> bytes:

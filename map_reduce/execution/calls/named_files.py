@@ -33,7 +33,10 @@ def describe_inputs(stamps: Sequence[FileStamp]) -> tuple[NamedFile, ...]:
 
 
 def is_edited(file: NamedFile) -> bool:
-    """Return whether a file has changed. A missing file has not, since a script can be remote."""
+    """Return whether a file has changed.
+
+    A missing file counts as unchanged, because a loop's script might not see the nodes' files.
+    """
     stamp = _read_stamp(file.path)
     if stamp in (b"", file.stamp):
         return False
@@ -53,8 +56,8 @@ def _digest_content(path: bytes, stamp: bytes) -> bytes:
     """
     try:
         # Files in /proc claim to be empty, and reading them can block or consume their data.
-        if not 0 < os.path.getsize(path) <= DIGESTED_BYTES_MAX:
-            return b""
-        return digest_file(os.fsdecode(path))
+        if not (size_bytes := os.path.getsize(path)):
+            return b"empty" if os.path.isfile(path) else b""
+        return digest_file(os.fsdecode(path)) if size_bytes <= DIGESTED_BYTES_MAX else b""
     except OSError:
         return b""

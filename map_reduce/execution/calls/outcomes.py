@@ -125,7 +125,7 @@ class RecordCall:
         return [self]
 
     def list_called_items(self) -> list[RecordCall]:
-        """Return those of :meth:`list_items` that the function receives."""
+        """Return a ``RecordCall`` for each item that the function receives."""
         return [self]
 
     def count_failed(self) -> int:

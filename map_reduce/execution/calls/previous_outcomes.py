@@ -51,6 +51,7 @@ class CallOutcomeRestorer:
         tokens: the job's object tokens. They do not cover items that come from another job.
         has_cache: whether the job has a cache, in which case its records need digests.
         digester: the stage's digester, if digests include the code of the items' classes.
+        tracks_files: as in ``TaskRules``.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class CallOutcomeRestorer:
         *,
         has_cache: bool,
         digester: ItemDigester | None = None,
+        tracks_files: bool = False,
     ) -> None:
         self._has_version = managed.has_version
         self._job_seed = None if managed.seeder is None else managed.seeder.seed
@@ -78,7 +80,13 @@ class CallOutcomeRestorer:
             # Releases up to 0.7.0 cached results under the state that each attempt started with.
             fallback = ItemDigester(with_code=True) if digester else None
             self._lookup = CallResultLookup(
-                find, own, tokens, pickle.loads, self._digester, fallback
+                find,
+                own,
+                tokens,
+                pickle.loads,
+                self._digester,
+                fallback,
+                accepts_outdated=not tracks_files,
             )
         self._origin: Origin | None = None
         # Maps each digest to the number of records with that digest from the current origin.

@@ -112,7 +112,12 @@ def run_call_stream(
                 asyncio.run_coroutine_threadsafe, caller.run(), events
             )
             ended.add_done_callback(lambda _: tracker.inbox.put(None))
-            linker = CallLinker(loop, tracker, has_answers=order.work.has_answers)
+            linker = CallLinker(
+                loop,
+                tracker,
+                has_answers=order.work.has_answers,
+                tracks_files=order.rules.tracks_files,
+            )
             ended.add_done_callback(lambda _: linker.close())
             stack.callback(ended.result)
             stack.callback(events.call_soon_threadsafe, caller.abort)

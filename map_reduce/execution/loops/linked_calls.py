@@ -85,7 +85,10 @@ class LinkedCall(RecordCall):
 class CallLinker:
     """Digests a call stream's items, and requests their cached results from the node."""
 
-    def __init__(self, loop: LoopFunction, tracker: ProgressTracker, *, has_answers: bool) -> None:
+    def __init__(
+        self, loop: LoopFunction, tracker: ProgressTracker, *, has_answers: bool, tracks_files: bool
+    ) -> None:
+        self._tracks_files = tracks_files
         if loop.marker_tokens is None:
             loop.marker_tokens = frozenset(markers.TOKENS.values())
         self._known_markers = loop.marker_tokens
@@ -146,7 +149,12 @@ class CallLinker:
         find = self._channel.find
         digester = self._make_digester()
         lookup = cached_results.CallResultLookup(
-            find, digester, self._tokens, pickle.loads, self._digester
+            find,
+            digester,
+            self._tokens,
+            pickle.loads,
+            self._digester,
+            accepts_outdated=not self._tracks_files,
         )
         queries = [
             cached_results.CacheQuery(CallResultKey(digest, call.origin_digest), values)

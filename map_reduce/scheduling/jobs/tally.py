@@ -65,6 +65,7 @@ class JobTally:
         self._uncertain = 0
         self._items_lost = 0
         self._separated = 0
+        self._file_readers = 0
         self._extra_failed = 0
         self._errors: Counter[str] = Counter()
         self._total_loss = ""
@@ -119,6 +120,7 @@ class JobTally:
         self._uncertain += tally.uncertain
         self._items_lost += tally.items_lost
         self._separated += tally.separated
+        self._file_readers += tally.file_readers
         self._extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
         self._total_loss = self._total_loss or tally.total_loss
@@ -177,6 +179,7 @@ class JobTally:
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost
         self._separated -= tally.separated
+        self._file_readers -= tally.file_readers
         self._extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
@@ -215,6 +218,7 @@ class JobTally:
             items_lost=self._items_lost,
             further_items=self.further_items,
             separated=self._separated,
+            file_readers=self._file_readers,
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from expected_warnings import may_skip_records
 from waiting import take_time
 
 from map_reduce import (
@@ -443,6 +444,52 @@ def test_quick_step_reads_an_edited_file_again(anywhere, tmp_path, limits):
     assert edited.collect() == []
     paths[-1].write_text("edited")
     assert edited.collect() == ["EDITED"]
+
+
+@may_skip_records
+@pytest.mark.parametrize("before", ["bad", None])
+def test_file_that_was_bad_or_missing_is_read_again(server, calls, tmp_path, before):
+    paths = write_files(tmp_path)
+    paths[1].write_text(before) if before else paths[1].unlink()
+
+    def parse(row, slow=calls.slow):
+        slow()
+        [path] = row
+        return int(path.read_text()) if path.exists() else None
+
+    options = Options(cache=Cache(per_item=True), on_bad_record="skip:1")
+    numbers = server.read([(path,) for path in paths], options=options).map(parse)
+    assert 1 not in numbers.collect()
+    calls.take()
+    paths[1].write_text("1")
+    assert (numbers.collect(), calls.take()) == ([0, 1, 2], 1)
+
+
+def test_edit_in_the_middle_of_a_large_group_is_noticed(server, calls, tmp_path):
+    first, edited, _ = map(str, write_files(tmp_path))
+    rows = [{"key": 0, "id": n, "path": edited if n == 7000 else first} for n in range(8000)]
+
+    def read_group(pair, slow=calls.slow):
+        slow()
+        return {Path(path).read_text() for path in {row["path"] for row in pair[1]}}
+
+    texts = server.read(rows, options=BY_ITEM).group_by("key").map(read_group)
+    assert texts.collect() == [{"0", "1"}]
+    Path(edited).write_text("edited")
+    assert texts.collect() == [{"0", "edited"}]
+
+
+@pytest.mark.parametrize("limits", [{}, {"retry": 1}])
+def test_switching_the_option_off_repeats_no_call_after_a_reader(server, calls, tmp_path, limits):
+    rows = [{"path": str(path)} for path in write_files(tmp_path)]
+
+    def read_group(pair, slow=calls.slow):
+        return read_slowly(slow, pair[0])
+
+    for options, count in ((BY_ITEM, 6), (Options(cache=True), 0)):
+        texts = server.read(rows, options=options).group_by("path").map(read_group, **limits)
+        texts.sort().map(lambda text, slow=calls.slow: slow()).collect()
+        assert calls.take() == count
 
 
 def test_file_that_the_paid_calls_write_is_not_their_input(server, calls, tmp_path):

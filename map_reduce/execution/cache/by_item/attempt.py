@@ -104,10 +104,10 @@ class AttemptItemCache:
             prefix: the prefix of the entry's file name.
         """
         self._flush()
-        used = self._log.used
+        used = UseRecord(self._log.used_ids, self._log.files.take_stamps())
         if used.ids or used.files:
             self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}", used)
-            self._log.used = UseRecord([], set())
+            self._log.used_ids = []
 
     def finish(self, outcome: Outcome) -> Outcome:
         """Add the number of reused results, and the warnings, to a successful outcome."""
@@ -118,9 +118,8 @@ class AttemptItemCache:
         log = self._log
         warnings = log.losses.list_warnings()
         tally = replace(outcome.tally, warnings=join_warnings(outcome.tally.warnings, warnings))
-        # No note lists these files, so a stored stage would be reused without a check of them.
-        if log.used.files:
-            tally = replace(tally, uncertain=1)
+        if log.files.take_stamps():
+            tally = replace(tally, file_readers=1)
         counts = replace(outcome.counts, results_reused=len(log.reused_ids))
         return replace(outcome, tally=tally, counts=counts)
 

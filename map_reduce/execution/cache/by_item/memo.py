@@ -7,7 +7,6 @@ A call is known to be slow only afterwards, but its item must be digested before
 
 from __future__ import annotations
 
-import math
 import os
 import pickle
 from collections import defaultdict
@@ -19,9 +18,10 @@ from map_reduce.counters import Counter
 from map_reduce.execution.cache.by_item import identity
 from map_reduce.execution.cache.by_item.channel import ItemChannel
 from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
+from map_reduce.execution.cache.by_item.file_log import FileLog
 from map_reduce.execution.cache.by_item.recording import Recording
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
-from map_reduce.execution.calls.file_stamps import list_paths, read_stamps
+from map_reduce.execution.calls.file_stamps import is_awaited, list_paths, read_stamps
 from map_reduce.execution.calls.outcomes import pickle_result
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.state_watch import StateWatch
@@ -29,7 +29,7 @@ from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CachedFunction
 from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
-from map_reduce.messages.item_cache import CHUNK_BITS, FileStamp, UseRecord
+from map_reduce.messages.item_cache import CHUNK_BITS, FileStamp
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
@@ -49,6 +49,9 @@ FIRST_LOOKUP_CREDIT_S = 0.05
 
 BYTES_PER_S_MAX = 20 << 20
 """A result is not stored if its function produces it faster than this."""
+
+PATHS_CHECKED = 8
+"""Number of an item's first paths that are tested for being missing files."""
 
 WARNING_S_MIN = 0.05
 """The time that a worker's calls of one step must lose before the reason is reported."""
@@ -102,7 +105,8 @@ class AttemptLog:
         counters: the attempt's counters.
         on_new: is called with the size of each new result.
         new: the results that the node has not received yet, by memo.
-        used: the results in the current partial output, both reused and new.
+        used_ids: the results in the current partial output, both reused and new.
+        files: the files that the items of the current partial output name.
         reused_ids: the results that the attempt has reused.
     """
 
@@ -119,11 +123,12 @@ class AttemptLog:
         self.losses = losses
         self.on_new = on_new
         self.new: dict[ItemMemo, list[tuple[bytes, CachedCallResult]]] = {}
-        self.used = UseRecord([], set())
+        self.used_ids: list[int] = []
+        self.files = FileLog()
         self.reused_ids: list[int] = []
 
     def add_result(self, name: str, result: CachedCallResult) -> None:
-        self.used.ids.append(result.id)
+        self.used_ids.append(result.id)
         self.losses.saved_s[name] += result.duration_s
 
 
@@ -137,7 +142,6 @@ class _Call:
         item = arguments[-1]
         self.row = dict(item) if type(item) is dict else None
         self.paths = list_paths(arguments)
-        self._final_stamps: list[FileStamp] | None = None
         self.duration_s = 0.0
         self.counts: dict[str, int] = {}
         self.needs_origin = False
@@ -145,12 +149,6 @@ class _Call:
     def read_stamps(self) -> list[FileStamp]:
         """Return the stamps of the item's files, as they are now."""
         return read_stamps(self.paths, self.arguments[-1]) if self.paths else []
-
-    def read_final_stamps(self) -> list[FileStamp]:
-        """Return the stamps after the call, which can have written the files."""
-        if self._final_stamps is None:
-            self._final_stamps = self.read_stamps()
-        return self._final_stamps
 
     def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         tracker = self.log.tracker
@@ -182,12 +180,13 @@ class ItemMemo:
         self._tokens = tokens
         self._credit_s = FIRST_LOOKUP_CREDIT_S if cached.has_results else FIRST_CREDIT_S
         self._has_watched = False
+        self._names_files = False
         self._next_id = 0
 
     def has_state(self, *, is_exact: bool = False) -> bool:
         """Return whether the function's results can depend on its earlier calls."""
-        makers = PROCESS.stateful_makers
-        if makers and any(map(self._state.can_reach, makers)):
+        values = PROCESS.containers_by_maker
+        if values and any(value and self._state.can_reach(key) for key, value in values.items()):
             return True
         return self._state.has_state(is_exact=is_exact)
 
@@ -218,6 +217,8 @@ class ItemMemo:
                 if self._credit_s > 0:
                     return call(*arguments)
             previous_s = now_s
+            if self._names_files:
+                log.files.add(list_paths(arguments), arguments[-1])
             return function(*arguments)
 
         return call
@@ -235,6 +236,7 @@ class ItemMemo:
         values = arguments if self.cached.uses_key else (None, arguments[-1])
         has_state = self.has_state()
         call = _Call(log, values, b"" if has_state else self._digest(values))
+        self._check_for_files(call)
         can_find = call.digest and self.cached.has_results
         found = self._find(call, lookup, expands=expands) if can_find else None
         # The first call also pays for imports, and for the digests of classes.
@@ -252,23 +254,22 @@ class ItemMemo:
             return self._record(call, result)
         elif call.duration_s >= SLOW_S:
             self._store(call, result)
-        self._track_files(call)
         return result
 
-    def _track_files(self, call: _Call) -> None:
-        """Record a finished call's files, because its split's entry depends on them in any case."""
-        if stamps := call.read_final_stamps():
-            call.log.used.files.update(stamps)
-            # A quick function can read its files too, so all further calls are watched.
-            self._credit_s = math.inf
+    def _check_for_files(self, call: _Call) -> None:
+        """Record a call's paths if the function's items name files. Its output depends on them."""
+        if self._names_files:
+            call.log.files.add(call.paths, call.arguments[-1])
+        elif call.read_stamps() or any(map(is_awaited, call.paths[:PATHS_CHECKED])):
+            self._names_files = True
+            self._check_for_files(call)
 
     def _digest(self, arguments: Sequence[Any]) -> bytes:
         return identity.digest_arguments(self.digester, arguments)
 
     def _find(self, call: _Call, lookup: CallResultLookup, *, expands: bool) -> tuple[Any] | None:
         """Repeat the effects of a stored call, and return its result in a tuple."""
-        stamps = call.read_stamps()
-        key = CallResultKey(identity.add_stamps(call.digest, stamps), b"")
+        key = CallResultKey(identity.add_stamps(call.digest, call.read_stamps()), b"")
         # Without the values, the lookup tries none of the digests of earlier releases.
         [found] = lookup.look_up([CacheQuery(key, ())])
         if found is None:
@@ -284,7 +285,6 @@ class ItemMemo:
         for name, count in stored.counters.items():
             Counter(name).add(count)
         call.log.add_result(self.cached.name, stored)
-        call.log.used.files.update(stamps)
         call.log.reused_ids.append(stored.id)
         # A step with call limits does not record its durations, but its calls are worth a lookup.
         self._credit_s += stored.duration_s or FIRST_LOOKUP_CREDIT_S
@@ -300,9 +300,7 @@ class ItemMemo:
                 del recording
                 call.log.losses.add(self.cached.name, _UNSTORABLE, call.duration_s)
                 yield from results
-                self._track_files(call)
                 return
-        self._track_files(call)
         if call.duration_s < SLOW_S:
             return
         if recording.has_changed_items():
@@ -339,7 +337,8 @@ class ItemMemo:
             duration_s=call.duration_s,
             is_recorded=is_recorded,
         )
-        digest = identity.add_stamps(call.digest, call.read_final_stamps())
+        # The files are inspected after the call, which can have written them.
+        digest = identity.add_stamps(call.digest, call.read_stamps())
         log.new.setdefault(self, []).append((digest, stored))
         log.add_result(name, stored)
         log.on_new(len(pickled))
