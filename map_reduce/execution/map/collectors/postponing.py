@@ -7,8 +7,8 @@ each split, and calls the combiner before it calls reduce::
     map tasks      split 0: │ a b │ c d │ e │    split 1: │ combine(f g h) │
     reduce task    reduce(combine(a b c d e), combine(f g h))
 
-Only numbers, strings and tuples of these are sent in this way. Other values might be large, mutable
-or not picklable, so a task that has them is not shared.
+A task is shared only if its values so far are numbers, strings and tuples of these. Other values
+might be large, mutable or not picklable.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from map_reduce.execution.map.collectors.general import (
     combiner_failure,
 )
 from map_reduce.execution.map.shuffle_forecast import estimate_mean_bytes
+from map_reduce.execution.shuffle.serialization import pickling_error
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.work import MapWork
 
@@ -107,7 +108,8 @@ class PostponingCollector(GroupCollector):
             for values in filter(None, self.groups.values()):
                 if type(values[0]) is Uncombined:
                     values[:1] = values[0].values
-                if _are_plain(values):
+                # The task was shared for its first values, but later ones can be of any type.
+                if _are_plain(values) or not pickling_error(values):
                     values[:] = [Uncombined(self._split, values[:])]
         super()._combine(length_max)
 
