@@ -34,6 +34,7 @@ from map_reduce.messages.records import (
     GetReplica,
     ListRecords,
     PrepareRecord,
+    RecordTombstoned,
 )
 from map_reduce.server.job_handlers import RequestTable
 
@@ -102,9 +103,8 @@ def record_handlers(keep: Callable[[Any], Any], deletions: DeletedJobs) -> Reque
 
     def handle_job_record(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
         if deletions.is_forgotten(names.get_job_id(message.name)):
-            return Rejected(
-                f"the job of record {message.name} has ended, and its record was deleted"
-            )
+            # Unlike a rejection, this response is final, so a late writer does not retry.
+            return RecordTombstoned()
         return keep(message)
 
     return {

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 from map_reduce import reducers
 from map_reduce.client.server_interface import ServerInterface
@@ -15,10 +16,11 @@ from map_reduce.dht.blocks import disk_space
 from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.dht.blocks.repair import BlockRepair, RepairPace
 from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.records.record import Record
 from map_reduce.dht.transport.clock import MonotonicClock
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.dht.transport.standalone import StandaloneTransport
-from map_reduce.errors import NotListening
+from map_reduce.errors import NotListening, Refused
 from map_reduce.messages import (
     BlockRef,
     EndedJob,
@@ -99,6 +101,18 @@ def test_blocks_of_finished_job_are_rejected(
     assert (over(JOB), forgotten(JOB)) == (True, True)
     assert ended == [(JOB, False), (JOB, True)]
     assert "has ended" in str(repair.refuses(ref))
+
+
+def test_late_write_to_a_released_job_is_refused_without_retries() -> None:
+    with ServerInterface(slots=1, quiet=True) as server:
+        handle = server.startup(["a"], lambda _, word: [(word, 1)], reducers.sum)
+        handle.result()
+        node = server._session._node.whole
+        record = Record(handle.id, node.records.choose_members(identifier_of(handle.id)))
+        handle.release()
+        eventually(lambda: node.repair.deletions.is_forgotten(handle.id))
+        with pytest.raises(Refused):
+            node.records.change(record, lambda _: b"fetched")
 
 
 def test_standalone_transport_cannot_contact_other_nodes() -> None:
