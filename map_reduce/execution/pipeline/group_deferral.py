@@ -8,8 +8,9 @@ partitions. Map tasks can release single items, so a reduce task *defers* the st
 - The steps after a ``rebalance()`` have proven slow.
 
 Deferred items are stored among the finished results, so the order stays the same. The task runs the
-steps itself from the first item that a copy cannot replace: one that cannot be pickled, that its
-generator can still change, or that shares a mutable object with another item.
+steps itself from the first item that a copy cannot replace: one that is not plain data, that its
+generator still refers to, or that shares a mutable object with another item. The steps before a
+``rebalance()`` are known to have no side effects (``planning/deferred_groups.py``).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import is_dataclass
 from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
 from pathlib import Path
@@ -31,11 +33,10 @@ from map_reduce.execution.pipeline.later_steps import CHECK_S, SLOW_ITEM_S, TIME
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.serialization import load
-from map_reduce.execution.shuffle.values_in_use import Objects, find_mutable_objects
+from map_reduce.execution.shuffle.values_in_use import find_mutable_objects, objects_in_use
 from map_reduce.execution.skipping.reduce_wrappers import FLATTEN_CHUNK_SIZE, reduce_failure
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.pickling import pickler
-from map_reduce.util.generator_code import find_facts
 
 PARTITION_GROUPS_MAX = 8
 """Maximum number of groups in a task's first partition for the task to defer its groups.
@@ -61,11 +62,11 @@ class DeferredItem(NamedTuple):
 
 
 class _ExactPickler(pickler.Pickler):
-    """Rejects iterators and files, whose copies would behave differently."""
+    """Rejects iterators and resources, whose copies would behave differently."""
 
     def reducer_override(self, value: Any) -> Any:
-        if hasattr(type(value), "__next__"):
-            raise pickle.PicklingError("an iterator cannot be copied")
+        if hasattr(type(value), "__next__") or hasattr(type(value), "__del__"):
+            raise pickle.PicklingError("an iterator or a resource cannot be copied")
         return super().reducer_override(value)
 
 
@@ -93,8 +94,8 @@ class GroupDeferrer:
         self._bytes_max = 0.0
         # The latest results of the earlier flat_map steps, unless they have been checked.
         self._unchecked: dict[int, Any] = {}
-        # The mutable objects in the previous item, once deferring has started.
-        self._previous: Objects = {}
+        self._has_generator = False
+        self._has_warmed_up = False
         # The time spent and the items processed since the last check.
         self._spent_s = 0.0
         self._items = 0
@@ -105,7 +106,10 @@ class GroupDeferrer:
 
         def watched(item: Any) -> Any:
             results = function(item)
-            self._unchecked[id(function)] = results
+            if type(results) in (list, tuple):
+                self._unchecked[id(function)] = results
+            else:
+                self._has_generator = True
             return results
 
         return watched
@@ -134,10 +138,11 @@ class GroupDeferrer:
             else:
                 self._can_defer = False
         if self._can_defer:
-            for item in items:
-                if (deferred := self._try_to_pickle(item)) is None:
+            # The list holds this function's only reference, which the item's check relies on.
+            while holder := [*islice(items, 1)]:
+                if (deferred := self._try_to_pickle(holder)) is None:
                     self._can_defer = False
-                    yield run((item,))
+                    yield run(holder)
                     break
                 yield (deferred,)
         yield run(items)
@@ -148,13 +153,16 @@ class GroupDeferrer:
         for item in items:
             start_s = now()
             yield item
+            # The first call can import a package or load a model.
+            if not self._has_warmed_up:
+                self._has_warmed_up = True
+                continue
             self._spent_s += now() - start_s
             self._items += 1
             if self._spent_s > CHECK_S:
                 saved_s = self._items * SLOW_ITEM_S - self._spent_s
                 self._spare_s = min(TIME_CREDIT_S_MAX, self._spare_s + saved_s)
                 if self._spare_s < 0:
-                    self._previous = find_mutable_objects([item])
                     self._start_deferring(STORED_BYTES_PER_S * self._spent_s / self._items)
                     return
                 self._spent_s = 0.0
@@ -164,41 +172,40 @@ class GroupDeferrer:
         self._bytes_max = bytes_max
         self._can_defer = not self._has_state()
 
-    def _try_to_pickle(self, item: Any) -> DeferredItem | None:
-        """Return the item in its stored form, or None if a copy cannot replace it."""
+    def _try_to_pickle(self, holder: list[Any]) -> DeferredItem | None:
+        """Return the list's item in its stored form, or None if a copy cannot replace it."""
         # The values of a large group are streamed from disk, so they are not a list.
-        can_copy = self._is_independent(item) if self.position else type(item[1]) is list
+        can_copy = self._is_independent(holder) if self.position else type(holder[0][1]) is list
         if not can_copy:
             return None
         try:
-            data = pickler.dump_bytes((self.key, item), _ExactPickler)
+            data = pickler.dump_bytes((self.key, holder[0]), _ExactPickler)
             pickle.loads(data)
         except Exception:  # noqa: BLE001  user classes can raise anything
             return None
         return DeferredItem(data) if len(data) <= self._bytes_max else None
 
-    def _is_independent(self, item: Any) -> bool:
-        """Return whether neither its generator nor the steps on other items can change an item."""
+    def _is_independent(self, holder: list[Any]) -> bool:
+        """Return whether the list's item is plain data that no other code can see or change."""
         while self._unchecked:
-            _, results = self._unchecked.popitem()
-            if not _has_independent_items(results):
+            if not _are_separate(self._unchecked.popitem()[1]):
                 return False
-        previous = self._previous
-        self._previous = find_mutable_objects([item])
-        return previous.keys().isdisjoint(self._previous)
+        if self._has_generator and objects_in_use(holder):
+            return False
+        # A copy of a set can have another order, and an array can be a view.
+        parts = find_mutable_objects(holder).values()
+        return all(isinstance(part, dict | list) or is_dataclass(part) for part in parts)
 
 
-def _has_independent_items(results: Any) -> bool:
-    if type(results) in (list, tuple):
-        seen: set[int] = set()
-        for item in results:
-            objects = find_mutable_objects([item])
-            if not seen.isdisjoint(objects):
-                return False
-            seen.update(objects)
-        return True
-    facts = find_facts(results)
-    return not (facts.can_change or facts.is_opaque or facts.calls_kept)
+def _are_separate(items: Iterable[Any]) -> bool:
+    """Return whether no two items share a mutable object."""
+    seen: set[int] = set()
+    for item in items:
+        objects = find_mutable_objects([item])
+        if not seen.isdisjoint(objects):
+            return False
+        seen.update(objects)
+    return True
 
 
 def resume(fuse: Callable[[StageTask], ItemChain], task: StageTask, rest: ItemChain) -> ItemChain:

@@ -1,6 +1,7 @@
 """Map tasks share slow steps on groups, and the results are those of the reduce task."""
 
 import os
+import tempfile
 import threading
 from collections import defaultdict
 
@@ -66,6 +67,33 @@ def test_items_keep_sharing_a_mutable_object(read, container):
     assert one_group(read).flat_map(share_a_list).rebalance().map(count_earlier).collect() == IDS
 
 
+def test_step_runs_while_the_temporary_file_of_its_generator_exists(read):
+    def unpack(group):
+        with tempfile.TemporaryDirectory() as folder:
+            yield from ((row, folder) for row in map(dict, group[1]))
+
+    def read_id(pair):
+        return get_id(pair[0]) if os.path.exists(pair[1]) else None
+
+    assert one_group(read).flat_map(unpack).rebalance().map(read_id).collect() == IDS
+
+
+def test_generator_sees_the_changes_of_a_late_step(read):
+    def retry_failed(group):
+        for row in group[1]:
+            job = {**row}
+            yield job
+            if job.get("has_failed"):
+                yield {"id": -1}
+
+    def run(job):
+        job["has_failed"] = get_id(job) == 38
+        return job["id"]
+
+    ids = one_group(read).flat_map(retry_failed).rebalance().map(run)
+    assert ids.collect() == [*IDS[:39], -1, 39]
+
+
 def test_steps_with_hidden_state_stay_in_one_worker(read):
     counts = defaultdict(int)
 
@@ -118,15 +146,16 @@ def test_which_groups_can_be_deferred(read, monkeypatch, step, options, expected
     assert found[-1] == expected
 
 
-def test_workers_share_a_large_group_after_rebalance(read, tmp_path):
+@pytest.mark.parametrize("expand", [list_rows, copy_rows])
+def test_workers_share_a_large_group_after_rebalance(read, tmp_path, expand):
     def meet(row):
-        take_time(0.06 if row["id"] == 0 else 0.002)
-        if row["id"]:
+        take_time(0.06 if row["id"] == 1 else 0.002)
+        if row["id"] > 1:
             (tmp_path / str(os.getpid())).touch()
             eventually(lambda: len([*tmp_path.iterdir()]) >= 2)
         return row["id"]
 
-    assert one_group(read).flat_map(list_rows).rebalance().map(meet).collect() == IDS
+    assert one_group(read).flat_map(expand).rebalance().map(meet).collect() == IDS
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
 from map_reduce.messages.stages import STAGES_MAX, StageInput
-from map_reduce.util.harmless import HarmlessValues
+from map_reduce.util.harmless import HarmlessValues, find_stateless_codes
 
 SMALL_INPUT_BYTES_MAX, SMALL_INPUT_ITEMS_MAX = 2 << 20, 50_000
 """Maximum size of an input whose groups are stored before their steps are known to be slow."""
@@ -44,7 +44,10 @@ def find_deferrals(
             continue
         positions = [at for owner, at in rebalances if owner == number and at < len(operations)]
         if any(positions):
-            deferrals[number] = min(filter(None, positions))
+            position = min(filter(None, positions))
+            # Later steps could depend on a side effect, such as a temporary file or a seed.
+            if _only_compute(operations[:position]):
+                deferrals[number] = position
         elif positions or (all(map(_is_small, inputs)) and _calls_other_code(operations)):
             deferrals[number] = 0
     return deferrals
@@ -95,11 +98,17 @@ def _calls_other_code(operations: Sequence[plan.ItemOperation]) -> bool:
 
     Otherwise they are almost always quick on a small input, and another stage would only cost time.
     """
-    functions = [
-        operation.function for operation in operations if isinstance(operation, _FUNCTIONS)
-    ]
     values = HarmlessValues(_open_plan_function, None)
-    return values.find_reachable(functions) is None
+    return values.find_reachable(_list_functions(operations)) is None
+
+
+def _only_compute(operations: Sequence[plan.ItemOperation]) -> bool:
+    """Return whether the steps provably have no side effects and no state."""
+    return find_stateless_codes(_list_functions(operations), _open_plan_function) is not None
+
+
+def _list_functions(operations: Sequence[plan.ItemOperation]) -> tuple[Any, ...]:
+    return tuple(one.function for one in operations if isinstance(one, _FUNCTIONS))
 
 
 def _open_plan_function(value: Any) -> tuple[object, ...] | None:
