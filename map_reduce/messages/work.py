@@ -457,6 +457,8 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
         tracks_files: whether managed calls record the files that their items name.
         shares_small_shuffle: whether a ``startup`` job's map tasks are shared if its shuffle stays
             small, and its map function keeps no state.
+        has_order_partition: whether the job's last partition is reserved for the order of its keys
+            (``execution/shuffle/repartitioning.py``).
     """
 
     skips: bool = False
@@ -476,6 +478,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     item_cache: ItemCachePlan | None = None
     tracks_files: bool = False
     shares_small_shuffle: bool = False
+    has_order_partition: bool = False
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

@@ -4,6 +4,7 @@ import functools
 import heapq
 import itertools
 import logging
+import random
 import re
 import sys
 import types
@@ -236,6 +237,17 @@ def test_only_change_in_shared_task_causes_warning(is_shared, has_shared, item, 
     ):
         function(item)
     assert bool(log.as_tuple()) is warns
+
+
+@pytest.mark.parametrize("memoize", [functools.cache, functools.lru_cache])
+@pytest.mark.parametrize(
+    ("make", "is_state"), [(set, True), (random.Random, True), (dict, False), (frozenset, False)]
+)
+def test_cached_set_or_generator_counts_as_state(memoize, make, is_state):
+    load = memoize(lambda: make())
+    steps = watch(lambda item: load() if item else remember(item, load()))
+    load()
+    assert steps.has_state() is is_state
 
 
 def test_change_before_shared_task_causes_no_warning():

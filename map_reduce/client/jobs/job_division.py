@@ -23,7 +23,7 @@ STATE = Reason(
     f"If it does not matter which worker gets which records, {PASS_OPTION} to startup()",
 )
 RESULT_PARTS = Reason(
-    "a job with the cache, save_as, a large shuffle or state must have the same tasks in every run",
+    "a job with the cache, a large shuffle or a stateful map must have the same tasks in every run",
     f"If only the results matter, and map keeps no state, {PASS_OPTION} to startup()",
 )
 
@@ -36,9 +36,6 @@ def shares_small_shuffle(job: Job, splits: Sequence[Split]) -> bool:
         return False
     # A built-in map mostly reads, and each part would repeat that.
     if is_ready_made(job.map) or isinstance(job.map, PerTask) or isinstance(job.reduce, PerTask):
-        return False
-    # A single task keeps its keys in input order, so its saved file would depend on timing.
-    if job.save_as and len(splits) == 1 and not job.sort:
         return False
     # Few records take long only if each is slow, and slow records are shared in any case.
     counts = (count_split_records(split) for split in splits)

@@ -93,7 +93,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member, distance, identifier_of
 from map_reduce.pickling.buffers import without_buffers
-from map_reduce.scheduling.jobs.partitioning import partitions_for, splits_max_for
+from map_reduce.scheduling.jobs.partitioning import PARTITIONS_MAX, partitions_for, splits_max_for
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import gather_functions, pickle_functions
 from map_reduce.shipping.modules import UsedModules
@@ -576,7 +576,9 @@ class _Submission:
         avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
         self.pending.flush()
         rules = make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline))
-        shares = plan is None and shares_small_shuffle(self._job, splits)
+        has_spare_partition = partitions < PARTITIONS_MAX
+        shares = plan is None and has_spare_partition and shares_small_shuffle(self._job, splits)
+        has_order = shares and len(splits) == 1 and partitions > 1 and not self._job.sort
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),
@@ -584,13 +586,16 @@ class _Submission:
             functions=functions,
             combines=self._job.combine is not None,
             splits=splits,
-            partitions=partitions,
+            partitions=partitions + has_order,
             readers=tuple(member.address for member in readers),
             input_bytes=input_bytes,
             python=PYTHON,
             submitted_at_s=time.time(),
             rules=msgspec.structs.replace(
-                rules, item_cache=self._item_cache, shares_small_shuffle=shares
+                rules,
+                item_cache=self._item_cache,
+                shares_small_shuffle=shares,
+                has_order_partition=has_order,
             ),
             bounds=bounds,
             plan=plan,

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import closing
-from itertools import chain, repeat
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -15,13 +14,11 @@ from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import (
-    are_plain,
-    assign_partitions,
-    hash_keys,
     is_plain_fingerprint,
 )
-from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
-from map_reduce.execution.shuffle.segments import SegmentHeader, encode_segment, mark_as_sums
+from map_reduce.execution.shuffle.repartitioning import repartition
+from map_reduce.execution.shuffle.runs import RunFile
+from map_reduce.execution.shuffle.segments import SegmentHeader
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
 from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.work import KeptOutput
@@ -88,7 +85,7 @@ class SegmentJoiner:
             if piece.is_current and not piece.as_ones and not _can_have_numpy_true(header, data):
                 self._buffer_segment(header.partition, data)
             else:
-                for partition, part in _repartition(data, len(self._held), piece.as_ones):
+                for partition, part in repartition(data, len(self._held), as_ones=piece.as_ones):
                     self._buffer_segment(partition, part)
         return has_sums
 
@@ -120,26 +117,6 @@ def _can_have_numpy_true(header: SegmentHeader, data: bytes) -> bool:
     Releases up to 0.10.0 assigned such keys to other partitions than keys with ``True``.
     """
     return not is_plain_fingerprint(header.hashes) and _NUMPY_BOOL in data
-
-
-def _repartition(data: bytes, partitions: int, as_ones: bool) -> Iterator[tuple[int, bytes]]:
-    """Re-encode a segment for this process's classes and this job's partitions."""
-    header, segment, _ = decode_own_segment(data)
-    keys, counts, values = segment.lists
-    if as_ones:
-        counts, values = None, counts or [1] * len(keys)
-    targets = assign_partitions(hash_keys(keys, are_plain(keys)), partitions)
-    parts: dict[int, tuple[list[Any], list[int], list[Any]]] = {}
-    start = 0
-    for partition, key, count in zip(targets, keys, counts or repeat(1), strict=False):
-        own_keys, own_counts, own_values = parts.setdefault(partition, ([], [], []))
-        own_keys.append(key)
-        own_counts.append(count)
-        own_values += values[start : start + count]
-        start += count
-    for partition, lists in parts.items():
-        encoded = encode_segment(partition, *lists)
-        yield partition, mark_as_sums(encoded) if header.added else encoded
 
 
 class PairJoiner:

@@ -106,6 +106,14 @@ class ShuffleReader:
         """The numbers of the non-empty partitions, in order."""
         return [partition for partition, found in self._locations.items() if found]
 
+    def choose_partitions(self, order_partition: int) -> list[int]:
+        """Return either the order partition or the other non-empty ones (``repartitioning.py``)."""
+        copies = {location.number for location in self._locations.get(order_partition, ())}
+        sources = {number for number, source in enumerate(self._files) if source.length_bytes}
+        if 0 in self._locations and copies and copies == sources:
+            return [order_partition]
+        return [partition for partition in self.nonempty_partitions if partition != order_partition]
+
     def segments(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
         """Yield a partition's segments in split order, each with its header and source name.
 

@@ -87,6 +87,12 @@ _DELEGATES: dict[Any, tuple[str, ...]] = {
 }
 """The attributes that hold the objects to which a built-in wrapper delegates."""
 
+_RANDOM_GENERATORS = (
+    ("random", "Random"),
+    ("numpy.random._generator", "Generator"),
+    ("numpy.random.mtrand", "RandomState"),
+)
+
 _CONSTRUCTORS = ("__new__", "__init__", "__post_init__")
 
 _PLAIN_MODULES = ("types", "collections", "queue")
@@ -100,13 +106,14 @@ class StateWatch:
     """Compares the steps' data with a snapshot. Create the watch before the steps' first call.
 
     Args:
-        suspects_sets: whether an empty set that the steps could fill counts as state in advance.
+        is_cautious: whether probable state counts too. See ``_Snapshot.is_suspect``.
     """
 
-    def __init__(self, steps: tuple[object, ...], *, suspects_sets: bool = True) -> None:
+    def __init__(self, steps: tuple[object, ...], *, is_cautious: bool = True) -> None:
         self._steps = steps
         self._first = _Snapshot(steps)
-        self._has_state = self._first.implies_state or (suspects_sets and self._first.can_fill_set)
+        self._is_cautious = is_cautious
+        self._has_state = self._first.implies_state or (is_cautious and self._first.is_suspect)
         self._next_check_s = 0.0
 
     def has_state(self, *, is_exact: bool = False) -> bool:
@@ -120,7 +127,8 @@ class StateWatch:
         if self._has_state or (time.monotonic() < self._next_check_s and not is_exact):
             return self._has_state
         start_s = time.thread_time()
-        if _Snapshot(self._steps).differs_from(self._first):
+        current = _Snapshot(self._steps)
+        if current.differs_from(self._first) or (self._is_cautious and current.is_suspect):
             self._has_state = True
         self._next_check_s = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start_s)
         return self._has_state
@@ -154,11 +162,12 @@ class _Snapshot:
     Attributes:
         implies_state: whether the steps have state even if the first records leave it unchanged.
             That is an iterator, or a named empty ``defaultdict``, which any lookup fills.
-        can_fill_set: whether the steps name an empty set, and call ``add`` or ``update``.
+        is_suspect: whether the steps probably have state that a comparison would miss. They have an
+            empty or a cached set and call ``add`` or ``update``, or have a cached random generator.
     """
 
     def __init__(self, steps: tuple[object, ...]) -> None:
-        self.implies_state = False
+        self.implies_state = self.is_suspect = False
         # The summaries of containers and instances, and of functions, classes and modules, by id.
         self._data: dict[int, object] = {}
         self._definitions: dict[int, object] = {}
@@ -166,7 +175,7 @@ class _Snapshot:
         self._contents: deque[Any] = deque()
         self._seen: set[int] = set()
         self._cost = 0
-        self._has_empty_set = False
+        self._has_open_set = False
         # The names in the code so far, and the values of the attributes with other names.
         self._names: set[str] = set()
         self._unnamed: defaultdict[str, list[Any]] = defaultdict(list)
@@ -175,7 +184,7 @@ class _Snapshot:
         except RuntimeError:
             # Another thread has resized a container during its iteration.
             self.implies_state = True
-        self.can_fill_set = self._has_empty_set and not self._names.isdisjoint(("add", "update"))
+        self.is_suspect |= self._has_open_set and not self._names.isdisjoint(("add", "update"))
         self._contents.clear()
         self._named.clear()
         self._unnamed.clear()
@@ -217,7 +226,9 @@ class _Snapshot:
         elif kind is partial:
             self._named += (value.func, *value.args, *value.keywords.values())
         elif module == "functools":
-            self._named.append(_read_attributes(value).get("__wrapped__"))
+            self._named.append(wrapped := _read_attributes(value).get("__wrapped__"))
+            if type(wrapped) is FunctionType and not wrapped.__code__.co_argcount:
+                self._inspect_cached_value(value)
         elif module == "builtins" and kind in _DELEGATES:
             self._named += (getattr(value, name) for name in _DELEGATES[kind])
         elif module in ("builtins", "itertools") and "__next__" in _get_class_variables(kind):
@@ -228,6 +239,15 @@ class _Snapshot:
             self._data[id(value)] = _summarize_array(value, bytes_max)
         else:
             self._inspect_data(value, is_named)
+
+    def _inspect_cached_value(self, function: object) -> None:
+        """Look for a set or a random generator in the cache of a function without arguments."""
+        held = gc.get_referents(function)
+        for cache_dict in [one for one in held if type(one) is dict and () in one]:
+            held.append(cache_dict[()])
+        kinds = [*map(type, held)]
+        self._has_open_set |= any(kind is set for kind in kinds)
+        self.is_suspect |= any(map(_is_random_generator, kinds))
 
     def _inspect_function(self, function: FunctionType) -> None:
         self._follow_attributes(vars(function))
@@ -285,7 +305,7 @@ class _Snapshot:
             length, values = _read_container(value, base)
         if is_named and length > CONTAINER_VALUES_MAX and base is not tuple:
             checksum = _sum_ids(value, base)
-        self._has_empty_set |= is_named and base is set and not length
+        self._has_open_set |= is_named and base is set and not length
         if kind is defaultdict:
             self.implies_state |= is_named and not length
             self._named.append(value.default_factory)
@@ -320,6 +340,11 @@ class _Snapshot:
         for name in names:
             self._names.add(name)
             self._named += self._unnamed.pop(name, ())
+
+
+def _is_random_generator(kind: type) -> bool:
+    names = ((_get_module_name(base), base.__name__) for base in _get_mro(kind))
+    return any(name in _RANDOM_GENERATORS for name in names)
 
 
 def _summarize(values: list[Any]) -> list[Any]:

@@ -2,6 +2,7 @@
 
 import os
 import warnings
+from decimal import Decimal
 
 import pytest
 from waiting import take_time
@@ -73,7 +74,34 @@ def save_totals(server, source, score, out):
 
 
 def run_job(server, source, score, out):
-    return server.startup(source, lambda _, line: [score(line)], reducers.sum).result()
+    return [*server.startup(source, lambda _, line: [score(line)], reducers.sum).result().items()]
+
+
+def save_job(server, source, score, out):
+    def emit(_, line):
+        key, value = score(line)
+        return [(f"key {key} {int(line) // 900}", value), (-key, line)]
+
+    job = server.startup(source, emit, lambda _, values: (values[0], len(values)))
+    return [path.read_bytes() for path in job.save(out)]
+
+
+def count_in_job(server, source, score, out):
+    def emit(_, line):
+        return [((score(line)[0], int(line) // 50), 1)]
+
+    job = server.startup(source, emit, reducers.sum, save_as="csv")
+    return [path.read_bytes() for path in job.save(out)]
+
+
+def fold_late_decimals(server, source, score, out):
+    def to_amount(line):
+        score(line)
+        return Decimal(line) / 7 if int(line) > 3000 else 0
+
+    return (
+        server.read(source).map(to_amount).reduce(lambda total, amount: Decimal(total) / 2 + amount)
+    )
 
 
 def fold_all(server, source, score, out):
@@ -88,7 +116,18 @@ def list_combiner_calls(server, source, score, out):
     return pairs.reduce_by_key(lambda _, calls: calls, combine=lambda _, values: values).collect()
 
 
-@pytest.mark.parametrize("run", [save_totals, run_job, fold_all, list_combiner_calls])
+@pytest.mark.parametrize(
+    "run",
+    [
+        save_totals,
+        run_job,
+        save_job,
+        count_in_job,
+        fold_all,
+        fold_late_decimals,
+        list_combiner_calls,
+    ],
+)
 def test_shared_steps_give_the_result_of_a_single_worker(run, tmp_path):
     pids = tmp_path / "pids"
     pids.mkdir()

@@ -18,7 +18,11 @@ from collections.abc import Callable
 from itertools import chain, groupby
 from typing import Any
 
-from map_reduce.execution.map.collectors.contract import Collector, CollectorContext
+from map_reduce.execution.map.collectors.contract import (
+    Collector,
+    CollectorContext,
+    EncodedSegments,
+)
 from map_reduce.execution.map.collectors.general import (
     PAIRS_PER_SWEEP,
     GroupCollector,
@@ -32,8 +36,11 @@ from map_reduce.messages.work import MapWork
 PAIR_S_MIN = 5e-6
 """Minimum mapping time per pair that justifies sending the pair uncombined."""
 
-SENT_BYTES_MAX = 32 << 20
-"""Maximum predicted size of a stage's uncombined values, which a single task might have to hold."""
+SENT_BYTES_MAX = 16 << 20
+"""Maximum predicted size of a stage's uncombined values, which a single task might have to hold.
+
+If a part alone turns out to have more, it combines its values after all.
+"""
 
 _SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
 
@@ -98,20 +105,28 @@ class PostponingCollector(GroupCollector):
             return False
         return estimate_mean_bytes(values) * all_pairs * self._work.splits <= SENT_BYTES_MAX
 
-    def _combine(self, length_max: int) -> None:
+    def finish(self) -> EncodedSegments:
+        if self._is_shared and not self._context.spiller.runs.runs:
+            _, values = self.peek()
+            if estimate_mean_bytes(values) * len(values) <= SENT_BYTES_MAX:
+                self._wrap_values()
+        return super().finish()
+
+    @property
+    def _is_shared(self) -> bool:
         rest = self._window.rest
-        if self._work.is_shared or (rest is not None and rest.is_for_idle_slots):
-            # Skip the sweeps. Values are wrapped only when they are about to leave the collector.
-            if length_max > 1:
-                return
-            self._has_refused = True
-            for values in filter(None, self.groups.values()):
-                if type(values[0]) is Uncombined:
-                    values[:1] = values[0].values
-                # The task was shared for its first values, but later ones can be of any type.
-                if _are_plain(values) or not pickling_error(values):
-                    values[:] = [Uncombined(self._split, values[:])]
-        super()._combine(length_max)
+        return self._work.is_shared or (rest is not None and rest.is_for_idle_slots)
+
+    def _wrap_values(self) -> None:
+        for values in filter(None, self.groups.values()):
+            # The task was shared for its first values, but later ones can be of any type.
+            if _are_plain(values) or not pickling_error(values):
+                values[:] = [Uncombined(self._split, values[:])]
+
+    def _combine(self, length_max: int) -> None:
+        # A shared task skips the sweeps, but not the combiner's calls that free memory.
+        if length_max == 1 or not self._is_shared:
+            super()._combine(length_max)
 
 
 def combine_before(reduce: KeyFunction, combine: KeyFunction) -> KeyFunction:
