@@ -37,15 +37,15 @@ def test_last_running_task_shares_its_work_with_idle_node(sorts, tmp_path):
 
 @pytest.mark.parametrize("divide_by_time", [False, True])
 def test_state_that_changes_after_sharing_causes_one_warning(divide_by_time, tmp_path):
-    seen = set()
+    seen = []
     pids = tmp_path / "pids"
     pids.mkdir()
 
     def remember(number, numbers):
-        numbers.add(number)
+        numbers.append(number)
 
     def work(number):
-        """Be slow until a second process takes some items, and only then change the set."""
+        """Be slow until a second process takes some items, and only then change the list."""
         if number % 100 == 99:
             (pids / str(os.getpid())).touch()
             if len(os.listdir(pids)) == 1:
