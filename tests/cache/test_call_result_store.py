@@ -131,6 +131,7 @@ class TestSelection:
             b"",
             0.0,
             False,
+            (),
         )
         assert (second.tokens, third) == ((), None)
 

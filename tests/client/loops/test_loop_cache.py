@@ -86,7 +86,7 @@ def test_script_digests_only_custom_items_and_ignores_code_with_a_version(fakes,
             [item],
         )
     assert cache.tokens == ("a", "b", "c")
-    fakes.CallResultLookup.assert_called_with(ANY, digester, ("c", "a"), ANY)
+    fakes.CallResultLookup.assert_called_with(ANY, digester, ("c", "a"), ANY, accepts_outdated=ANY)
 
 
 def test_seed_is_part_of_the_key_unless_only_a_worker_can_derive_it(fakes):
@@ -142,7 +142,7 @@ def test_files_are_checked_per_item_and_stamped_in_batches_once_finished(fakes, 
 
     check(10, [5, Path("a"), Path("b")], [None, "hit", None])
     files.check.assert_called_once_with(
-        [PathUse(name, b"key" + cache.digest([Path(name)]), name == "a") for name in "ab"]
+        [PathUse(name, b"key" + cache.digest([Path(name)]), name == "a", ANY) for name in "ab"]
     )
     check(13, [(Path("c"), Path("d")), Path("e")], [None, None])
     finish(10, 12)
