@@ -16,11 +16,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.files.growing_files import snapshot_file
 from map_reduce.client.inputs.files.text_splits import TextBlock, to_blocks
-from map_reduce.client.inputs.inference.decimal_marks import (
-    ColumnSample,
-    choose_mark,
-    count_marks,
-)
+from map_reduce.client.inputs.inference.decimal_marks import ColumnSample, choose_mark
 from map_reduce.client.inputs.inference.notices import (
     describe_detected_settings,
     describe_format,
@@ -348,7 +344,7 @@ def describe_mark(mark: str, column: ColumnSample) -> str:
 
     Returns "" if the column clearly has decimal points, or has no marks at all.
     """
-    signs = count_marks(column.texts)
+    signs = column.signs
     if mark == EITHER:
         both = "decimal points and commas" if signs.points else MARK_NAMES[","]
         return both if signs.commas else ""
