@@ -19,8 +19,9 @@ from table_cases import Table
 from map_reduce import reducers
 from map_reduce.readers.columns.arrow import _describe_columns
 from map_reduce.readers.columns.cells import AggregateFields, CellSelection, decode_cell
-from map_reduce.reducers.columns import condense, condense_aggregates
+from map_reduce.reducers.columns import condense, condense_aggregates, condense_to_plain_parts
 from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer
+from map_reduce.reducers.plain_parts import is_supported
 from map_reduce.reducers.ready_made import MultiValueResult
 from map_reduce.util.native import compiled
 
@@ -105,6 +106,44 @@ def test_aggregates_of_any_partial_results_match_plain_loops(kind, order, candid
             ]
         expected = {"rows": len(values)} | {plain.code: plain.aggregate(values) for plain in chosen}
         check_law(chance, reducer, values, make_leaves, expected)
+
+
+@pytest.mark.skipif(compiled is None, reason="needs the C extension")
+@pytest.mark.parametrize("kind", VALUES)
+def test_plain_parts_merge_with_rows_and_other_partial_results(kind):
+    chance = random.Random(kind)
+    for missing_share in (0, 0.3, 0.95):
+        values = draw_values(chance, kind, missing_share)
+        chosen = [one for one in list_suitable(COMBINING, values) if is_supported(build(one))]
+        figures = [Figure(plain.code, build(plain), 0, True, "") for plain in chosen]
+        reducer = FiguresReducer((Figure("rows", reducers.count, None, False, ""), *figures))
+
+        def condense_plainly(chunk, by=reducer):
+            return condense_to_plain_parts(by, [KEY], group_in_c(chunk, kind)) or [*zip(chunk)]
+
+        make_leaves = [
+            lambda chunk: [*zip(chunk), NO_ROW],
+            lambda chunk, by=reducer: condense_aggregates(by, [KEY], group_in_c(chunk, kind)),
+            *2 * [condense_plainly],
+        ]
+        expected = {"rows": len(values)} | {plain.code: plain.aggregate(values) for plain in chosen}
+        check_law(chance, reducer, values, make_leaves, expected)
+
+        reducer._unchecked = [0] * len(reducer.figures)
+        parts = [*condense_plainly(values[:4]), *zip(values[4:6]), *condense_plainly(values[6:])]
+        results = reducer.reduce_at_once([KEY], [parts])
+        assert results or missing_share or kind not in ("ints", "floats", "strings")
+        assert results is None or freeze(results) == freeze([expected])
+
+
+@pytest.mark.skipif(compiled is None, reason="needs the C extension")
+@pytest.mark.parametrize("extreme", [reducers.min, reducers.max], ids=repr)
+def test_plain_part_never_holds_all_values_of_a_key(extreme):
+    reducer = FiguresReducer((Figure("extreme", extreme, 0, True, ""),))
+    values = [0.5] * 99
+    assert condense_to_plain_parts(reducer, [KEY], group_in_c(values, "floats")) == [[99, (0.5,)]]
+    groups = group_in_c([*values, math.nan], "floats")
+    assert condense_to_plain_parts(reducer, [KEY], groups) is None
 
 
 @pytest.mark.parametrize("kind", VALUES)
