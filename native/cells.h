@@ -1,6 +1,6 @@
 /* The selected cells of many rows, as maps.fields would select them, stored without creating Python objects.
  *
- *     lines, CSV, JSON, Arrow ─▶ a scanner (scan_*.c) ─▶ Cells ─▶ ColumnGroups (column_groups.c)
+ *     lines, CSV, JSON, Arrow, pairs ─▶ a scanner (scan_*.c) ─▶ Cells ─▶ ColumnGroups (column_groups.c)
  *
  * A scanner consumes rows until it finds one that is not plain (supported by the fast path), and returns that
  * position. The regular Python reader then handles the next rows, with all its rules and error messages.

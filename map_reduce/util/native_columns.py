@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 
@@ -110,6 +110,15 @@ class CompiledColumns(Protocol):
         self, columns: tuple[Any, ...], keys: int, numbers: int, rows: int, start: int, /
     ) -> Scanned:
         """Scan Arrow arrays, in the form that ``readers/columns/arrow.py`` describes."""
+
+    def scan_pairs(
+        self, fields: tuple[Any, ...], keys: int, is_single: bool, pairs: Iterator[Any], /
+    ) -> tuple[CompiledCells, tuple[Any, ...]]:
+        """Scan the pairs of an ``aggregate``, each of which has a key and a tuple of values.
+
+        Only the length of ``fields`` matters. The key is a tuple unless ``is_single`` is true.
+        Return the cells, and a tuple that is empty or holds the first pair that is not plain.
+        """
 
     def ColumnGroups(
         self, seeds: bytes, tuple_length: int, counts: bool, decode: Callable[[int, int], Any],
