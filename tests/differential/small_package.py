@@ -85,6 +85,12 @@ PROBES = {
         "self._grouper and type(self._cursor.batch.values) is not ScannedRows",
     ),
     "aggregates condensed in C": Probe("reducers/columns.py", "condense_aggregates"),
+    "pairs scanned after a step": Probe(
+        "execution/map/column_groups.py",
+        "ColumnGrouper.take_pairs",
+        "getattr(self, 'scanned_pairs', 0)",
+    ),
+    "plain parts merged in bulk": Probe("reducers/plain_parts.py", "merge"),
     "spill in a map task": Probe("execution/shuffle/spill.py", "Spiller.spill"),
     "spill in a reduce task": Probe("execution/reduce/overflow.py", "PartitionOverflow.run"),
     "values on disk": Probe("execution/shuffle/disk_list.py", "DiskValuesBuilder._write"),

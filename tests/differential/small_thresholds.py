@@ -8,6 +8,7 @@ SMALL_THRESHOLDS: dict[str, dict[str, float]] = {
         "FIRST_FLUSH_ROWS": 50,
         "ROWS_AT_A_TIME": 37,
     },
+    "execution/map/aggregate_groups.py": {"PAIRS_AT_A_TIME": 20},
     "execution/map/mapper.py": {
         "BATCH_RECORDS_MAX": 64,
         "FIRST_CHUNK_PAIRS": 32,

@@ -1,22 +1,31 @@
-"""Groups scanned rows for an ``aggregate`` whose columns are all specified by name.
+"""Groups the rows of an ``aggregate`` in the C extension.
 
 This extends ``column_groups.py``, which handles one value per row. The pairs have the form that the
 aggregate reducer expects (``reducers/figures.py``): a partial result per key, or a tuple per row if
 keys rarely repeat.
+
+A reader scans the rows if the ``aggregate`` directly follows it, and names all its columns.
+Otherwise the steps create a pair for each row, and these pairs are scanned. That assumes that
+replacing a cell by an equal one of the same type cannot be noticed, so no aggregate may call user
+code.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import repeat
+from itertools import islice, repeat
 from typing import Any
 
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.map.collectors.contract import Collector
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.readers.columns.cells import AggregateFields
-from map_reduce.reducers.columns import condense_aggregates
+from map_reduce.reducers.columns import condense_aggregates, condense_to_plain_parts
 from map_reduce.reducers.figures import FiguresReducer
+from map_reduce.util.native import compiled
+
+PAIRS_AT_A_TIME = 1 << 10
+"""Number of pairs that are scanned between two checks of the groups' size."""
 
 
 class AggregateGrouper(column_groups.ColumnGrouper):
@@ -27,6 +36,31 @@ class AggregateGrouper(column_groups.ColumnGrouper):
     ) -> None:
         super().__init__(fields, functions, bound_bytes)
         self._fields = fields
+        self._allows_plain_parts = functions.allows_plain_parts
+        self.scanned_pairs = 0
+
+    def add_pairs(self, pairs: Iterator[Any]) -> tuple[Any, ...] | None:
+        """Add pairs until they end, the groups are full, or a pair is not plain.
+
+        Return None if the pairs have ended. Otherwise the caller must call :meth:`take_pairs`, and
+        the result is a tuple that is empty or holds the pair that is not plain.
+        """
+        assert compiled is not None
+        groups = self._groups
+        fields = self._fields
+        while True:
+            # Check the size at fixed row counts, so that the output does not depend on the lengths
+            # of the batches, which vary between runs.
+            chunk = islice(pairs, PAIRS_AT_A_TIME - len(groups) % PAIRS_AT_A_TIME)
+            cells, rest = compiled.scan_pairs(
+                fields.all, len(fields.fields), fields.is_single, chunk
+            )
+            if not (cells or rest):
+                return None
+            groups.add(cells, 0, len(cells))
+            self.scanned_pairs += len(cells)
+            if rest or (len(groups) % PAIRS_AT_A_TIME == 0 and self._is_full()):
+                return rest
 
     def _get_keys(self) -> list[Any]:
         return super()._get_keys() if self._fields.fields else [()]
@@ -49,4 +83,6 @@ class AggregateGrouper(column_groups.ColumnGrouper):
         if not (merges_parts and self._can_condense(keys)):
             return None
         assert isinstance(reducer, FiguresReducer)
-        return zip(keys, condense_aggregates(reducer, keys, self._groups), strict=True)
+        groups = self._groups
+        parts = condense_to_plain_parts(reducer, keys, groups) if self._allows_plain_parts else None
+        return zip(keys, parts or condense_aggregates(reducer, keys, groups), strict=True)

@@ -76,7 +76,21 @@ class ColumnGrouper:
         if self._is_probed and len(groups) >= FIRST_FLUSH_ROWS:
             self._is_probed = False
             return True
-        return groups.held_bytes() >= self._bytes_max
+        return self._is_full()
+
+    def _is_full(self) -> bool:
+        return self._groups.held_bytes() >= self._bytes_max
+
+    def peek(self) -> tuple[list[Any], list[Any]]:
+        """Return the keys, and the values of the first rows, without removing them."""
+        if not self._groups:
+            return [], []
+        keys = self._get_keys()
+        return keys, [value for _, value in self._get_rows(keys, 0)]
+
+    def estimate_parts(self, keys: float, rows: float) -> float:
+        """Return the maximum number of partial results for these numbers of keys and rows."""
+        return min(keys, rows / ROWS_PER_KEY_MIN)
 
     def take_pairs(self, collector: Collector) -> Iterator[tuple[Any, Any]]:
         """Remove all rows and return them as pairs. Exhaust the iterator before adding rows."""

@@ -10,11 +10,14 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.execution.map.collectors.contract import Collector, CollectorContext
 from map_reduce.execution.map.collectors.deferred import UNCOMBINED_BYTES_MAX
 from map_reduce.execution.tracking.work_stealing import RecordWindow
+
+if TYPE_CHECKING:
+    from map_reduce.execution.map.column_groups import ColumnGrouper
 
 SMALL_SHUFFLE_BYTES_MAX = 768 << 10
 """Maximum predicted size. It is below the size at which the master adds a second reduce task."""
@@ -24,6 +27,9 @@ KEY_BYTES = 8
 
 COMBINED_VALUES = 4
 """Approximate size of a combined value, as a multiple of an ordinary value's size."""
+
+AGGREGATE_BYTES = 16
+"""Approximate size of one aggregate in a partial result."""
 
 SAMPLES = 32
 """Number of keys or values that are measured."""
@@ -45,6 +51,7 @@ class ShuffleForecast:
     def __init__(self, window: RecordWindow, context: CollectorContext, splits: int) -> None:
         reducer = getattr(context.combine, "__self__", None)
         self._combines = getattr(reducer, "has_small_parts", False)
+        self._part_bytes = AGGREGATE_BYTES * len(getattr(reducer, "figures", ()))
         self._spiller = context.spiller
         self._window = window
         self._bytes_max = SMALL_SHUFFLE_BYTES_MAX / max(1, splits)
@@ -57,8 +64,12 @@ class ShuffleForecast:
         self._is_wanted = True
         return self._is_small
 
-    def update(self, collector: Collector) -> None:
-        """Make a new prediction, if one was requested."""
+    def update(self, collector: Collector, grouper: ColumnGrouper | None = None) -> None:
+        """Make a new prediction, if one was requested.
+
+        The rows in ``grouper`` count as well. Flushing them instead would make the size of the
+        task's output depend on the time of the request.
+        """
         if not self._is_wanted or self._is_large:
             return
         records, total = self._window.count_records()
@@ -67,18 +78,28 @@ class ShuffleForecast:
         if records <= self._records:
             return
         keys, values = collector.peek()
+        value_count = len(values)
+        if grouper is not None:
+            grouped_keys, sample = grouper.peek()
+            keys = [*dict.fromkeys([*keys, *grouped_keys])] if grouped_keys else keys
+            values = [*values, *sample]
+            value_count += len(grouper)
         key_bytes = KEY_BYTES + estimate_mean_bytes(keys)
         value_bytes = estimate_mean_bytes(values)
 
         # New keys usually become rarer, so their recent rate is an upper bound. It is never zero.
         new_keys = max(0, len(keys) - self._keys) + 1
         all_keys = len(keys) + new_keys * (total - records) / (records - self._records)
-        all_value_bytes = value_bytes * len(values) * total / records
+        all_value_bytes = value_bytes * value_count * total / records
         if self._combines and all_value_bytes > 2 * UNCOMBINED_BYTES_MAX * len(keys):
             all_value_bytes = all_keys * value_bytes * COMBINED_VALUES
+        if grouper is not None:
+            # A partial result can be larger than the few rows that it replaces.
+            parts = grouper.estimate_parts(all_keys, value_count * total / records)
+            all_value_bytes = max(all_value_bytes, parts * self._part_bytes)
         all_bytes = all_keys * key_bytes + all_value_bytes
 
-        kept_bytes = len(keys) * key_bytes + (0 if self._combines else len(values) * value_bytes)
+        kept_bytes = len(keys) * key_bytes + (0 if self._combines else value_count * value_bytes)
         self._is_large = kept_bytes > self._bytes_max or bool(self._spiller.runs.runs)
         self._is_small = all_bytes <= self._bytes_max and not self._is_large
         self._is_wanted = False

@@ -44,21 +44,21 @@ class DeferringCollector(TableCollector):
 
     def optimize(self, new_pairs: int) -> Collector:
         if not self._add_pending_pairs():
-            return self._to_groups()
+            return self.to_groups()
         pairs = self.table.count_pairs()
         if can_combine_early(self._context, pairs, len(self.table)):
-            return self._to_groups().optimize(pairs)
+            return self.to_groups().optimize(pairs)
         if pairs < self._check_at:
             return self
         self._check_at = 2 * pairs
-        return self._to_groups().optimize(pairs) if self._is_worth_combining() else self
+        return self.to_groups().optimize(pairs) if self._is_worth_combining() else self
 
     def spill(self) -> Collector:
-        return self._to_groups().spill()
+        return self.to_groups().spill()
 
     def finish(self) -> EncodedSegments:
         if not self._add_pending_pairs() or self._is_worth_combining():
-            return self._to_groups().finish()
+            return self.to_groups().finish()
         return super().finish()
 
     def _is_worth_combining(self) -> bool:
@@ -69,7 +69,7 @@ class DeferringCollector(TableCollector):
         values = self.table.values()
         return estimate_fitting_count(values, 0, pairs, UNCOMBINED_BYTES_MAX * keys) < pairs
 
-    def _to_groups(self) -> Collector:
+    def to_groups(self) -> Collector:
         """Convert to the general collector. Raises RestartNeeded if a key is invalid."""
         successor = GroupCollector(self._context)
         successor.groups.take(*self.table.segment().lists)
