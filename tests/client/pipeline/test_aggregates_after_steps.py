@@ -113,9 +113,11 @@ def parse(line):
     with open(LOG, "a") as log:
         log.write(".")
     number = int(line)
-    key = KEYS[number % 44] if number < 1000 else 2 + number % 38
-    value = {2500: math.nan, 2700: 2**70}.get(number, VALUES[number % 7])
-    return {"key": key, "value": value}
+    # The first file has mixed types, the second is plain, and the third has two unusual values.
+    if number < 1000:
+        return {"key": KEYS[number % 44], "value": VALUES[number % 7]}
+    value = {2500: math.nan, 2700: 2**70}.get(number, number / 4)
+    return {"key": 2 + number % 38, "value": value}
 
 paths = [f"{number}.txt" for number in range(int(sys.argv[1]))]
 for number, path in enumerate(paths):
