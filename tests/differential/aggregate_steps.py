@@ -75,6 +75,20 @@ def aggregate_in_c(case: Case, table: Table) -> Table:
     return _apply(case, table, _group_by_names(names), aggregates)
 
 
+def aggregate_to_plain_parts(case: Case, table: Table) -> Table:
+    """Apply only reducers whose partial results are plain lists, to ints or floats."""
+    column = case.choose_column(table, lambda at: table.types(at) in ({int}, {float}))
+    # With min or max, a worker merges in bulk only after it has sampled their values.
+    chosen = case.choose([["sum", "mean"], ["count", "mean"], ["sum", "mean", "min", "max"]])
+    aggregates = [
+        Aggregate(f"({column!r}, {reducer.code})", itemgetter(column), reducer)
+        for reducer in COMBINING
+        if reducer.code.removeprefix("reducers.") in chosen and table.accepts(reducer, column)
+    ]
+    names = case.choose([["year"], ["year"], ["tag"]])
+    return _apply(case, table, _group_by_names(names), [ROW_COUNT, *aggregates])
+
+
 def use_partition_column(case: Case, table: Table) -> Table:
     """Use only the partition column, so that no column of the files is needed."""
     if case.happens(0.7):

@@ -7,7 +7,12 @@ from typing import NamedTuple, TypeVar
 
 import item_steps as items
 import shuffle_steps as shuffles
-from aggregate_steps import aggregate, aggregate_in_c, use_partition_column
+from aggregate_steps import (
+    aggregate,
+    aggregate_in_c,
+    aggregate_to_plain_parts,
+    use_partition_column,
+)
 from table_actions import ACTIONS, Action, collect_with_branch
 from table_cases import Case, Table, UnsuitableError
 from table_programs import write_program
@@ -44,6 +49,8 @@ class Opening(NamedTuple):
     writers: Sequence[Writer]
     steps: list[list[Step]]
     sizes: Sequence[int] = LARGE_SIZES
+    more_steps: Sequence[int] = (0, 0, 1, 2, 3)
+    """The choices for the number of arbitrary steps that follow."""
 
 
 GROUPS: list[Step] = [shuffles.distinct, shuffles.group_by, shuffles.count_by]
@@ -61,6 +68,7 @@ OPENINGS = [
     Opening(ANY_FORMAT, [[shuffles.join], [aggregate, items.select]], SMALL_SIZES),
     Opening(ANY_FORMAT, [STEPS, [items.sample], [shuffles.join_with_beginning]]),
     Opening(ANY_FORMAT, [STEPS, STEPS, STEPS], SMALL_SIZES + LARGE_SIZES),
+    Opening(SCANNED, [STREAMING, [aggregate_to_plain_parts]], more_steps=[0]),
 ]
 """Consecutive seeds take these in turn.
 
@@ -91,7 +99,7 @@ def draw_runs(case: Case) -> list[Run]:
 def draw_pipeline(case: Case) -> Table:
     opening = OPENINGS[case.number % len(OPENINGS)]
     table = draw_source(case, opening.writers, opening.sizes)
-    for choices in opening.steps + [STEPS] * case.choose([0, 0, 1, 2, 3]):
+    for choices in opening.steps + [STEPS] * case.choose(opening.more_steps):
         table = _apply_any(case, table, choices, STEPS)
     if case.seed is not None and not table.is_ordered:
         return items.fix_order(case, table)
