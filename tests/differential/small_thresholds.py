@@ -43,6 +43,7 @@ SMALL_THRESHOLDS: dict[str, dict[str, float]] = {
         "PICKLED_SUMS_MIN": 8,
     },
     "execution/pipeline/joins.py": {"ITEMS_IN_MEMORY_MAX": 8},
+    "execution/pipeline/join_tasks.py": {"COMPACT_BYTES_MIN": 1},
     "execution/pipeline/partitions.py": {"CHUNK_BYTES": 8000},
     "execution/pipeline/later_steps.py": {"RESULTS_AT_A_TIME_MAX": 100},
     "execution/pipeline/plan.py": {"JOINED_BYTES": 2000},

@@ -14,6 +14,7 @@ Stored pickles refer to :func:`unpack_items` by name.
 from __future__ import annotations
 
 import pickle
+import sys
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import chain
@@ -33,7 +34,7 @@ Large rows may share large values, which a single pickle of many rows stores onl
 
 ROWS_AT_A_TIME = 256
 
-_SIMPLE = SCALARS | {Decimal, date, datetime, time, timedelta}
+_SIMPLE: frozenset[type] = SCALARS | {Decimal, date, datetime, time, timedelta}
 _BYTES_TYPES = frozenset((bytes, memoryview))
 _PICKLE = pickle.PROTO[0]
 _MSGPACK_ARRAY = b"\xdd"
@@ -42,13 +43,13 @@ _decode = msgpack.Decoder().decode
 _unpickle = compiled.load_row if compiled else pickle.loads
 
 
-def pack_items(items: list[Any]) -> list[Any]:
+def pack_items(items: list[Any], cell_types: frozenset[type] = _SIMPLE) -> list[Any]:
     """Return the items, with simple rows and bytes objects serialized individually."""
     packed: list[Any] = []
     size = 1
     packs_rows = True
     while some := items[len(packed) : len(packed) + size]:
-        if packs_rows and (rows := _pack_rows(some)) is not None:
+        if packs_rows and (rows := _pack_rows(some, cell_types)) is not None:
             packs_rows = max(map(len, rows)) <= PACKED_BYTES_MAX
             packed += rows
         elif _BYTES_TYPES.isdisjoint(kinds_of(some)):
@@ -75,9 +76,21 @@ def pack_nested_rows(items: list[Any]) -> list[Any]:
         return pack_items(items)
 
 
-def _pack_rows(rows: list[Any]) -> list[bytes] | None:
-    """Serialize each row, or return None unless all rows are dicts of simple values."""
-    if kinds_of(rows) != {dict} or not _SIMPLE.issuperset(map(type, rows[0].values())):
+def shrink_items(items: list[Any]) -> list[Any]:
+    """Like :func:`pack_items`, but serialize a row only if that is fast and saves memory.
+
+    Pickling each row would take several times as long as loading it. The values of a row can be
+    shared with other rows, so only the memory of the dict itself is certain to be saved.
+    """
+    return [
+        item if type(item) is dict and len(packed) > sys.getsizeof(item) else packed
+        for item, packed in zip(items, pack_items(items, SCALARS), strict=True)
+    ]
+
+
+def _pack_rows(rows: list[Any], cell_types: frozenset[type]) -> list[bytes] | None:
+    """Serialize each row, or return None unless all rows are dicts of values of these types."""
+    if kinds_of(rows) != {dict} or not cell_types.issuperset(map(type, rows[0].values())):
         return None
     if kinds_of([*chain.from_iterable(rows)]) != {str}:
         return None
@@ -85,7 +98,7 @@ def _pack_rows(rows: list[Any]) -> list[bytes] | None:
     try:
         if kinds <= SCALARS and all(rows):
             return [*map(msgpack.encode, rows)]
-        return [pickle.dumps(row, 5) for row in rows] if kinds <= _SIMPLE else None
+        return [pickle.dumps(row, 5) for row in rows] if kinds <= cell_types else None
     except (OverflowError, UnicodeError, pickle.PicklingError, AttributeError, TypeError):
         # The cause can be a huge int, a lone surrogate, or a time zone class from the user's
         # script.

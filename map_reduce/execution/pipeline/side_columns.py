@@ -80,10 +80,12 @@ def read_sampled_columns(sample: Path) -> BlankRow:
     return dict.fromkeys(chain.from_iterable(noted))
 
 
-def read_table_and_columns(path: Path, is_packed: bool) -> tuple[JoinTable, BlankRow]:
+def read_table_and_columns(
+    path: Path, is_packed: bool, is_compact: bool
+) -> tuple[JoinTable, BlankRow]:
     """Return a side's join table and columns. Rows without a key contribute only their columns."""
     blank: BlankRow = {}
-    table = read_table(path, is_packed, lambda items: _add_names(blank, items))
+    table = read_table(path, is_packed, is_compact, lambda items: _add_names(blank, items))
     table.first.pop(None, None)
     table.later.pop(None, None)
     return table, blank

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.execution.pipeline.packing import unpack_items
+from map_reduce.execution.pipeline.packing import shrink_items, unpack_item, unpack_items
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.pickling.constants import KeysAndValues
@@ -29,13 +29,23 @@ class JoinTable(NamedTuple):
     later: dict[Any, list[Any]]
 
 
-def read_table(path: Path, is_packed: bool, look: Callable[[list[Any]], object] = len) -> JoinTable:
-    """Build a join table from stored (key, item) pairs. ``look`` is called with each item chunk."""
+def read_table(
+    path: Path, is_packed: bool, is_compact: bool, look: Callable[[list[Any]], object] = len
+) -> JoinTable:
+    """Build a join table from stored (key, item) pairs. ``look`` is called with each item chunk.
+
+    Args:
+        is_packed: whether the stored items are packed (``packing.py``).
+        is_compact: whether to pack the items of ``first``. Those of ``later`` are never packed, so
+            a probe decodes at most one item, however many matches it has.
+    """
     first, later = table = JoinTable({}, {})
     with gc_paused():
-        for keys, items in _read_lists(path):
-            items = unpack_items(items) if is_packed else items
+        for keys, stored in _read_lists(path):
+            items = unpack_items(stored) if is_packed else stored
             look(items)
+            if is_compact:
+                items = stored if is_packed else shrink_items(items)
             if compiled is not None:
                 compiled.index_items(first, later, keys, items)
                 continue
@@ -46,6 +56,9 @@ def read_table(path: Path, is_packed: bool, look: Callable[[list[Any]], object] 
                     later[key] = [item]
                 else:
                     first[key] = item
+        if is_compact:
+            for others in later.values():
+                others[:] = map(unpack_item, others)
     return table
 
 

@@ -31,7 +31,7 @@ from map_reduce.pickling.process_state import PreparationError
 from map_reduce.util import hints
 from map_reduce.util.native import compiled
 
-SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
+SCALARS: frozenset[type] = frozenset((str, bytes, int, float, bool, type(None)))
 _STRING_TYPES = frozenset((str, bytes))
 
 PIECE_BYTES = 4 << 20

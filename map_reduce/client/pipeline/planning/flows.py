@@ -49,6 +49,8 @@ class StageBuilder:
 
     Attributes:
         numbers: the number of each step, as shown to the user.
+        probe_ratios: maps each stage that stores a side of a join to the estimated size of the
+            other side, relative to that side. It omits the joins that cannot have a compact table.
     """
 
     def __init__(self, is_stable: bool) -> None:
@@ -59,6 +61,7 @@ class StageBuilder:
         # by which the cache can identify calls.
         self._helper_labels = count(1 << 20)
         self.numbers: dict[steps.Step, int] = {}
+        self.probe_ratios: dict[int, float] = {}
 
     def add(self, flow: Flow, step: steps.Step, operation: ItemOperation) -> Flow:
         """Return the flow with an operation appended to each of its feeds."""

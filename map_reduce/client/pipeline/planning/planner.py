@@ -92,6 +92,7 @@ class PlanWithSources(NamedTuple):
             given the stages of the finished job.
         rebalances: the stage number and the number of earlier steps on groups, for each
             ``rebalance`` among such steps.
+        probe_ratios: the items of ``StageBuilder.probe_ratios``.
 
     The other flags are as in ``StagePlan`` and ``PipelineProgram``.
     """
@@ -116,6 +117,7 @@ class PlanWithSources(NamedTuple):
     # Whether the cache is on, and all steps are known to be cheap (``costly_steps.py``).
     is_cheap: bool = False
     rebalances: tuple[tuple[int, int], ...] = ()
+    probe_ratios: tuple[tuple[int, float], ...] = ()
 
 
 def plan_pipeline(
@@ -217,6 +219,7 @@ class _Planner(StageBuilder):
             PipelinePlan(tuple(self.stages)),
             tuple(self._sources),
             rebalances=tuple(self._rebalances),
+            probe_ratios=tuple(self.probe_ratios.items()),
         )
 
     def _store_write_input(self, flow: Flow, action: steps.Step) -> Flow:

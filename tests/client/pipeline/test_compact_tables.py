@@ -1,0 +1,156 @@
+"""A broadcast table that keeps its rows as bytes gives the same pairs, in less memory."""
+
+import pickle
+import random
+import tracemalloc
+from datetime import date
+
+import pytest
+
+from map_reduce import Options, ServerInterface
+from map_reduce.client.pipeline.planning import join_planner
+from map_reduce.execution.pipeline import join_tasks, side_inputs
+from map_reduce.scheduling.jobs import stages
+
+CELLS = [None, True, 1, 1.0, -0.0, "", "é", "\ud800", b"\x80", 2**70, "x" * 999, date.max, [1]]
+
+
+@pytest.fixture
+def server(monkeypatch):
+    monkeypatch.setattr(join_tasks, "COMPACT_BYTES_MIN", 0)
+    with ServerInterface("inline", quiet=True, progress=False) as server:
+        yield server
+
+
+def get_key(item):
+    return item.get("id") if type(item) is dict else item[0]
+
+
+def make_items(rng, count):
+    """Return runs of plain rows, of rows with unusual cells, and of items that are not rows."""
+    items = []
+    while len(items) < count:
+        cells = rng.sample(CELLS, 2)
+        makers = [
+            lambda key: {"id": key, "cell": rng.random()},
+            lambda key, cells=cells: {
+                "id": rng.choice([key, key, None]),
+                "cell": rng.choice(cells),
+            },
+            lambda key: rng.choice([bytes([key]), (key, 1), {}, {"id": key, 1: 2}]),
+        ]
+        items += map(rng.choice(makers), rng.choices(range(256), k=rng.choice([1, 30, 300])))
+    return items[:count]
+
+
+def join_with_loop(lefts, rights, how):
+    """Yield the results in the order of the side that cannot be broadcast, if there is one."""
+    if how == "right":
+        yield from (pair[::-1] for pair in join_with_loop(rights, lefts, "left"))
+        return
+    for left in lefts:
+        key = get_key(left)
+        matches = [right for right in rights if key is not None and get_key(right) == key]
+        if how in ("semi", "anti"):
+            yield from [left] * (bool(matches) == (how == "semi"))
+        else:
+            yield from ((left, right) for right in matches or [None] * (how != "inner"))
+    if how == "outer":
+        yield from ((None, right) for right in join_with_loop(rights, lefts, "anti"))
+
+
+@pytest.mark.parametrize("is_stored_packed", [False, True])
+@pytest.mark.parametrize("how", ["inner", "left", "right", "outer", "semi", "anti"])
+@pytest.mark.parametrize("seed", range(3))
+def test_results_equal_those_of_a_loop(server, seed, how, is_stored_packed, monkeypatch):
+    if is_stored_packed:
+        monkeypatch.setattr(join_planner, "PACKED_SIDE_BYTES_MIN", 0)
+    rng = random.Random(seed)
+    lefts, rights = make_items(rng, 400), make_items(rng, 400)
+    results = server.read(lefts).join(server.read(rights), on=get_key, how=how).collect()
+    # An inner join can broadcast either side, and an outer join is shuffled.
+    arrange = sorted if how in ("inner", "outer") else list
+    assert arrange(map(repr, results)) == arrange(map(repr, join_with_loop(lefts, rights, how)))
+
+
+@pytest.mark.parametrize("how", ["inner", "left", "right", "outer"])
+def test_merged_rows_equal_those_of_a_loop(server, how):
+    lefts = [{"id": n % 40, "price": n / 7} for n in range(50)]
+    rights = [{"id": 20 + n % 40, "name": str(n)} for n in range(50)]
+    blank = dict.fromkeys(["id", "price", "name"])
+    pairs = join_with_loop(lefts, rights, how)
+    expected = [blank | (left or {}) | (right or {}) for left, right in pairs]
+    rows = server.read(lefts).join(server.read(rights), on="id", how=how, merge=True).collect()
+    assert sorted(map(repr, rows)) == sorted(map(repr, expected))
+
+
+@pytest.mark.parametrize(
+    "finish", [lambda pairs: pairs, lambda pairs: pairs.group_by(lambda pair: pair[0]["id"] % 97)]
+)
+def test_order_equals_that_of_a_cached_run(server, finish):
+    def run(options):
+        lefts = server.read([{"id": n * 7 % 500} for n in range(1000)], options=options)
+        rights = server.read([{"id": n, "name": str(n)} for n in range(1000)])
+        return finish(lefts.join(rights, on="id", how="left")).collect()
+
+    assert run(Options()) == run(Options(cache=True))
+
+
+def test_side_that_is_measured_second_can_be_compact(server, monkeypatch):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 10_000)
+    narrow = [{"id": n} for n in range(50)]
+    wide = server.read(narrow[:40]).assign(text=lambda row: f"{row['id']:999}")
+    pairs = server.read(narrow).join(wide, on="id").collect()
+    assert pairs == [({"id": n}, {"id": n, "text": f"{n:999}"}) for n in range(40)]
+
+
+def shares_rows(server, left_count=100, options=None, finish=lambda pairs: pairs, **keywords):
+    """Return whether the pairs with equal keys get the same dict, which a compact table avoids."""
+    seen = []
+    left = server.read([{"id": n % 10} for n in range(left_count)], options=options)
+    right = server.read([{"id": n} for n in range(100)])
+    pairs = left.join(right, on="id", how="left", **keywords)
+    finish(pairs.map(lambda pair: seen.append(pair[1]))).collect()
+    assert len(seen) == left_count
+    return seen[0] is seen[10]
+
+
+@pytest.mark.parametrize(("slots", "left_count"), [(1, 100), (8, 800)])
+def test_choice_depends_on_both_sides_and_the_slots(server, slots, left_count, monkeypatch):
+    monkeypatch.setattr("map_reduce.session.cluster.Session.count_slots", lambda _: slots)
+    assert not shares_rows(server, left_count // 2)
+    assert shares_rows(server, left_count * 2)
+
+
+@pytest.mark.parametrize(
+    "keywords",
+    [
+        {"broadcast": True},
+        {"options": Options(cache=True)},
+        {"options": Options(on_bad_record="skip")},
+        {"finish": lambda items: items.persist()},
+        {"finish": lambda items: items.distinct().distinct()},
+    ],
+)
+def test_rows_stay_shared_if_requested_or_observable(server, keywords):
+    assert shares_rows(server, 50, **keywords)
+
+
+@pytest.mark.parametrize(
+    ("make_cell", "ratio_max"), [(str, 0.5), (lambda _, text="x" * 3000: text, 1.1)]
+)
+def test_table_shrinks_unless_rows_share_a_large_value(make_cell, ratio_max, tmp_path):
+    rows = [{"id": n, "price": n / 7, "name": make_cell(n)} for n in range(5000)]
+    path = tmp_path / "side"
+    path.write_bytes(pickle.dumps(([*range(5000)], rows)))
+
+    def measure(is_compact):
+        tracemalloc.start()
+        try:
+            table = side_inputs.read_table(path, False, is_compact)
+            assert len(table.first) == 5000
+            return tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+
+    assert measure(is_compact=True) < ratio_max * measure(is_compact=False)
