@@ -51,6 +51,11 @@ class Batch(NamedTuple):
         """Whether each record is read only when it is mapped (``sources/live_records.py``)."""
         return hasattr(self.values, "is_live")
 
+    @property
+    def find_origin(self) -> Callable[[int], Origin] | None:
+        """As in ``RecordStream``, or None unless the batch is a run of a ``Source``'s parts."""
+        return getattr(self.values, "find_origin", None)
+
 
 ALL_RECORDS = range(sys.maxsize)
 """The numbers of all records within a split, whatever its length."""
@@ -117,6 +122,9 @@ def describe_record(
     Args:
         without_reading: do not read the file to determine the absolute line number.
     """
+    if batch.find_origin is not None:
+        origin = batch.find_origin(batch.keys[index])
+        return f"{batch.unit} {origin.number} of {origin.file}"
     key = batch.keys[index]
     path = batch.path
     if path:
@@ -164,6 +172,8 @@ def describe_line_reference(split: Split, path: str) -> str:
 
 def record_origin(split: Split, batch: Batch, index: int) -> Origin:
     """Return the origin of the record at ``index`` in a batch."""
+    if batch.find_origin is not None:
+        return batch.find_origin(batch.keys[index])
     if batch.number is not None:
         return Origin(batch.path, batch.number)
     if batch.path:

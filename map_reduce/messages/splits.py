@@ -421,10 +421,10 @@ SingleSplit = (
 
 
 class SplitGroup(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Adjacent splits with cached output that share one task.
+    """Adjacent splits that share one task: splits with cached output, or a run of small parts.
 
-    Only masters create groups (``scheduling/jobs/split_groups.py``). A node concatenates the
-    splits' blocks into one file.
+    Only masters create groups (``scheduling/jobs/split_groups.py`` and ``part_runs.py``). A node
+    concatenates the splits' blocks into one file.
     """
 
     splits: tuple[SingleSplit, ...]

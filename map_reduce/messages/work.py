@@ -10,7 +10,7 @@ from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
 from map_reduce.messages.cache import CacheWork, ItemCachePlan
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split
+from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split, SplitGroup
 from map_reduce.messages.tally import Failures, Handover, Skipping, Suspect, Tally
 
 HEAVY_S = 0.001
@@ -486,7 +486,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
 
     A reduce attempt uses this type too, and counts in partitions. If ``first`` is 0, the attempt is
     reducing and keeps all its keys, but they are so slow that starting over with several tasks
-    would pay off.
+    would pay off. An attempt at a run of a ``Source``'s parts reports early, and counts in parts.
 
     Attributes:
         first: the first returned record.
@@ -757,6 +757,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
         has_reconnected: whether a call has succeeded for a record that moved from another node.
         error_round: as in ``CallStatus``.
         spool: the records of ``rest``, if they come from a ``Source``.
+        parts: the number of a run's parts that the output covers, including its spool.
     """
 
     name: str
@@ -772,6 +773,12 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     has_reconnected: bool = False
     error_round: Count = 0
     spool: PartItems | None = None
+    parts: Count = 1
+
+
+def is_part_run(work: object) -> bool:
+    """Return whether the work maps a run of a ``Source``'s parts."""
+    return isinstance(work, MapWork) and isinstance(work.split, SplitGroup) and work.cache is None
 
 
 def get_partial_output_span(output: MapOutput) -> PartSpan:

@@ -252,11 +252,12 @@ class WrittenLedger:
         self.numbers.add(batch.number)
         for label, shard in batch.shards:
             self.troubles[label] = shard.troubles
-            self._check_ranges_are_kept(self._maps_in_shard.get(label, ()), shard.maps)
+            wins = shard.maps + shard.runs
+            self._check_ranges_are_kept(self._maps_in_shard.get(label, ()), wins)
             for win in self._maps_in_shard.get(label, ()):
                 del self.maps[win.task, win.first]
-            self._maps_in_shard[label] = shard.maps
-            self.maps.update(((win.task, win.first), win) for win in shard.maps)
+            self._maps_in_shard[label] = wins
+            self.maps.update(((win.task, win.first), win) for win in wins)
             self.finals.update((won.task, won) for won in shard.finals)
         if batch.cuts is not None:
             again = not self.finals and batch.cuts[0] == 0
@@ -276,8 +277,8 @@ class WrittenLedger:
 
     @staticmethod
     def _check_ranges_are_kept(before: tuple[MapWin, ...], after: tuple[MapWin, ...]) -> None:
-        """Check that a rewritten shard keeps all record ranges, except those of a lost spool."""
-        spooled = {win.task for win in before if win.spool is not None}
+        """Check that a rewritten shard keeps all record ranges, except of a lost spool or run."""
+        spooled = {win.task for win in before if win.spool is not None or win.parts > 1}
         ranges = {(win.task, win.first) for win in after}
         for win in before:
             assert win.task in spooled or (win.task, win.first) in ranges, (

@@ -7,7 +7,7 @@ thread that reports progress.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import repeat
 from operator import length_hint
@@ -80,6 +80,7 @@ class SplitCursor:
         self._last: tuple[Batch, int] | None = None  # the last record of the earlier batches
         self._values: Iterator[Any] = iter(())  # the remaining records of the batch
         self._located = _NOT_LOCATED
+        self._find_origin: Callable[[int], Origin] | None = None
         self._consecutive = 0  # the batch's length, if its record numbers are consecutive
 
     def read(self, sizer: BatchSizer) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
@@ -104,6 +105,7 @@ class SplitCursor:
             self.batch = batch
             self._values = values
             self._located = _NOT_LOCATED
+            self._find_origin = batch.find_origin
             self._consecutive = len(batch.values) if type(batch.keys) is range else 0
             name = partial(describe_record, self._split, batch, without_reading=True)
             self._tracker.enter(
@@ -129,6 +131,7 @@ class SplitCursor:
         self.batch = _NO_BATCH
         self._values = iter(())
         self._located = _NOT_LOCATED
+        self._find_origin = None
 
     def release_after_end(self, number: int, handover: Handover | None) -> None:
         """Leave the records from ``number`` on to another task, after :meth:`read` has finished."""
@@ -196,6 +199,9 @@ class SplitCursor:
         the count of remaining records changes.
         """
         batch = self.batch
+        if self._find_origin is not None:
+            origin = self._find_origin(batch.keys[self._index()])
+            return origin.file, batch.unit, origin.number or 0
         remaining = length_hint(self._values)
         cached_for, number = self._located
         if remaining != cached_for:

@@ -130,6 +130,10 @@ class HeldItemWatch:
         self.get_record: Callable[[], Any] = lambda: None
         self.copy: Callable[[Any, Any], Any] = lambda item, _: item
         self.is_known_to_steps: Callable[[Any], bool] = lambda part: False
+        self.start_part()
+
+    def start_part(self) -> None:
+        """Forget all earlier records, because the reader is called for another part."""
         self.constants: list[Any] = []
         self._sample = ItemWindow()
         self._is_sampling = False

@@ -11,5 +11,6 @@ database does. So a part is read by one attempt, and other tasks get copies of i
                                 reused       the steps     the search    batches
                                 records      are slow      for bad ones
 
+``part_run.py`` reads many small parts in one attempt, and ``run_watch.py`` keeps their items apart.
 ``operations/changed_items.py`` watches the reader, and decides which records are copied.
 """

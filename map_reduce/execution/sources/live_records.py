@@ -13,6 +13,7 @@ from itertools import repeat
 from operator import length_hint
 from typing import Any
 
+from map_reduce.counters import Origin
 from map_reduce.execution.batches import ALL_RECORDS, Batch
 
 UNIT = "record"
@@ -24,13 +25,19 @@ class RecordStream:
 
     Args:
         open_at: returns the records from a given number on.
+        find_origin: maps the current record's number to its origin, in a run of parts.
 
     Attributes:
         number: the number of the next record.
         current: the record that was taken last.
     """
 
-    def __init__(self, open_at: Callable[[int], Iterator[Any]]) -> None:
+    def __init__(
+        self,
+        open_at: Callable[[int], Iterator[Any]],
+        find_origin: Callable[[int], Origin] | None = None,
+    ) -> None:
+        self.find_origin = find_origin
         self.number = -1
         self.current: Any = None
         self.has_ended = False
@@ -64,6 +71,7 @@ class LiveRecords(Sequence[Any]):
     is_live = True
 
     def __init__(self, stream: RecordStream, numbers: range) -> None:
+        self.find_origin = stream.find_origin
         self._stream = stream
         self._numbers = numbers
 

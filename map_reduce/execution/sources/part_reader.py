@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.operations.changed_items import HeldItemWatch
 from map_reduce.execution.skipping.policy import BadRecordFilter
@@ -20,8 +22,8 @@ from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.local_files import SPOOL_FILE
-from map_reduce.messages.splits import PartItems, SourcePart
-from map_reduce.messages.work import StartAttempt, WorkerChoice
+from map_reduce.messages.splits import SourcePart
+from map_reduce.messages.work import MapOutput, StartAttempt, WorkerChoice
 
 
 class PartReader:
@@ -87,9 +89,9 @@ class PartReader:
         assert self._history is not None
         return RecordStream(self._history.replay).as_batches(self.split.name)
 
-    def hand_over_spool(self) -> PartItems | None:
-        """Pass the spool to the node, and return its description. Return None if there is none."""
-        return self._spooler.hand_over()
+    def complete(self, output: MapOutput) -> MapOutput:
+        """Pass any spool to the node, and add its description to the attempt's output."""
+        return replace(output, spool=self._spooler.hand_over())
 
     def close(self) -> None:
         self._records.close()

@@ -57,6 +57,7 @@ class Spooler:
         name: the part's name.
         is_urgent: whether to spool as soon as possible, however fast the steps are.
         find_obstacle: returns why the reader must wait for a record's steps, or "" if it need not.
+        offset: the number of the attempt's records that precede the part, if it is in a run.
     """
 
     def __init__(
@@ -67,7 +68,9 @@ class Spooler:
         *,
         is_urgent: bool,
         find_obstacle: Callable[[Any], str] = lambda _: "",
+        offset: int = 0,
     ) -> None:
+        self._offset = offset
         self._find_obstacle = find_obstacle
         self._name = name
         self._path = path
@@ -196,7 +199,8 @@ class Spooler:
         else:
             is_long = self._is_urgent or writer.count * record_s >= rest_s_min
             if writer.count and is_long and writer.flush():
-                self._release(first, first + writer.count, record_s)
+                start = self._offset + first
+                self._release(start, start + writer.count, record_s)
                 return
         yield from writer.read_back()
         yield from kept

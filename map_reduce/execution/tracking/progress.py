@@ -97,6 +97,7 @@ class ProgressTracker:
         window: the records to map. The watcher can release some of them to other workers.
         origin: returns the origin of the record that is being mapped, or None.
         locate: returns the location of the record that is being mapped.
+        release_parts: ends a run of a ``Source``'s parts if it is slow, and returns its rest.
         on_restart: called before the attempt repeats calls of the user's functions.
         on_partial_output: called after a partial output was passed to the node, with the next
             record's number.
@@ -129,6 +130,7 @@ class ProgressTracker:
         self.note = note
         self.origin: OriginSource = return_none
         self.locate: Callable[[], RecordSource] = lambda: ("", "", 0)
+        self.release_parts: Callable[[float], Rest | None] = lambda now_s: None
         self.on_restart: Callable[[], None] = return_none
         self.on_partial_output: Callable[[int], None] = lambda first: None
         self.on_entry: Callable[[str, Path], None] = lambda name, path: delete_file(path)

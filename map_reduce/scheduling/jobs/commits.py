@@ -151,8 +151,10 @@ class CommitBatcher:
         finals = [task.index for task in changed if not isinstance(task, MapTask)]
         for number in dict.fromkeys(index // size for index in maps):
             mapping = [*ledger.map_tasks(number * size, (number + 1) * size)]
+            wins = collect_map_commits(ledger, mapping)
             shard = Shard(
-                maps=tuple(collect_map_commits(ledger, mapping)),
+                maps=tuple(win for win in wins if ledger.maps[win.task].parts == 1),
+                runs=tuple(win for win in wins if ledger.maps[win.task].parts > 1),
                 troubles=collect_failure_histories(mapping),
                 begun=ledger.attempt_counts.counts_for_shard(mapping),
             )
@@ -214,6 +216,7 @@ def _make_map_win(task: MapTask, winner: AttemptId, output: StoredOutput, tally:
         kept=output.kept,
         stored_sizes=output.stored_sizes(),
         spool=output.spool,
+        parts=task.parts,
     )
 
 

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from operator import add, sub
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -39,7 +40,7 @@ from map_reduce.messages import (
     get_split_path,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.splits import SourcePart, get_largest_block_name
+from map_reduce.messages.splits import SourcePart, SplitGroup, get_largest_block_name
 from map_reduce.scheduling.jobs.attempt_counts import AttemptCounts
 from map_reduce.scheduling.jobs.cache_work import StageCache
 from map_reduce.scheduling.jobs.partitioning import (
@@ -117,6 +118,7 @@ class Ledger:
         # (split, first record) -> task, for the tasks that start in the middle of a split.
         self._parts: dict[tuple[int, int], MapTask] = {}
         self._parts_in_shard: Counter[int] = Counter()
+        self._has_runs = False
 
     def create_map_tasks(self, spec: JobSpec) -> None:
         """Create the job's initial map tasks, one per split."""
@@ -141,6 +143,8 @@ class Ledger:
     def map_tasks(self, first: int = 0, last: int | None = None) -> Iterable[MapTask]:
         """Return the map tasks of the splits in ``range(first, last)``, in input order."""
         heads = self.maps if last is None and not first else self.maps[first:last]
+        if self._has_runs:
+            heads = [head for head in heads if head.parts]
         return _iter_with_subtasks(heads) if self.is_divided else heads
 
     @property
@@ -185,6 +189,29 @@ class Ledger:
         is_first = isinstance(task, MapTask) and not task.first
         return is_first and isinstance(self.splits[task.index], SourcePart)
 
+    def join_run(self, head: MapTask, parts: int) -> None:
+        """Make a task cover ``parts`` splits, whose tasks must be pending. See ``part_runs.py``."""
+        for task in self.maps[head.index + 1 : head.index + parts]:
+            task.parts = 0
+            head.size_bytes += task.size_bytes
+        head.parts = parts
+        self.maps_missing -= parts - 1
+        self.maps_total -= parts - 1
+        self._has_runs = True
+
+    def shorten_run(self, head: MapTask, parts: int) -> list[MapTask]:
+        """Truncate an uncommitted run to ``parts`` splits, and return the other splits' tasks."""
+        tasks = self.maps[head.index + parts : head.index + head.parts]
+        for task in tasks:
+            task.parts = 1
+            head.size_bytes -= task.size_bytes
+        head.parts = parts
+        # A lost output must not be reclaimed, because it covers the other splits too.
+        head.lost = None
+        self.maps_missing += len(tasks)
+        self.maps_total += len(tasks)
+        return tasks
+
     def rejoin(self, head: MapTask) -> None:
         """Remove all tasks of a split but the first, which must have lost its output."""
         for task in [*self.map_tasks(head.index, head.index + 1)][1:]:
@@ -204,7 +231,7 @@ class Ledger:
         Return None if the range spans several tasks, or lies inside a task that is running or has
         been committed.
         """
-        if not 0 <= split < len(self.maps):
+        if not (0 <= split < len(self.maps) and self.maps[split].parts):
             return None
         task: MapTask | None = self.maps[split]
         while task is not None and not task.has(first, last):
@@ -315,6 +342,10 @@ class Ledger:
         head_output = self.maps[task.index].output
         if head_output is not None and head_output.spool is not None:
             split = head_output.spool
+        elif task.parts > 1:
+            split = SplitGroup(
+                cast("tuple[SourcePart, ...]", self.splits[task.index : task.index + task.parts])
+            )
         input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
         if self.is_single_task:
             return WholeWork(split, patience_s, self.partitions, input_)
@@ -381,6 +412,8 @@ class Ledger:
             if (outcome.kept is not None) != self.stage.is_map_only:
                 return False
             if self.reads_source(task) and (outcome.rest is None) != (outcome.spool is None):
+                return False
+            if outcome.parts != task.parts:
                 return False
             if len(outcome.stored_sizes) not in (0, self.partitions):
                 return False

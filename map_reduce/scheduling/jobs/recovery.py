@@ -35,8 +35,11 @@ def restore(
     written = event.written
     stage = ledger.stage.number
     ledger.create_map_tasks(spec)
-    for win in written.maps:
-        if win.spool is not None:
+    # A run's entry is outdated only if the run was shortened later. It still covers its parts.
+    for win in sorted(written.maps, key=lambda win: win.task):
+        if win.parts > 1 and ledger.maps[win.task].parts:
+            ledger.join_run(ledger.maps[win.task], win.parts)
+        if win.spool is not None and ledger.maps[win.task].parts:
             ledger.maps[win.task].records = win.spool.count
         task = ledger.task_for_range(win.task, win.first, win.last)
         if task is None:

@@ -155,6 +155,12 @@ from map_reduce.scheduling.jobs.events import (
 )
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.losses import LossTracker
+from map_reduce.scheduling.jobs.part_runs import (
+    FAILED_ATTEMPTS_MAX,
+    can_have_runs,
+    create_runs,
+    dissolve_runs,
+)
 from map_reduce.scheduling.jobs.partitioning import (
     PARTITIONS_PER_SLOT,
     REDUCE_TASKS_PER_SLOT,
@@ -459,6 +465,7 @@ class JobScheduler:
             if not slots:
                 return
             ledger.create_map_tasks(self.spec)
+            self._create_runs()
             if self.calls is not None:
                 self.calls.divide_tasks()
             self._fill_queues()
@@ -478,6 +485,24 @@ class JobScheduler:
         else:
             self._end(JobPhase.DONE, parts=ledger.parts())
 
+    def _create_runs(self) -> None:
+        # A run that fails repeats the parts that have succeeded, so it needs retries.
+        if self.limits.attempts_max > 1 and can_have_runs(self.spec, self.ledger.stage):
+            create_runs(self.ledger, self.nodes.slots_total)
+
+    def _shorten_run(self, attempt: Attempt, parts: int) -> None:
+        """Queue the tasks of the parts after the first ``parts`` of an attempt's run, if any."""
+        task = attempt.task
+        if not (isinstance(task, MapTask) and 0 < parts < task.parts):
+            return
+        for other in task.attempts:
+            if other is not attempt:
+                self._drop(other, stop=True)
+        # These parts are likely to be slow too, so they go to the front of the queue.
+        for rest in reversed(self.ledger.shorten_run(task, parts)):
+            self.map_queue.put_back(rest)
+        attempt.size_bytes = task.size_bytes
+
     def _on_taken_over(self, event: TakenOver) -> None:
         """Resume a previous master's job (rule 9).
 
@@ -492,6 +517,7 @@ class JobScheduler:
             restore(self.ledger, self.nodes, self._progress, self.spec, event)
             for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
                 self._stop_unwanted(*unwanted)
+            self._create_runs()
             if self.calls is not None:
                 self.calls.take_over(event.written.calls_reserved, self._now_s)
                 self.calls.divide_tasks()
@@ -752,6 +778,8 @@ class JobScheduler:
                 self._repartition_reduce(attempt.task)
             elif isinstance(attempt.task, ReduceTask):
                 self._divide_reduce(attempt, attempt.task, event.rest.first)
+            elif self.ledger.reads_source(attempt.task):
+                self._shorten_run(attempt, event.rest.first)
             else:
                 self._divide(attempt, event.rest)
 
@@ -888,6 +916,8 @@ class JobScheduler:
         # A part of a Source is divided only when its output is committed.
         if self.ledger.reads_source(task):
             rest = None
+            if isinstance(outcome, MapOutput):
+                self._shorten_run(attempt, outcome.parts)
         if rest is not None and not self._divide(attempt, rest):
             return
         last = outcome.last_partition if isinstance(outcome, ReduceOutput) else 0
@@ -1036,6 +1066,8 @@ class JobScheduler:
         self.retry_policy.record_connection_errors(attempt, outcome, self._now_s)
         if outcome.cause is Cause.DISCONNECTED:
             self._requeue_moved_records(attempt)
+        elif isinstance(task, MapTask) and task.parts > 1 and outcome.retry:
+            self._on_run_failed(attempt)
         elif outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
         elif outcome.leaked_bytes and self._divide_after_leak(task):
@@ -1052,6 +1084,13 @@ class JobScheduler:
                 self._requeue(task)
         else:
             self._fail(failure)
+
+    def _on_run_failed(self, attempt: Attempt) -> None:
+        """Give each part of a failed run its own task. The failure counts against none of them."""
+        self._shorten_run(attempt, 1)
+        self._requeue(attempt.task)
+        if self._progress.attempts_failed > FAILED_ATTEMPTS_MAX:
+            self.map_queue = TaskQueue(dissolve_runs(self.ledger, self.map_queue))
 
     def _requeue_moved_records(self, attempt: Attempt) -> None:
         """Requeue a task whose held records move. The records after them usually stay."""

@@ -78,6 +78,7 @@ class MapWin(msgspec.Struct, frozen=True, array_like=True):
     index. The attempt covers the input records in ``range(first, last)``, or up to the end of the
     split if ``last`` is None. Its output is stored on ``node`` under ``name``. ``spool`` has the
     records of the split's other tasks, if it is a part of a ``Source`` (``spools.py``).
+    ``parts`` is the number of splits that the entry covers (``part_runs.py``).
     """
 
     task: int
@@ -94,6 +95,7 @@ class MapWin(msgspec.Struct, frozen=True, array_like=True):
     kept: KeptOutput | None = None
     stored_sizes: tuple[int, ...] = ()
     spool: PartItems | None = None
+    parts: int = 1
 
     def attempt(self, job_id: str, stage: int = 0) -> AttemptId:
         return AttemptId(job_id, "map", self.task, self.number, self.epoch, self.first, stage)
@@ -151,13 +153,15 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
 
     ``troubles`` holds the tasks' failure histories, up to ``FAILURE_HISTORIES_BYTES_MAX``, so that
     the next master does not have to rediscover the failures. ``begun`` counts the attempts that
-    cannot be inferred from the wins.
+    cannot be inferred from the wins. ``runs`` holds the wins of runs and of their spools' tasks. A
+    master of release 0.10.0 or earlier does not see them, and so maps each of their parts once.
     """
 
     maps: tuple[MapWin, ...] = ()
     finals: tuple[FinalWin, ...] = ()
     troubles: tuple[FailureHistory, ...] = ()
     begun: tuple[AttemptsBegun, ...] = ()
+    runs: tuple[MapWin, ...] = ()
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

@@ -287,6 +287,9 @@ class MapTask(Task, eq=False, kw_only=True):
     # Time limit per record. It is set only if the task was split off as a long part, which is not
     # shortened again when it is assigned.
     patience_s: float | None = None
+    # The number of splits that the task covers: several for the first task of a run, and 0 for the
+    # run's other tasks (part_runs.py).
+    parts: int = 1
 
     @property
     def place(self) -> tuple[int, int]:

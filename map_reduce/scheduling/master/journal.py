@@ -239,7 +239,7 @@ class Journal:
             lease = yield from self._change(label, seal_record(self.epoch, self._me))
             self._check_epoch(lease)
             shard = Shard.decode(lease.payload)
-            maps += shard.maps
+            maps += shard.maps + shard.runs
             finals += shard.finals
             histories += shard.troubles
             begun += shard.begun

@@ -64,6 +64,7 @@ from map_reduce.messages import (
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import SourcePart
+from map_reduce.messages.work import is_part_run
 from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.scheduling.master.context import LocalPeer
 from map_reduce.scheduling.runner.checks import FunctionChecker
@@ -441,7 +442,8 @@ class TaskRunner:
             is_by_item = order.rules.item_cache is not None and assignment.calls is None
             if is_by_item:
                 put = self._get_item_caches().serve(assignment, put)
-            can_spool = isinstance(getattr(order.work, "split", None), SourcePart)
+            is_part = isinstance(getattr(order.work, "split", None), SourcePart)
+            can_spool = is_part or is_part_run(order.work)
             if put is not None or order.skipping is not None or can_spool:
                 from map_reduce.scheduling.runner import attempt_files
 

@@ -59,6 +59,7 @@ from map_reduce.messages import (
     SetCallQuota,
     StartAttempt,
     StopAttempt,
+    is_part_run,
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
@@ -249,6 +250,9 @@ class TaskRunnerState:
     def _get_end_record(self, attempt: AttemptId) -> int | None:
         """Return the exclusive end of an attempt's records, or None for the end of its split."""
         work = self.orders[attempt].work
+        if is_part_run(work):
+            # A master of any release adopts only attempts at a whole part, which have no end.
+            return 1
         return self._ends.get(attempt, work.last if isinstance(work, MapWork) else None)
 
     def _is_available(self, outcome: Outcome) -> bool:

@@ -63,7 +63,7 @@ class ObservedScheduler(JobScheduler):
         if isinstance(event, AttemptEnded):
             self.reported.add(event.attempt)
         if isinstance(event, Committed) and (batch := self._being_written.pop(event.number, None)):
-            wins = (win for _, shard in batch.shards for win in shard.maps)
+            wins = (win for _, shard in batch.shards for win in shard.maps + shard.runs)
             stage = self.ledger.stage.number
             self.written.update(win.attempt(self.spec.job_id, stage) for win in wins)
         effects = super().handle(event, now_s)

@@ -1,0 +1,95 @@
+"""Joins the tasks of many small parts of a ``Source`` into *runs*, which one attempt reads.
+
+Each part keeps its split and its task. The first task of a run covers the following parts too,
+whose own tasks are left out of the ledger's counts and queues::
+
+    parts          │ a │ b │ c │ d │ e │ f │ g │ h │
+    tasks          │ a   b   c   d │ e   f   g   h │
+    b is slow      │ a   b │ c │ d │ e   f   g   h │
+
+A part's cost is unknown in advance, so a run assumes that its parts are quick and succeed. If one
+is slow (``execution/sources/part_run.py``), the later parts get their own tasks back. If the
+attempt fails, all parts do, so that each part has its own retries. A run never grows again. See
+docs/decisions/0076-a-part-is-read-once.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from map_reduce.messages import JobSpec
+from map_reduce.messages.splits import SourcePart, Split
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.states import TaskState
+from map_reduce.scheduling.jobs.tasks import MapTask, StageTasks, Task
+
+PARTS_MIN = 300
+"""Number of parts in a stage up to which each part has its own task."""
+
+RUNS_MIN = 32
+RUNS_PER_SLOT = 4
+"""Minimum numbers of runs in a stage and for each slot, so that the slots finish together."""
+
+FAILED_ATTEMPTS_MAX = 2
+"""Number of failed attempts above which the queued runs are dissolved, to repeat fewer parts."""
+
+RUN_PARTS_MAX = 256
+"""Maximum number of parts in a run, which limits the work that a failure repeats."""
+
+RUN_BYTES_MAX = 256 << 10
+"""Maximum total size of a run's pickled parts, and of the files that they name."""
+
+
+def can_have_runs(spec: JobSpec, stage: StageTasks) -> bool:
+    """Return whether a stage's results and bad records are independent of its parts' tasks."""
+    # Bad records are identified by their numbers in a part, and each part has its cache entries.
+    if spec.rules.skips or stage.has_default or spec.cache is not None:
+        return False
+    # Calls with limits are slow or paid, so a failure must not repeat those of other parts.
+    if stage.calls is not None:
+        return False
+    # A stage with a limit cannot be divided. Such a stage and a stream must not read far ahead.
+    return stage.begins_small and stage.records_at_a_time == 1 and not stage.streams
+
+
+def create_runs(ledger: Ledger, slots: int) -> None:
+    """Join the tasks of small parts that have not been started, if the stage has many parts."""
+    parts = sum(isinstance(split, SourcePart) for split in ledger.splits)
+    if parts <= PARTS_MIN:
+        return
+    length_max = min(RUN_PARTS_MAX, parts // max(RUNS_MIN, RUNS_PER_SLOT * slots))
+    for run in _find_runs(ledger.maps, ledger.splits, ledger.stage.input_ends, length_max):
+        ledger.join_run(ledger.maps[run.start], len(run))
+
+
+def dissolve_runs(ledger: Ledger, tasks: Iterable[Task]) -> Iterator[Task]:
+    """Yield some pending tasks, with one task for each part instead of each run."""
+    for task in tasks:
+        if isinstance(task, MapTask) and task.parts > 1 and not task.settled:
+            yield from (task, *ledger.shorten_run(task, 1))
+        else:
+            yield task
+
+
+def _find_runs(
+    tasks: Sequence[MapTask], splits: Sequence[Split], input_ends: Sequence[int], length_max: int
+) -> Iterator[range]:
+    """Yield the split indices of each run of several parts. A run never spans two inputs."""
+    start = total_bytes = 0
+    for index, size_bytes in enumerate(map(_measure, tasks, splits)):
+        total_bytes += size_bytes
+        if total_bytes > RUN_BYTES_MAX or index - start >= length_max or index in input_ends:
+            if index - start > 1:
+                yield range(start, index)
+            start = index
+            total_bytes = size_bytes
+    if len(splits) - start > 1:
+        yield range(start, len(splits))
+
+
+def _measure(task: MapTask, split: Split) -> int:
+    """Return the bytes that a split adds to a run. They exceed the limit if it cannot be in one."""
+    is_new = task.state is TaskState.PENDING and not (task.settled or task.endings)
+    if is_new and task.parts == 1 and isinstance(split, SourcePart) and split.ref is None:
+        return len(split.name) + len(split.data) + split.size_bytes
+    return RUN_BYTES_MAX + 1

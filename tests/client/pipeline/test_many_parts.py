@@ -1,0 +1,249 @@
+"""A Source with many small parts is read in runs, with the results of one task for each part."""
+
+import os
+import random
+from collections import Counter
+
+import pytest
+from expected_warnings import may_skip_records
+from waiting import eventually, take_time
+
+from map_reduce import Options, ServerInterface, Source, counter, origin
+from map_reduce.errors import InputUnreadableError, MapError
+from map_reduce.testing import ChaosCluster
+from map_reduce.testing.chaos_records import SETTINGS
+
+PARTS = range(1000)
+
+
+def read_three(part):
+    for number in range(3):
+        yield {"part": part, "number": number}
+
+
+ROWS = [row for part in PARTS for row in read_three(part)]
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface(slots=4, quiet=True) as server:
+        yield server
+
+
+def is_first_time(folder, name):
+    try:
+        (folder / str(name)).touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
+def test_parts_share_tasks_if_that_cannot_be_noticed(server, tmp_path):
+    options = Options(divide_by_time=True)
+    server.read(Source(PARTS, read_three), options=options).save(tmp_path / "out", format="jsonl")
+    assert len([*(tmp_path / "out").glob("part-*")]) < len(PARTS) / 2
+    assert server.read(str(tmp_path / "out")).count() == len(ROWS)
+
+
+def test_each_part_keeps_its_batch(server):
+    rows = server.read(Source(range(310), read_three))
+    assert rows.map_batches(lambda batch: [len(batch)]).collect() == [3] * 310
+
+
+def test_cache_reads_only_a_changed_part(server, calls):
+    def collect(changed):
+        read = calls.wrap("read", read_three)
+        source = Source(range(310), read, version=lambda part: part == changed)
+        return server.read(source, options=Options(cache=True)).collect()
+
+    assert collect(changed=-1) == collect(changed=200) == ROWS[:930]
+    assert calls.count("read") == 310 + 1
+
+
+def test_inline_error_is_not_retried(calls):
+    source = Source(PARTS, calls.wrap("read", lambda part: [1 / (part - 40)]))
+    with ServerInterface("inline", quiet=True) as server, pytest.raises(InputUnreadableError):
+        server.read(source).count()
+    assert calls.count("read") == 41
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_parts_give_the_items_and_origins_of_a_loop(server, seed):
+    rng = random.Random(seed)
+    lengths = [rng.choice([0, 0, 1, 3, 8, 9, 70]) for _ in range(rng.randrange(301, 900))]
+    slow = {*rng.sample(range(len(lengths)), seed)}
+
+    def read(part):
+        index, length = part
+        take_time(0.2 * (index in slow))
+        row = {}
+        for number in range(length):
+            # Only some parts reuse their record.
+            row = {} if index % 7 else row
+            row["value"] = index, number
+            yield row
+
+    parts = [*enumerate(lengths)]
+    rows = server.read(Source(parts, read))
+    expected = [
+        ({"value": (part[0], number)}, (f"part {part}", number))
+        for part in parts
+        for number in range(part[1])
+    ]
+
+    def with_origin(row):
+        return row, (origin().file, origin().number)
+
+    assert rows.map(with_origin).collect() == expected
+    by_value = rows.sort("value", reverse=True)
+    assert by_value.collect() == [row for row, _ in reversed(expected)]
+    keys = Counter(row["value"][1] for row, _ in expected)
+    assert dict(rows.count_by(lambda row: row["value"][1]).collect()) == keys
+
+
+@pytest.mark.parametrize(("buffers", "length"), [(1, 20), (2, 20), (1, 130)])
+def test_later_part_can_overwrite_a_buffer(server, calls, buffers, length):
+    pool = [[[0] for _ in range(length)] for _ in range(buffers)]
+
+    def read(part):
+        buffer = pool[part % buffers]
+        for cell in buffer:
+            cell[0] = part
+        return buffer
+
+    expected = [[part] for part in range(310) for _ in range(length)]
+    assert server.read(Source(range(310), calls.wrap("read", read))).collect() == expected
+    assert calls.count("read") == 310
+
+
+def test_later_part_can_overwrite_a_record_that_cannot_be_copied(server):
+    class Cell:
+        def __reduce__(self):
+            return int, (self.value,)
+
+    cells = []
+
+    def read(part):
+        cells[:] = cells or [Cell()]
+        cells[0].value = part
+        return cells
+
+    assert server.read(Source(range(310), read)).collect() == [*range(310)]
+
+
+def test_later_part_can_overwrite_an_object_that_a_step_has_added(server):
+    header = {}
+
+    def read(part):
+        header["part"] = part
+        yield part
+
+    pairs = server.read(Source(range(310), read)).map(lambda part: (part, header))
+    assert pairs.collect() == [(part, {"part": part}) for part in range(310)]
+
+
+def test_error_in_a_step_names_the_part_and_its_record(server):
+    rows = server.read(Source(PARTS, read_three))
+    with pytest.raises(MapError, match=r"record 2 of part 517 \(counted from 0\)"):
+        rows.map(lambda row: 1 / (row != {"part": 517, "number": 2})).count()
+
+
+@pytest.mark.parametrize("length", [0, 2])
+def test_error_in_read_names_the_part_and_its_record(server, length):
+    def read(part):
+        yield from range(length)
+        if part == 517:
+            raise OSError("unplugged")
+
+    with pytest.raises(InputUnreadableError, match=f"record {length} of part 517"):
+        server.read(Source(PARTS, read)).count()
+
+
+@pytest.mark.parametrize("fails_at", [0, 2])
+def test_each_part_has_its_own_retries(server, tmp_path, calls, fails_at):
+    def read(part):
+        counter("opened").add()
+        for row in read_three(part):
+            if part % 5 == 2 and row["number"] == fails_at and is_first_time(tmp_path, part):
+                raise OSError("try again")
+            yield row
+
+    source = Source(range(400), calls.wrap("read", read))
+    run = server.read(source, options=Options(divide_by_time=True)).start()
+    assert (run.result(), run.counters) == (ROWS[:1200], {"opened": 400})
+    # Besides the 80 retries, only the first runs repeat their earlier parts.
+    assert calls.count("read") <= 400 + 80 + 60
+
+
+def test_crash_in_a_run_loses_no_part(server, tmp_path):
+    def read(part):
+        if part == 517 and is_first_time(tmp_path, part):
+            os._exit(1)
+        return read_three(part)
+
+    assert server.read(Source(PARTS, read)).collect() == ROWS
+
+
+@may_skip_records
+def test_rest_of_a_damaged_part_is_one_bad_record(server):
+    def read(part):
+        yield part
+        if part == 217:
+            raise EOFError
+
+    rows = server.read(Source(range(400), read), options=Options(on_bad_record="skip:1"))
+    with pytest.warns(match="the rest of part 217 is skipped"):
+        assert rows.collect() == [*range(400)]
+
+
+def test_take_reads_few_parts(server, calls):
+    assert server.read(Source(PARTS, calls.wrap("read", read_three))).take(4) == ROWS[:4]
+    assert calls.count("read") < 30
+
+
+def test_adjacent_slow_parts_run_at_the_same_time(server, tmp_path):
+    def read(part):
+        if part in range(505, 509):
+            (tmp_path / str(part)).touch()
+            eventually(lambda: len(os.listdir(tmp_path)) == 4)
+            yield len(os.listdir(tmp_path))
+
+    assert server.read(Source(PARTS, read)).collect() == [4] * 4
+
+
+@pytest.mark.long
+def test_large_part_in_a_run_is_read_once_for_several_workers(server, calls):
+    def length(part):
+        return 1500 if part == 507 else 1
+
+    def note(part):
+        take_time(0.005 * (part == 507))
+        return origin().file, origin().number, os.getpid()
+
+    source = Source(PARTS, calls.wrap("read", lambda part: [part] * length(part)))
+    notes = server.read(source).map(note).collect()
+    expected = [(f"part {part}", number) for part in PARTS for number in range(length(part))]
+    assert [note[:2] for note in notes] == expected
+    assert len({pid for name, _, pid in notes if name == "part 507"}) > 1
+    assert calls.count("read") == len(PARTS)
+
+
+@pytest.mark.long
+@pytest.mark.posix
+@pytest.mark.parametrize("victim", ["master", "other"])
+def test_each_part_counts_once_after_a_node_dies(tmp_path, victim):
+    def read(part):
+        if part == 700:
+            (tmp_path / "halfway").touch()
+            eventually((tmp_path / "killed").exists)
+        return [part]
+
+    with ChaosCluster(3, settings=SETTINGS) as cluster, cluster.server() as server:
+        parts = server.read(Source(PARTS, read), options=Options(divide_by_time=True))
+        handle = parts.count_by().start()
+        eventually((tmp_path / "halfway").exists)
+        master = cluster.master_of(handle.id)
+        other = next(node for node in cluster.running if node is not master)
+        cluster.kill(master if victim == "master" else other)
+        (tmp_path / "killed").touch()
+        assert sorted(handle.result(90)) == [(part, 1) for part in PARTS]

@@ -1,0 +1,135 @@
+"""Runs of a Source's parts cover each part exactly once, whatever fails."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+from scheduling_fakes import FakeCluster, died, job, member, scheduler_of, source_part
+
+from map_reduce.messages import BlockRef
+from map_reduce.messages.splits import SplitGroup
+from map_reduce.messages.work import is_part_run
+from map_reduce.scheduling.jobs import part_runs
+from map_reduce.scheduling.jobs.tasks import StageTasks
+
+STAGE = StageTasks(1, begins_small=True)
+PARTS = 40
+
+
+@pytest.fixture(autouse=True)
+def _few_parts(monkeypatch):
+    monkeypatch.setattr(part_runs, "PARTS_MIN", 4)
+    monkeypatch.setattr(part_runs, "RUNS_MIN", 4)
+    monkeypatch.setattr(part_runs, "RUNS_PER_SLOT", 1)
+
+
+class RunCluster(FakeCluster):
+    """Also simulates the attempts at runs, and records the parts that each output covers."""
+
+    def __init__(self, splits, stage=STAGE, **limits):
+        super().__init__(scheduler_of(job(*splits), stage=stage, backups=False, **limits))
+        self.covered = {}
+        self.kept_parts = {}
+        self.join(member(0), member(1))
+
+    def take(self, start):
+        event = super().take(start)
+        if is_part_run(start.work) and start.node in self.nodes:
+            self.nodes[start.node].ends[start.attempt] = 1
+        return event
+
+    def release_parts(self, at, attempt, parts):
+        self.kept_parts[attempt] = parts
+        event = self.give_back(at, attempt, parts, parts)
+        del self.nodes[at].rests[attempt]
+        return event
+
+    def _made(self, at, attempt, work):
+        outcome = super()._made(at, attempt, work)
+        if attempt.phase != "map":
+            return outcome
+        parts = self.kept_parts.get(attempt, len(work.split.splits)) if is_part_run(work) else 1
+        self.covered[outcome.name] = range(attempt.task, attempt.task + parts)
+        return replace(outcome, parts=parts)
+
+    def list_covered_parts(self):
+        tasks = self.scheduler.ledger.map_tasks()
+        return [part for task in tasks for part in self.covered[task.output.name]]
+
+    def list_lengths(self):
+        return [task.parts for task in self.scheduler.ledger.map_tasks()]
+
+
+def test_runs_end_at_large_parts_and_at_inputs():
+    splits = [*map(source_part, range(PARTS))]
+    splits[3] = replace(splits[3], size_bytes=1 << 20)
+    splits[6] = replace(splits[6], ref=BlockRef("part", 5000, b""))
+    cluster = RunCluster(splits, STAGE._replace(input_ends=(20, PARTS)))
+    assert cluster.list_lengths() == [3, 1, 2, 1, 10, 3, 10, 10]
+    assert cluster.starts[0].work.split == SplitGroup(tuple(splits[:3]))
+
+
+@pytest.mark.parametrize(
+    ("stage", "attempts_max"),
+    [
+        (STAGE._replace(begins_small=False), 3),
+        (STAGE._replace(records_at_a_time=0), 3),
+        (STAGE._replace(has_default=True), 3),
+        (STAGE, 1),
+    ],
+    ids=["visible boundaries", "limit", "bad records", "no retries"],
+)
+def test_each_part_keeps_its_task(stage, attempts_max):
+    cluster = RunCluster(map(source_part, range(PARTS)), stage, attempts_max=attempts_max)
+    assert cluster.list_lengths() == [1] * PARTS
+
+
+def test_failed_run_is_dissolved_and_counts_against_no_part():
+    cluster = RunCluster(map(source_part, range(PARTS)))
+    cluster.take_all()
+    cluster.end_one("map", 10, died())
+    assert cluster.list_lengths() == [10, *[1] * 10, 10, 10]
+    assert not any(task.endings for task in cluster.scheduler.ledger.maps)
+
+
+def test_queued_runs_are_dissolved_after_repeated_failures(monkeypatch):
+    monkeypatch.setattr(part_runs, "RUN_PARTS_MAX", 2)
+    cluster = RunCluster(map(source_part, range(PARTS)))
+    cluster.take_all()
+    for task in (0, 2, 4):
+        assert cluster.list_lengths()[-1] == 2
+        cluster.end_one("map", task, died())
+    assert cluster.list_lengths()[-2:] == [1, 1]
+    cluster.settle("reduce")
+    assert cluster.list_covered_parts() == [*range(PARTS)]
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_random_faults_lose_and_repeat_no_part(seed):
+    rng = random.Random(seed)
+    cluster = RunCluster(map(source_part, range(PARTS)), attempts_max=100, losses_max=100)
+    for step in range(30):
+        cluster.take_all()
+        running = [(at, attempt) for at, attempt in cluster.running() if attempt.phase == "map"]
+        if cluster.scheduler.ledger.maps_missing < 2 or not running:
+            break
+        at, attempt = rng.choice(running)
+        work = cluster.nodes[at].running[attempt]
+        action = rng.choice(["end", "end", "end", "release", "fail", "tick", "crash", "master"])
+        if action == "release" and is_part_run(work) and attempt not in cluster.kept_parts:
+            event = cluster.release_parts(at, attempt, rng.randrange(1, len(work.split.splits)))
+            # The report can be late or duplicated.
+            cluster.events.append(event)
+            if rng.random() < 0.5:
+                cluster.feed(event)
+        elif action in ("end", "fail"):
+            cluster.feed(cluster.end(at, attempt, died() if action == "fail" else None))
+        elif action == "crash":
+            cluster.crash(at)
+            cluster.join(member(2 + step))
+        elif action == "master":
+            cluster.take_over()
+        else:
+            cluster.tick()
+    cluster.settle("reduce")
+    assert cluster.list_covered_parts() == [*range(PARTS)]
