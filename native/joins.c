@@ -468,6 +468,85 @@ join_group(PyObject *settings, PyObject *values)
     return results;
 }
 
+enum { MERGE_SHARED, MERGE_RENAME, MERGE_FALLBACK };
+
+/* The add_* functions return 1 on success, 0 if the Python code must merge the rows, and -1 on failure. This one adds
+ * a right cell whose name the left row also has. */
+static int
+add_renamed_cell(PyObject *settings, PyObject *row, PyObject *right, PyObject *name, PyObject *cell)
+{
+    PyObject *renamed = PyObject_CallOneArg(SETTING(MERGE_RENAME), name);
+    int is_taken = renamed == NULL ? -1 : PyDict_Contains(right, renamed);
+    Py_ssize_t size = PyDict_GET_SIZE(row);
+    int failed = is_taken < 0 || (!is_taken && PyDict_SetDefault(row, renamed, cell) == NULL);
+    Py_XDECREF(renamed);
+    return failed ? -1 : PyDict_GET_SIZE(row) > size;
+}
+
+/* Add the right row's cells to ``row``, which is a copy of the left row. */
+static int
+add_right_cells(PyObject *settings, PyObject *row, PyObject *right)
+{
+    Py_ssize_t position = 0, shared = 0;
+    PyObject *name, *cell;
+    int status = 1;
+    while (status > 0 && PyDict_Next(right, &position, &name, &cell)) {
+        if (!PyUnicode_CheckExact(name)) {
+            return 0;
+        }
+        /* Comparing a name with a key of another type can run user code. */
+        Py_INCREF(name);
+        Py_INCREF(cell);
+        Py_ssize_t size = PyDict_GET_SIZE(row);
+        if (PyDict_SetDefault(row, name, cell) == NULL) {
+            status = -1;
+        }
+        else if (PyDict_GET_SIZE(row) == size) {
+            int is_shared = PySequence_Contains(SETTING(MERGE_SHARED), name);
+            shared += is_shared;
+            status = is_shared ? is_shared : add_renamed_cell(settings, row, right, name, cell);
+        }
+        Py_DECREF(name);
+        Py_DECREF(cell);
+    }
+    /* A key column that was not found in both rows can have another spelling. */
+    return status > 0 ? shared == PyTuple_GET_SIZE(SETTING(MERGE_SHARED)) : status;
+}
+
+/* Return whether a pair's side is a dict that needs no cells from its blank row (side_columns.py). */
+static inline int
+is_filled(PyObject *row, PyObject *blank)
+{
+    return PyDict_CheckExact(row) &&
+           (blank == NULL || (PyDict_CheckExact(blank) && PyDict_GET_SIZE(row) >= PyDict_GET_SIZE(blank)));
+}
+
+static PyObject *
+merge_pair(PyObject *settings, PyObject *pair)
+{
+    Py_ssize_t size = PyTuple_CheckExact(pair) ? PyTuple_GET_SIZE(pair) : 0;
+    PyObject *blanks = size == 3 ? PyTuple_GET_ITEM(pair, 2) : NULL;
+    int has_blanks = blanks != NULL && PyTuple_CheckExact(blanks) && PyTuple_GET_SIZE(blanks) == 2;
+    if (size != 2 && !has_blanks) {
+        return PyObject_CallOneArg(SETTING(MERGE_FALLBACK), pair);
+    }
+    PyObject *left = PyTuple_GET_ITEM(pair, 0), *left_blank = has_blanks ? PyTuple_GET_ITEM(blanks, 0) : NULL;
+    PyObject *right = PyTuple_GET_ITEM(pair, 1), *right_blank = has_blanks ? PyTuple_GET_ITEM(blanks, 1) : NULL;
+    if (has_blanks && right == Py_None) {
+        right = right_blank;
+    }
+    if (!is_filled(left, left_blank) || !is_filled(right, right_blank)) {
+        return PyObject_CallOneArg(SETTING(MERGE_FALLBACK), pair);
+    }
+    PyObject *row = PyDict_Copy(left);
+    int status = row == NULL ? -1 : add_right_cells(settings, row, right);
+    if (status > 0) {
+        return row;
+    }
+    Py_XDECREF(row);
+    return status < 0 ? NULL : PyObject_CallOneArg(SETTING(MERGE_FALLBACK), pair);
+}
+
 /* Define a module function that binds ``function`` to its arguments. See bind_settings() for ``types``. */
 #define DEFINE_FACTORY(name, function, types)                                \
     static PyObject *name(PyObject *Py_UNUSED(module), PyObject *settings)   \
@@ -483,6 +562,7 @@ DEFINE_FACTORY(make_join_filter, filter_by_match, "OdbO")
 DEFINE_FACTORY(make_join_probe, probe, "Oddbbt")
 DEFINE_FACTORY(make_join_router, route, "idO")
 DEFINE_FACTORY(make_group_joiner, join_group, "bbbOO")
+DEFINE_FACTORY(make_row_merger, merge_pair, "tOO")
 
 static PyMethodDef functions[] = {
     {"make_keyer", make_keyer, METH_VARARGS, NULL},
@@ -492,6 +572,7 @@ static PyMethodDef functions[] = {
     {"make_join_probe", make_join_probe, METH_VARARGS, NULL},
     {"make_join_router", make_join_router, METH_VARARGS, NULL},
     {"make_group_joiner", make_group_joiner, METH_VARARGS, NULL},
+    {"make_row_merger", make_row_merger, METH_VARARGS, NULL},
     {"build_key_filter", build_key_filter, METH_O, NULL},
     FASTCALL(index_items),
     {NULL, NULL, 0, NULL},

@@ -13,7 +13,9 @@ from operator import itemgetter
 import pytest
 
 from map_reduce.execution.pipeline import join_tasks, joins, keys, plan, side_inputs
+from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.execution.pipeline.packing import pack_items
+from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="needs the C extension")
@@ -92,6 +94,33 @@ def test_keyer_equals_the_python_fallback(monkeypatch, key):
     assert results == pair_all()
 
 
+def make_side(rng):
+    names = ["k", "K", "j", "n", "n_right", "n_right_right", "k_right", 0]
+    row = {name: rng.random() for name in rng.sample(names, rng.randrange(4))}
+    if rng.random() < 0.7:
+        row["k"] = rng.random()
+    return rng.choice([*[row] * 12, AnySpellingRow(row), None, (1, 2)])
+
+
+def merge_or_fail(merge, pair):
+    try:
+        return merge(pair)
+    except TypeError as error:
+        return error
+
+
+@pytest.mark.parametrize("shared", [(), ("k",), ("k", "j"), (0,)])
+def test_random_merges_equal_the_python_fallback(shared):
+    rng = random.Random(0)
+    merge = MergeRows(shared)
+    for _ in range(5000):
+        blanks = tuple(dict.fromkeys("knj"[: rng.randrange(4)]) for _ in range(2))
+        pair = (make_side(rng), make_side(rng), blanks)[: rng.choice([2, 3])]
+        before = repr(pair)
+        assert repr(merge_or_fail(merge.direct, pair)) == repr(merge_or_fail(merge, pair))
+        assert repr(pair) == before
+
+
 def test_functions_release_their_references():
     key = Decimal(1)
     item = (key, "value")
@@ -107,6 +136,8 @@ def test_functions_release_their_references():
         compiled.make_join_filter(get_key, table[0], True, None)(item)
         compiled.make_join_probe(get_key, *table, True, True, (item,))(item)
         compiled.make_join_router(0, {}, None)((key, item))
+        for right in ({"k": key, "n": item}, {"k": key, "n": item, "n_right": item}):
+            MergeRows(("k",)).direct(({"k": key, "n": item}, right))
         join = compiled.make_group_joiner(True, True, False, None, None)
         assert join([(0, item, False), (1, item, False)]) == [(item, item)]
 

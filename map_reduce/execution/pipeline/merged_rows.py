@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import AnySpellingRow, find_name
+from map_reduce.util.native import compiled
 from map_reduce.writers.columns import PIPELINE, distinct_names
 
 ColumnNames = tuple[Any, ...]
@@ -29,6 +30,17 @@ class MergeRows(PlanFunction, frozen=True):
         pairs = zip(left, right, strict=False)
         shared = (one for one, other in pairs if not callable(one) and one == other)
         return cls(tuple(dict.fromkeys(shared)))
+
+    @property
+    def direct(self) -> Callable[[Any], Any]:
+        """An equivalent function that builds each row in one pass, in the C extension.
+
+        It assumes that both rows are dicts with all of the ``shared`` columns, and that a repeated
+        name is unique after it has been renamed once. It passes any other pair to ``__call__``.
+        """
+        if compiled is None:
+            return self.__call__
+        return compiled.make_row_merger(self.shared, _rename_once, self.__call__)
 
     def __call__(self, pair: tuple[Any, ...]) -> dict[Any, Any]:
         if len(pair) == 2:
@@ -62,6 +74,11 @@ class MergeRows(PlanFunction, frozen=True):
             keys = _find_shared_key_columns(tuple(filled_left), tuple(filled_right), self.shared)
             filled_left = filled_left | {name: filled_right[name] for name in keys}
         return filled_left, filled_right
+
+
+@lru_cache(maxsize=4096)
+def _rename_once(name: str) -> str:
+    return PIPELINE.repeated_name.format(name=name)
 
 
 def _fill_row(row: Any, blank: dict[Any, None]) -> Any:
