@@ -15,6 +15,10 @@
 /* pyarrow rejects larger ints in a column of floats. */
 #define EXACT_INT_MAX ((int64_t)1 << 53)
 
+/* Maximum average length of the strings in a flat column. Longer strings can be shared by many rows, and a pickle
+ * stores such a string only once. */
+#define AVERAGE_LENGTH_MAX 256
+
 typedef enum {
     OF_NULLS,
     OF_BOOLS,
@@ -290,14 +294,8 @@ add_values(PyObject *buffers, PyObject *children, PyObject *column, ColumnKind k
 }
 
 static PyObject *
-convert_column(PyObject *column, int depth)
+build_layout(PyObject *column, ColumnKind kind, int has_nulls, int depth)
 {
-    int has_nulls = 0;
-    ColumnKind kind = classify_column(column, &has_nulls);
-    /* The values that pyarrow stores for a null struct's fields affect the array's size, and so the row groups. */
-    if (kind == OF_OTHERS || depth > NESTING_MAX || (kind == OF_DICTS && has_nulls)) {
-        return NULL;
-    }
     int needs_bitmap = has_nulls && kind != OF_NULLS;
     PyObject *buffers = PyList_New(0), *children = buffers == NULL ? NULL : PyDict_New(), *layout = NULL;
     if (children != NULL && add_buffer(buffers, needs_bitmap ? build_bitmap(column, Py_None) : Py_NewRef(Py_None)) &&
@@ -307,6 +305,18 @@ convert_column(PyObject *column, int depth)
     Py_XDECREF(buffers);
     Py_XDECREF(children);
     return layout;
+}
+
+static PyObject *
+convert_column(PyObject *column, int depth)
+{
+    int has_nulls = 0;
+    ColumnKind kind = classify_column(column, &has_nulls);
+    /* The values that pyarrow stores for a null struct's fields affect the array's size, and so the row groups. */
+    if (kind == OF_OTHERS || depth > NESTING_MAX || (kind == OF_DICTS && has_nulls)) {
+        return NULL;
+    }
+    return build_layout(column, kind, has_nulls, depth);
 }
 
 static PyObject *
@@ -321,7 +331,73 @@ to_arrow_buffers(PyObject *Py_UNUSED(module), PyObject *values)
     return layout == NULL && !PyErr_Occurred() ? Py_NewRef(Py_None) : layout;
 }
 
+/* Return the cells at one position of a tuple of rows. A row that is too short has None there. */
+static PyObject *
+select_position(PyObject *rows, Py_ssize_t position)
+{
+    PyObject *column = PyTuple_New(PyTuple_GET_SIZE(rows));
+    for (Py_ssize_t at = 0; column != NULL && at < PyTuple_GET_SIZE(rows); at++) {
+        PyObject *row = PyTuple_GET_ITEM(rows, at);
+        if (!PyList_CheckExact(row)) {
+            Py_DECREF(column);
+            return NULL;
+        }
+        PyObject *cell = position < PyList_GET_SIZE(row) ? PyList_GET_ITEM(row, position) : Py_None;
+        PyTuple_SET_ITEM(column, at, Py_NewRef(cell));
+    }
+    return column;
+}
+
+/* Return a flat column's layout. Return a list of its cells if a layout would lose their types, or be mostly gaps. */
+static PyObject *
+pack_flat_column(PyObject *column)
+{
+    int has_nulls = 0;
+    ColumnKind kind = classify_column(column, &has_nulls);
+    if (kind == OF_LISTS || kind == OF_DICTS || kind == OF_OTHERS) {
+        return NULL;
+    }
+    Py_ssize_t count = PyTuple_GET_SIZE(column), nulls = 0, ints = 0;
+    int64_t length = 0;
+    for (Py_ssize_t at = 0; at < count; at++) {
+        PyObject *value = PyTuple_GET_ITEM(column, at);
+        nulls += value == Py_None;
+        ints += PyLong_CheckExact(value);
+        length += PyUnicode_CheckExact(value) ? PyUnicode_GET_LENGTH(value)
+                  : PyBytes_CheckExact(value) ? PyBytes_GET_SIZE(value)
+                                              : 0;
+    }
+    if (length / count > AVERAGE_LENGTH_MAX) {
+        return NULL;
+    }
+    if (nulls > count / 2 || (kind == OF_FLOATS && ints > 0)) {
+        return PySequence_List(column);
+    }
+    return build_layout(column, kind, has_nulls, 0);
+}
+
+static PyObject *
+to_flat_columns(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    if (!has_arguments(nargs, 2, 2) || !are_lists(args, 1)) {
+        return NULL;
+    }
+    Py_ssize_t width = PyLong_AsSsize_t(args[1]);
+    PyObject *rows = PyErr_Occurred() ? NULL : PyList_AsTuple(args[0]);
+    PyObject *columns = rows == NULL || PyTuple_GET_SIZE(rows) == 0 ? NULL : PyList_New(0);
+    for (Py_ssize_t position = 0; columns != NULL && position < width; position++) {
+        PyObject *column = select_position(rows, position);
+        if (!add_buffer(columns, column == NULL ? NULL : pack_flat_column(column))) {
+            Py_CLEAR(columns);
+        }
+        Py_XDECREF(column);
+    }
+    Py_XDECREF(rows);
+    return columns == NULL && !PyErr_Occurred() ? Py_NewRef(Py_None) : columns;
+}
+
 static PyMethodDef functions[] = {
+    FASTCALL(to_flat_columns),
     {"to_arrow_buffers", to_arrow_buffers, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };

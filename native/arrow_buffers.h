@@ -9,7 +9,7 @@
 
 #include "support.h"
 
-/* Add to_arrow_buffers() to the module. Return -1 with an exception set on failure. */
+/* Add to_arrow_buffers() and to_flat_columns() to the module. Return -1 with an exception set on failure. */
 int add_arrow_buffers(PyObject *module);
 
 #endif

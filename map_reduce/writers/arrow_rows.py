@@ -5,9 +5,11 @@ The rows get the same columns as if they were dicts (``columns.py``), but keep t
 
 from __future__ import annotations
 
+from operator import countOf, itemgetter
 from typing import Any
 
 from map_reduce.errors import shortened
+from map_reduce.util.native import kinds_of
 from map_reduce.util.schema import Column
 from map_reduce.writers.arrow_table import TableTypes, require_pyarrow
 from map_reduce.writers.columns import (
@@ -60,6 +62,16 @@ def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] |
     names = rows.table.column_names
     union.add((columns_from_names(names), names))
     return rows
+
+
+def add_all_to_union(union: ColumnUnion, batch: list[Any]) -> list[Any]:
+    """Like :func:`add_to_union`, for each element of a batch except the None placeholders."""
+    # Most batches are rows that all have the union's columns, which need no Python call each.
+    if kinds_of(batch) == {tuple}:
+        union.add(batch[0])
+        if countOf(map(itemgetter(0), batch), union.columns) == len(batch):
+            return [*map(itemgetter(1), batch)]
+    return [add_to_union(union, rows) for rows in filter(None, batch)]
 
 
 def add_missing_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
