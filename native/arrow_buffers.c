@@ -348,14 +348,12 @@ select_position(PyObject *rows, Py_ssize_t position)
     return column;
 }
 
-/* Return a flat column's layout. Return a list of its cells if a layout would lose their types, or be mostly gaps. */
-static PyObject *
-pack_flat_column(PyObject *column)
+/* Return whether a column's layout is compact, and lets the original cells be restored. */
+static int
+is_flat(PyObject *column, ColumnKind kind)
 {
-    int has_nulls = 0;
-    ColumnKind kind = classify_column(column, &has_nulls);
     if (kind == OF_LISTS || kind == OF_DICTS || kind == OF_OTHERS) {
-        return NULL;
+        return 0;
     }
     Py_ssize_t count = PyTuple_GET_SIZE(column), nulls = 0, ints = 0;
     int64_t length = 0;
@@ -367,13 +365,18 @@ pack_flat_column(PyObject *column)
                   : PyBytes_CheckExact(value) ? PyBytes_GET_SIZE(value)
                                               : 0;
     }
-    if (length / count > AVERAGE_LENGTH_MAX) {
-        return NULL;
-    }
-    if (nulls > count / 2 || (kind == OF_FLOATS && ints > 0)) {
-        return PySequence_List(column);
-    }
-    return build_layout(column, kind, has_nulls, 0);
+    int mixes_numbers = kind == OF_FLOATS && ints > 0;
+    return !mixes_numbers && nulls <= count / 2 && length / count <= AVERAGE_LENGTH_MAX;
+}
+
+/* Return a flat column's layout, or a list of any other column's cells. */
+static PyObject *
+pack_column(PyObject *column)
+{
+    int has_nulls = 0;
+    ColumnKind kind = classify_column(column, &has_nulls);
+    PyObject *layout = is_flat(column, kind) ? build_layout(column, kind, has_nulls, 0) : NULL;
+    return layout != NULL || PyErr_Occurred() ? layout : PySequence_List(column);
 }
 
 static PyObject *
@@ -387,7 +390,7 @@ to_flat_columns(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t n
     PyObject *columns = rows == NULL || PyTuple_GET_SIZE(rows) == 0 ? NULL : PyList_New(0);
     for (Py_ssize_t position = 0; columns != NULL && position < width; position++) {
         PyObject *column = select_position(rows, position);
-        if (!add_buffer(columns, column == NULL ? NULL : pack_flat_column(column))) {
+        if (!add_buffer(columns, column == NULL ? NULL : pack_column(column))) {
             Py_CLEAR(columns);
         }
         Py_XDECREF(column);

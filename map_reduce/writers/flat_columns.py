@@ -1,7 +1,8 @@
 """Holds a batch of a Parquet file's rows as columns, until the types of the whole file are known.
 
-The columns are in Arrow's layout, so no Python object has to be created for their cells again. The
-conversion is lossless and chooses no types, so the file and any errors are the same as for rows.
+A *flat* column has short scalars of one type. It is stored in Arrow's layout, so its cells do not
+become Python objects again. Other columns are lists. The conversion is lossless and chooses no
+types, so the file and any errors are the same as for rows.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ ROWS_MIN = 256
 
 
 def to_flat_columns(rows: list[Any], width: int) -> list[Any] | None:
-    """Return the argument for :class:`FlatColumns`, or None if the rows are few or not flat."""
+    """Return the argument for :class:`FlatColumns`, or None for a few rows or a data frame."""
     if compiled is None or len(rows) < ROWS_MIN:
         return None
     return compiled.to_flat_columns(rows, width)

@@ -106,8 +106,10 @@ def test_flat_columns_restore_the_original_rows(cells):
 
 
 @pytest.mark.parametrize("cells", OTHERS, ids=lambda cells: ascii(cells)[:20])
-def test_rows_with_other_cells_stay_rows(cells):
-    assert to_flat_columns([[1, cell] for cell in cells] * flat_columns.ROWS_MIN, 2) is None
+def test_column_of_other_cells_stays_a_list(cells):
+    flat, other = to_flat_columns([[1, cell] for cell in cells] * flat_columns.ROWS_MIN, 2)
+    assert flat[0] == "int64"
+    assert other == cells * flat_columns.ROWS_MIN
 
 
 def test_sparse_column_stays_a_list():
@@ -127,7 +129,9 @@ def test_conversion_releases_its_references():
     rows = [[cell, None, 1] for _ in range(flat_columns.ROWS_MIN)]
     rows[0][1] = cell
     before = sys.getrefcount(cell), sys.getrefcount(rows[0])
-    is_flat = [bool(to_flat_columns(some, 3)) for some in (rows, [*rows, [cell, cell, []]])]
-    assert is_flat == [True, False]
+    last_rows = ([cell], ["\ud800", cell, 2**63], "not a row")
+    are_converted = [bool(to_flat_columns([*rows, last], 3)) for last in last_rows]
+    assert are_converted == [True, True, False]
+    del last_rows
     after = sys.getrefcount(cell), sys.getrefcount(rows[0])
     assert before == after
