@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from map_reduce.cache import stages
 from map_reduce.cache.store import EntryOwner
+from map_reduce.client.cache.restoring import restore_output
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import BlockRef, OutputPart
 from map_reduce.messages.cache import CachedStage, CacheEntry, StoredStage, derive_key
@@ -65,6 +66,17 @@ def test_stored_stage_round_trips(put):
     assert [*map(store.read, store.find_bad_records(STORED))] == [b"bad"]
     assert store.find_bad_records(replace(STORED, tally=Tally())) == []
     assert store.find_bad_records(replace(STORED, tally=replace(TALLY, bad_blocks=()))) is None
+
+
+def test_restored_stage_keeps_its_sample_apart_from_its_output(put):
+    store, _, _ = put()
+
+    def upload(data):
+        return BlockRef(data.decode(), len(data), bytes(16))
+
+    restored = restore_output(replace(CACHED, stored=STORED), store, (), upload)
+    assert [block.name for block in restored.blocks] == ["inline", "block"]
+    assert restored.sample.name == "some keys"
 
 
 def test_missing_entry_or_damaged_manifest_is_a_miss(put):

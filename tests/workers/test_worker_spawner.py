@@ -203,6 +203,14 @@ def test_script_extends_idle_server_but_not_busy_one(servers):
     assert start(workers, b"pandas").fork_server is servers[1]
 
 
+def test_job_never_forks_from_server_with_configurable_package_that_it_did_not_request(servers):
+    workers = WorkerSpawner(None, in_script=True)
+    assert start(workers, b"numpy openai").fork_server.has(["openai"])
+    # Another job makes the spawner register the loaded server as ready.
+    start(workers, b"numpy openai")
+    assert "openai" not in start(workers, b"numpy").fork_server.modules
+
+
 def test_general_server_is_converted_only_if_it_has_only_spares(servers):
     for spares, changes, is_converted in [
         ([], {}, False),

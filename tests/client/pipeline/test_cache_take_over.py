@@ -121,6 +121,22 @@ def test_fingerprint_of_secret_url_ignores_only_its_password(template, monkeypat
     assert name("live", "old") != name("test", "old")
 
 
+def test_take_over_is_remembered_in_later_runs(server, calls, version, monkeypatch):
+    def run_with(key, take_over=()):
+        monkeypatch.setenv("SERVICE_API_KEY", key)
+        items = server.read(["a"], options=Options(cache=Cache(take_over=take_over)))
+        items.map(partial(ask, log=calls.path, key=key), version=version).collect()
+
+    run_with(KEYS[0])
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        with pytest.raises(MapReduceWarning) as offer:
+            run_with(KEYS[1])
+    run_with(KEYS[1], find_code(str(offer.value)))
+    run_with(KEYS[1])
+    assert calls.count("ask") == 1
+
+
 @pytest.mark.long
 def test_results_cached_under_old_secret_are_reused_only_with_take_over(run, calls, monkeypatch):
     """Reuse is not automatic, because the secret could be a salt that affects the results."""
