@@ -50,6 +50,29 @@ CHECKED_RECORD_S_MIN = 1e-3
 """Minimum time of the steps per record for which every record is checked for obstacles."""
 
 
+class _Period:
+    """Measures the time that the steps take for consecutive records, from number ``first`` on.
+
+    Attributes:
+        end_s: the earliest time at which the period can end.
+        steps_s: the time that the steps have taken so far.
+    """
+
+    def __init__(self, first: int, start_s: float, length_s: float = PERIOD_S) -> None:
+        self._first = first
+        self._start_s = start_s
+        self.end_s = start_s + length_s
+        self.steps_s = 0.0
+
+    def measure_record_s(self, end: int) -> float:
+        """Return the steps' mean time for the records before number ``end``."""
+        return self.steps_s / (end - self._first)
+
+    def is_mostly_steps(self, now_s: float) -> bool:
+        """Return whether the steps have taken longer than the reader."""
+        return 2 * self.steps_s > now_s - self._start_s
+
+
 class Spooler:
     """Decides whether an attempt spools the rest of its part, and writes the spool.
 
@@ -111,10 +134,8 @@ class Spooler:
         """Return the last arguments of :meth:`_spool`, or None at the end of the records."""
         now = time.perf_counter
         tracker = self._tracker
-        period_first = first
-        first_start_s = period_start_s = now()
-        period_end_s = 0.0 if self._is_urgent else period_start_s + PERIOD_S
-        steps_s = 0.0
+        first_start_s = now()
+        period = _Period(first, first_start_s, 0.0 if self._is_urgent else PERIOD_S)
         was_slow = False
         number = first
         run_start_s = first_start_s
@@ -123,39 +144,34 @@ class Spooler:
             start_s = now()
             yield (record,)
             end_s = now()
-            steps_s += end_s - start_s
+            period.steps_s += end_s - start_s
             number += 1
             if checks_runs and not (number - first) % RUN_RECORDS:
                 if end_s - run_start_s < RUN_RECORDS * RECORD_S_MIN:
                     number += yield from _yield_while_fast(records)
                     # Only some records might be slow, so from now on a whole period must be fast.
                     checks_runs = False
-                    end_s = period_start_s = now()
-                    period_end_s = end_s + PERIOD_S
-                    period_first = number
-                    steps_s = 0.0
+                    end_s = now()
+                    period = _Period(number, end_s)
                     was_slow = False
                 run_start_s = end_s
-            if end_s < period_end_s:
+            if end_s < period.end_s:
                 continue
-            record_s = steps_s / (number - period_first)
+            record_s = period.measure_record_s(number)
             filling = (first - number) % tracker.window.batch_records
             if filling and not self._can_end_batch(filling, record_s, end_s - first_start_s):
                 continue
             # If reading takes most of the time, other workers would gain little.
             threshold_s = self._find_threshold(end_s - first_start_s)
-            is_slow = record_s > threshold_s and 2 * steps_s > end_s - period_start_s
-            is_due = is_slow and (was_slow or steps_s > CONCLUSIVE_S)
+            is_slow = record_s > threshold_s and period.is_mostly_steps(end_s)
+            is_due = is_slow and (was_slow or period.steps_s > CONCLUSIVE_S)
             is_wanted = tracker.has_idle_slots or tracker.is_preempted
             is_allowed = math.isfinite(tracker.window.patience_s)
             if is_allowed and (self._is_urgent or (is_due and is_wanted)):
                 return number, record_s, FILLING_S_MAX if filling else REST_S_MIN
             checks_runs = record_s < RECORD_S_MIN and not self._is_urgent
             was_slow = is_slow
-            period_first = number
-            period_start_s = end_s
-            period_end_s = end_s + PERIOD_S
-            steps_s = 0.0
+            period = _Period(number, end_s)
         return None
 
     def _can_end_batch(self, filling: int, record_s: float, spent_s: float) -> bool:
