@@ -16,7 +16,7 @@ cheapest of these mechanisms that can identify the bad record:
    ``calls/batch_search.py`` bisects the batch instead.
 3. **A cautious rerun.** A record's output can already be mixed with other output when the error
    appears: its items exceeded ``buffer_limit.py``, or one of its pairs is unusable. The attempt
-   then restarts with more ``Caution`` (``policy.py``, ``map_wrappers.py``).
+   then restarts at a higher ``CheckLevel`` (``policy.py``, ``map_wrappers.py``).
 4. **A traced rerun.** After a crash or a timeout, the node repeats the attempt and tracks the
    current record (``workers/crashes.py``). Later attempts do not map the record that it finds.
 

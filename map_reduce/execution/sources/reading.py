@@ -119,7 +119,8 @@ class PartRecords:
                 yield self._skip_rest(self.crashes[number])
                 return
             if (note := self._tracker.note) is not None:
-                # Only a crash in the map phase makes a suspect. One without a record is in read().
+                # The node blames a record only for a crash in the map phase, so report that phase
+                # if bad records are skipped. Otherwise, a crash here is attributed to read().
                 phase = READ_PHASE if self.is_bad is None else "map"
                 note(phase, number, self._describe_position(), "")
             if records is None:
