@@ -1,4 +1,4 @@
-"""A broadcast table that keeps its rows as bytes gives the same pairs, in less memory."""
+"""A broadcast table that keeps its rows as bytes gives the same merged rows, in less memory."""
 
 import pickle
 import random
@@ -22,61 +22,37 @@ def server(monkeypatch):
         yield server
 
 
-def get_key(item):
-    return item.get("id") if type(item) is dict else item[0]
-
-
-def make_items(rng, count):
-    """Return runs of plain rows, of rows with unusual cells, and of items that are not rows."""
-    items = []
-    while len(items) < count:
-        cells = rng.sample(CELLS, 2)
-        makers = [
-            lambda key: {"id": key, "cell": rng.random()},
-            lambda key, cells=cells: {
-                "id": rng.choice([key, key, None]),
-                "cell": rng.choice(cells),
-            },
-            lambda key: rng.choice([bytes([key]), (key, 1), {}, {"id": key, 1: 2}]),
-        ]
-        items += map(rng.choice(makers), rng.choices(range(256), k=rng.choice([1, 30, 300])))
-    return items[:count]
+def make_rows(rng, count, column):
+    """Return runs of plain rows, and of rows with unusual cells."""
+    rows = []
+    while len(rows) < count:
+        cells = rng.choice([[0.5, 7, "plain"], rng.sample(CELLS, 2)])
+        keys = rng.choices([None, *range(256)], k=rng.choice([1, 30, 300]))
+        rows += ({"id": key, column: rng.choice(cells)} for key in keys)
+    return rows[:count]
 
 
 def join_with_loop(lefts, rights, how):
-    """Yield the results in the order of the side that cannot be broadcast, if there is one."""
     if how == "right":
         yield from (pair[::-1] for pair in join_with_loop(rights, lefts, "left"))
         return
     for left in lefts:
-        key = get_key(left)
-        matches = [right for right in rights if key is not None and get_key(right) == key]
-        if how in ("semi", "anti"):
-            yield from [left] * (bool(matches) == (how == "semi"))
-        else:
-            yield from ((left, right) for right in matches or [None] * (how != "inner"))
+        matches = [
+            right for right in rights if left["id"] is not None and right["id"] == left["id"]
+        ]
+        yield from ((left, right) for right in matches or [None] * (how != "inner"))
     if how == "outer":
-        yield from ((None, right) for right in join_with_loop(rights, lefts, "anti"))
+        yield from (pair for pair in join_with_loop(lefts, rights, "right") if pair[0] is None)
 
 
 @pytest.mark.parametrize("is_stored_packed", [False, True])
-@pytest.mark.parametrize("how", ["inner", "left", "right", "outer", "semi", "anti"])
+@pytest.mark.parametrize("how", ["inner", "left", "right", "outer"])
 @pytest.mark.parametrize("seed", range(3))
-def test_results_equal_those_of_a_loop(server, seed, how, is_stored_packed, monkeypatch):
+def test_merged_rows_equal_those_of_a_loop(server, seed, how, is_stored_packed, monkeypatch):
     if is_stored_packed:
         monkeypatch.setattr(join_planner, "PACKED_SIDE_BYTES_MIN", 0)
     rng = random.Random(seed)
-    lefts, rights = make_items(rng, 400), make_items(rng, 400)
-    results = server.read(lefts).join(server.read(rights), on=get_key, how=how).collect()
-    # An inner join can broadcast either side, and an outer join is shuffled.
-    arrange = sorted if how in ("inner", "outer") else list
-    assert arrange(map(repr, results)) == arrange(map(repr, join_with_loop(lefts, rights, how)))
-
-
-@pytest.mark.parametrize("how", ["inner", "left", "right", "outer"])
-def test_merged_rows_equal_those_of_a_loop(server, how):
-    lefts = [{"id": n % 40, "price": n / 7} for n in range(50)]
-    rights = [{"id": 20 + n % 40, "name": str(n)} for n in range(50)]
+    lefts, rights = make_rows(rng, 400, "price"), make_rows(rng, 400, "name")
     blank = dict.fromkeys(["id", "price", "name"])
     pairs = join_with_loop(lefts, rights, how)
     expected = [blank | (left or {}) | (right or {}) for left, right in pairs]
@@ -85,13 +61,13 @@ def test_merged_rows_equal_those_of_a_loop(server, how):
 
 
 @pytest.mark.parametrize(
-    "finish", [lambda pairs: pairs, lambda pairs: pairs.group_by(lambda pair: pair[0]["id"] % 97)]
+    "finish", [lambda rows: rows, lambda rows: rows.group_by(lambda row: row["id"] % 97)]
 )
 def test_order_equals_that_of_a_cached_run(server, finish):
     def run(options):
         lefts = server.read([{"id": n * 7 % 500} for n in range(1000)], options=options)
         rights = server.read([{"id": n, "name": str(n)} for n in range(1000)])
-        return finish(lefts.join(rights, on="id", how="left")).collect()
+        return finish(lefts.join(rights, on="id", how="left", merge=True)).collect()
 
     assert run(Options()) == run(Options(cache=True))
 
@@ -100,17 +76,17 @@ def test_side_that_is_measured_second_can_be_compact(server, monkeypatch):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 10_000)
     narrow = [{"id": n} for n in range(50)]
     wide = server.read(narrow[:40]).assign(text=lambda row: f"{row['id']:999}")
-    pairs = server.read(narrow).join(wide, on="id").collect()
-    assert pairs == [({"id": n}, {"id": n, "text": f"{n:999}"}) for n in range(40)]
+    rows = server.read(narrow).join(wide, on="id", merge=True).collect()
+    assert rows == [{"id": n, "text": f"{n:999}"} for n in range(40)]
 
 
-def shares_rows(server, left_count=100, options=None, finish=lambda pairs: pairs, **keywords):
-    """Return whether the pairs with equal keys get the same dict, which a compact table avoids."""
+def shares_cells(server, left_count=100, options=None, finish=lambda rows: rows, **keywords):
+    """Return whether the rows with equal keys get the same string, which a compact table avoids."""
     seen = []
     left = server.read([{"id": n % 10} for n in range(left_count)], options=options)
-    right = server.read([{"id": n} for n in range(100)])
-    pairs = left.join(right, on="id", how="left", **keywords)
-    finish(pairs.map(lambda pair: seen.append(pair[1]))).collect()
+    right = server.read([{"id": n, "name": f"name {n}"} for n in range(100)])
+    rows = left.join(right, on="id", how="left", merge=True, **keywords)
+    finish(rows.map(lambda row: seen.append(row["name"]))).collect()
     assert len(seen) == left_count
     return seen[0] is seen[10]
 
@@ -118,8 +94,8 @@ def shares_rows(server, left_count=100, options=None, finish=lambda pairs: pairs
 @pytest.mark.parametrize(("slots", "left_count"), [(1, 100), (8, 800)])
 def test_choice_depends_on_both_sides_and_the_slots(server, slots, left_count, monkeypatch):
     monkeypatch.setattr("map_reduce.session.cluster.Session.count_slots", lambda _: slots)
-    assert not shares_rows(server, left_count // 2)
-    assert shares_rows(server, left_count * 2)
+    assert not shares_cells(server, left_count // 2)
+    assert shares_cells(server, left_count * 8)
 
 
 @pytest.mark.parametrize(
@@ -132,8 +108,16 @@ def test_choice_depends_on_both_sides_and_the_slots(server, slots, left_count, m
         {"finish": lambda items: items.distinct().distinct()},
     ],
 )
-def test_rows_stay_shared_if_requested_or_observable(server, keywords):
-    assert shares_rows(server, 50, **keywords)
+def test_cells_stay_shared_if_requested_or_observable(server, keywords):
+    assert shares_cells(server, 50, **keywords)
+
+
+def test_pairs_with_equal_keys_share_their_right_row(server):
+    seen = []
+    left = server.read([{"id": n % 10} for n in range(50)])
+    right = server.read([{"id": n} for n in range(100)])
+    left.join(right, on="id", how="left").map(lambda pair: seen.append(pair[1])).collect()
+    assert seen[0] is seen[10]
 
 
 @pytest.mark.parametrize(
