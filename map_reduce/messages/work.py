@@ -124,7 +124,8 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
         span: only set if the stage streams, or if its tasks are divided and their parts are joined.
         batched_items: the number of items in the part's records, if those are batches for calls.
         joining: see :data:`Joining`.
-        is_shared: whether ``joining`` is set, and idle slots have shared the part's split.
+        is_shared: whether ``joining`` is set, and idle slots have shared the part's split. It is
+            also set if the span's split stands for several parts of a ``Source``.
     """
 
     records: int
@@ -173,15 +174,24 @@ def parts_to_splits(
     return tuple(splits)
 
 
+SMALL_PART_BYTES_MAX = 32 << 10
+"""Maximum size of a part's saved rows up to which the next part of a ``Source`` can share its file.
+
+Joining that much in the script takes about as long as scheduling a task.
+"""
+
+
 class KeptOutput(msgspec.Struct, frozen=True, array_like=True):
     """The output of a map task in a stage without a shuffle.
 
     It consists of a part of the stage's output and, if a later stage needs one, a sample of its
-    keys.
+    keys. If parts of a ``Source`` can share files, ``last_part_bytes`` is the estimated size of
+    the task's rows from its last part (``execution/sources/part_size.py``).
     """
 
     part: OutputPart
     sample: OutputPart | None = None
+    last_part_bytes: Count = 0
 
 
 class SideInput(msgspec.Struct, frozen=True, array_like=True):

@@ -171,8 +171,8 @@ class PipelineStages(NamedTuple):
         plan_cache: returns the cache plan, if the cache is enabled. It receives the splits, the
             job's id, a function that stores an input block, and a function that stores a block
             that outlives the job.
-        is_hidden, source_names, streams, has_loop, begins_small, had_gpus, task_bytes_max: as in
-            :class:`StagePlan`.
+        is_hidden, source_names, streams, has_loop, begins_small, had_gpus, task_bytes_max,
+            groups_parts: as in :class:`StagePlan`.
         hides_splits: whether the result is independent of the input's split boundaries.
         is_awaited: whether the script blocks until the job finishes, so that its files stay in
             place.
@@ -198,6 +198,7 @@ class PipelineStages(NamedTuple):
     identify_code: Callable[[SplitInput], str] | None = None
     list_keys: Callable[[SplitInput, CachePlan], Mapping[str, bool]] | None = None
     item_options: Options | None = None
+    groups_parts: bool = False
 
 
 def submit(
@@ -288,6 +289,7 @@ def submit(
                 begins_small=stages.begins_small,
                 had_gpus=stages.had_gpus,
                 task_bytes_max=stages.task_bytes_max,
+                groups_parts=stages.groups_parts,
             )
             if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
                 # Imported lazily, because few jobs make calls.

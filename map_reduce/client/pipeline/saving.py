@@ -130,7 +130,7 @@ def save_parts(
     is_repeatable = any(part.joining for part in parts)
     with fixed_chunks(is_repeatable), files.saving():
         for number, part in enumerate(prefetch_parts(filled, session)):
-            files.split = _find_split(part, number) if is_repeatable else None
+            files.split = _find_split(part, number) if is_repeatable or part.is_shared else None
             if not (part.is_staged or partitions.has_several_files(part)):
                 files.add_fetched(part, session)
                 continue

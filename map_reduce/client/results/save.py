@@ -128,7 +128,7 @@ class NewFiles:
         outlines: the local files that are only outlines of staged files.
         on_add: called with the name and output part of each added file.
         on_aligned: called with a CSV or Parquet file that has the final columns, before publishing.
-        split: the split whose files are being added, if they are written in fixed chunks.
+        split: the split whose files are being added, if they have fixed chunks or are joined.
     """
 
     def __init__(

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from map_reduce.execution.operations.changed_items import HeldItemWatch
     from map_reduce.execution.pipeline.plan import ItemOperation
     from map_reduce.execution.pipeline.step_meter import StepMeter
+    from map_reduce.execution.sources.part_size import PartSizeMeter
 
 
 class ItemCache(Protocol):
@@ -46,6 +47,7 @@ class StageTask(NamedTuple):
         held_items: watches the held items, if the records come straight from a ``Source``.
         item_cache: set if the job caches slow calls by item.
         count_keys: returns the number of keys in the batch that is being reduced.
+        part_size: measures the saved rows, if parts of a ``Source`` can share files.
     """
 
     stage: int
@@ -63,6 +65,7 @@ class StageTask(NamedTuple):
     held_items: HeldItemWatch | None = None
     item_cache: ItemCache | None = None
     count_keys: Callable[[], int] = int
+    part_size: PartSizeMeter | None = None
 
 
 class StagedFunctions:

@@ -1,8 +1,8 @@
 """Reads a run of consecutive parts as one stream of records (``scheduling/jobs/part_runs.py``).
 
 The attempt numbers the records through all parts, but origins and errors count within each part.
-The run ends early after a part that is slow or whose items cannot be copied (``run_watch.py``). The
-master then gives each remaining part its own task.
+The run ends early after a part that is slow, whose items cannot be copied (``run_watch.py``), or
+that ends a saved file (``part_size.py``). The master then gives each remaining part its own task.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ class PartRunReader:
         self._parts = cast("tuple[SourcePart, ...]", split.splits)
         self._tracker = tracker
         self._functions = functions
+        self._part_size = functions.part_size
         self._stream = RecordStream(self._open_at, self._find_origin)
         self._watch = functions.held_items
         self._watch.get_record = lambda: self._stream.current
@@ -129,8 +130,9 @@ class PartRunReader:
             if not self._start_part(index):
                 return
             yield from self._open_part(part)
+            ends_file = self._part_size is not None and self._part_size.is_large
             # Spooled records come after this output, and so must all later parts.
-            if self._tracker.window.rest is not None or self._watch.has_exposed_item:
+            if ends_file or self._tracker.window.rest is not None or self._watch.has_exposed_item:
                 with self._lock:
                     self._end = index + 1
 
@@ -139,6 +141,8 @@ class PartRunReader:
         self._name = part.name
         self._offset = self._stream.number
         self._watch.start_part()
+        if self._part_size is not None:
+            self._part_size.start_part()
         self._records = PartRecords(part, None, self._functions, self._tracker)
         self._spooler = Spooler(
             part.name,

@@ -9,13 +9,14 @@ whose own tasks are left out of the ledger's counts and queues::
 
 A part's cost is unknown in advance, so a run assumes that its parts are quick and succeed. If one
 is slow (``execution/sources/part_run.py``), the later parts get their own tasks back. If the
-attempt fails, all parts do, so that each part has its own retries. A run never grows again. See
+attempt fails, all parts do, so that each part has its own retries. A run never grows again.
+``part_files.py`` hides these changes in saved files. See
 docs/decisions/0076-a-part-is-read-once.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 from map_reduce.messages import JobSpec
 from map_reduce.messages.splits import SourcePart, Split
@@ -48,18 +49,22 @@ def can_have_runs(spec: JobSpec, stage: StageTasks) -> bool:
     # Calls with limits are slow or paid, so a failure must not repeat those of other parts.
     if stage.calls is not None:
         return False
+    hides_boundaries = stage.begins_small or stage.groups_parts
     # A stage with a limit cannot be divided. Such a stage and a stream must not read far ahead.
-    return stage.begins_small and stage.records_at_a_time == 1 and not stage.streams
+    return hides_boundaries and stage.records_at_a_time == 1 and not stage.streams
 
 
 def create_runs(ledger: Ledger, slots: int) -> None:
     """Join the tasks of small parts that have not been started, if the stage has many parts."""
-    parts = sum(isinstance(split, SourcePart) for split in ledger.splits)
-    if parts <= PARTS_MIN:
-        return
-    length_max = min(RUN_PARTS_MAX, parts // max(RUNS_MIN, RUNS_PER_SLOT * slots))
-    for run in _find_runs(ledger.maps, ledger.splits, ledger.stage.input_ends, length_max):
-        ledger.join_run(ledger.maps[run.start], len(run))
+    runs = find_fixed_runs(ledger) if ledger.stage.groups_parts else _find_free_runs(ledger, slots)
+    for run in runs:
+        if all(map(_is_new, ledger.maps[run.start : run.stop])):
+            ledger.join_run(ledger.maps[run.start], len(run))
+
+
+def find_fixed_runs(ledger: Ledger) -> Iterator[range]:
+    """Yield the split indices of runs that depend only on the parts, for ``part_files.py``."""
+    return _find_runs(ledger, map(_measure, ledger.splits), RUN_PARTS_MAX)
 
 
 def dissolve_runs(ledger: Ledger, tasks: Iterable[Task]) -> Iterator[Task]:
@@ -71,25 +76,37 @@ def dissolve_runs(ledger: Ledger, tasks: Iterable[Task]) -> Iterator[Task]:
             yield task
 
 
-def _find_runs(
-    tasks: Sequence[MapTask], splits: Sequence[Split], input_ends: Sequence[int], length_max: int
-) -> Iterator[range]:
+def _find_free_runs(ledger: Ledger, slots: int) -> Iterable[range]:
+    """Return the split indices of runs that suit the number of slots."""
+    parts = sum(isinstance(split, SourcePart) for split in ledger.splits)
+    if parts <= PARTS_MIN:
+        return ()
+    length_max = min(RUN_PARTS_MAX, parts // max(RUNS_MIN, RUNS_PER_SLOT * slots))
+    return _find_runs(ledger, map(_measure, ledger.splits, map(_is_new, ledger.maps)), length_max)
+
+
+def _find_runs(ledger: Ledger, sizes: Iterable[int], length_max: int) -> Iterator[range]:
     """Yield the split indices of each run of several parts. A run never spans two inputs."""
+    input_ends = ledger.stage.input_ends
     start = total_bytes = 0
-    for index, size_bytes in enumerate(map(_measure, tasks, splits)):
+    for index, size_bytes in enumerate(sizes):
         total_bytes += size_bytes
         if total_bytes > RUN_BYTES_MAX or index - start >= length_max or index in input_ends:
             if index - start > 1:
                 yield range(start, index)
             start = index
             total_bytes = size_bytes
-    if len(splits) - start > 1:
-        yield range(start, len(splits))
+    if len(ledger.splits) - start > 1:
+        yield range(start, len(ledger.splits))
 
 
-def _measure(task: MapTask, split: Split) -> int:
+def _is_new(task: MapTask) -> bool:
+    is_started = task.state is not TaskState.PENDING or task.settled or task.endings
+    return task.parts == 1 and not is_started
+
+
+def _measure(split: Split, can_join: bool = True) -> int:
     """Return the bytes that a split adds to a run. They exceed the limit if it cannot be in one."""
-    is_new = task.state is TaskState.PENDING and not (task.settled or task.endings)
-    if is_new and task.parts == 1 and isinstance(split, SourcePart) and split.ref is None:
+    if can_join and isinstance(split, SourcePart) and split.ref is None:
         return len(split.name) + len(split.data) + split.size_bytes
     return RUN_BYTES_MAX + 1

@@ -155,6 +155,7 @@ from map_reduce.scheduling.jobs.events import (
 )
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.losses import LossTracker
+from map_reduce.scheduling.jobs.part_files import list_grouped_outputs
 from map_reduce.scheduling.jobs.part_runs import (
     FAILED_ATTEMPTS_MAX,
     can_have_runs,
@@ -482,6 +483,8 @@ class JobScheduler:
             self._assign()
             if backs_up and self.calls is None:
                 self._use_idle_slots()
+        elif ledger.stage.groups_parts:
+            self._end(JobPhase.DONE, parts=list_grouped_outputs(ledger))
         else:
             self._end(JobPhase.DONE, parts=ledger.parts())
 

@@ -58,7 +58,7 @@ class StageTasks(NamedTuple):
         label: the stage number that users see, or 0 if the stage is not shown.
         is_intermediate: whether the output can have fewer replicas, or stay in an engine. Such
             output is read only by later stages.
-        streams, has_loop, begins_small, task_bytes_max: as in ``StagePlan``.
+        streams, has_loop, begins_small, task_bytes_max, groups_parts: as in ``StagePlan``.
         step_items: the step's item count before deduplication, or 0 if it is not deduplicated.
         saved_items: the number of the stage's items that earlier reduce tasks have already saved.
         has_default, broadcast_step, is_write: as in ``Stage``.
@@ -86,6 +86,7 @@ class StageTasks(NamedTuple):
     batched_items: int | None = None
     broadcast_step: str = ""
     is_write: bool = False
+    groups_parts: bool = False
 
     @property
     def has_partial_outputs(self) -> bool:

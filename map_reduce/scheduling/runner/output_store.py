@@ -148,7 +148,7 @@ class OutputStore:
         if sample is not None:
             name = names.sample(order.attempt)
             sample = yield from self._put_inline(name, sample, KEPT_INLINE_BYTES_MAX)
-        return KeptOutput(part, sample)
+        return msgspec.structs.replace(kept, part=part, sample=sample)
 
     def _put_file(self, order: StartAttempt, part: OutputPart, path: Path) -> Steps[OutputPart]:
         assert part.ref is not None

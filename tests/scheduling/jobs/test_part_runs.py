@@ -84,6 +84,12 @@ def test_each_part_keeps_its_task(stage, attempts_max):
     assert cluster.list_lengths() == [1] * PARTS
 
 
+def test_runs_before_a_save_have_a_fixed_length(monkeypatch):
+    monkeypatch.setattr(part_runs, "RUN_PARTS_MAX", 16)
+    stage = STAGE._replace(begins_small=False, groups_parts=True)
+    assert RunCluster(map(source_part, range(PARTS)), stage).list_lengths() == [16, 16, 8]
+
+
 def test_failed_run_is_dissolved_and_counts_against_no_part():
     cluster = RunCluster(map(source_part, range(PARTS)))
     cluster.take_all()
