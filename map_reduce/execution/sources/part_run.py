@@ -1,7 +1,7 @@
 """Reads a run of consecutive parts as one stream of records (``scheduling/jobs/part_runs.py``).
 
 The attempt numbers the records through all parts, but origins and errors count within each part.
-The run ends early after a part that is slow, whose items cannot be copied (``run_watch.py``), or
+The run ends early after a part that is slow, whose items cannot be watched (``run_watch.py``), or
 that ends a saved file (``part_size.py``). The master then gives each remaining part its own task.
 """
 
@@ -128,13 +128,26 @@ class PartRunReader:
     def _read_parts(self) -> Iterator[Any]:
         for index, part in enumerate(self._parts):
             if not self._start_part(index):
-                return
+                break
             yield from self._open_part(part)
+            # Check after 2, 4, 8, … parts too, so that a failure repeats only a few of them.
+            if (index + 1).bit_count() == 1:
+                self._check_earlier_items()
+            self._watch.finish_part()
             ends_file = self._part_size is not None and self._part_size.is_large
             # Spooled records come after this output, and so must all later parts.
-            if ends_file or self._tracker.window.rest is not None or self._watch.has_exposed_item:
+            has_spool = self._tracker.window.rest is not None
+            if ends_file or has_spool or self._watch.has_unwatched_items:
                 with self._lock:
                     self._end = index + 1
+        self._check_earlier_items()
+
+    def _check_earlier_items(self) -> None:
+        if self._watch.has_changed_items():
+            raise RuntimeError(
+                f"the items of an earlier part have changed by the end of {self._name}, so each "
+                "part is read by its own task"
+            )
 
     def _open_part(self, part: SourcePart) -> Iterator[Any]:
         self._tracker.is_alive = True

@@ -113,7 +113,44 @@ def test_later_part_can_overwrite_a_buffer(server, calls, buffers, length):
 
     expected = [[part] for part in range(310) for _ in range(length)]
     assert server.read(Source(range(310), calls.wrap("read", read))).collect() == expected
-    assert calls.count("read") == 310
+    # Only the first runs are repeated.
+    assert calls.count("read") <= 310 + 40
+
+
+@pytest.mark.parametrize("fixture", ["server", "inline_server"])
+def test_later_part_can_overwrite_a_record_that_follows_many_strings(request, fixture):
+    server = request.getfixturevalue(fixture)
+    trailer = {}
+
+    def read(part):
+        yield from ["line"] * 130
+        trailer["part"] = part
+        yield trailer
+
+    trailers = server.read(Source(range(400), read)).collect()[130::131]
+    assert trailers == [{"part": part} for part in range(400)]
+
+
+@pytest.mark.filterwarnings("ignore:.*after yielding it")
+def test_held_record_gets_what_its_reader_adds_later(server):
+    def read(part):
+        for number in range(20):
+            entry = {"number": number, "lines": []}
+            yield entry
+        entry["lines"].append(part)
+
+    entries = server.read(Source(range(400), read)).collect()
+    assert [entry["lines"] for entry in entries[19::20]] == [[part] for part in range(400)]
+
+
+def test_items_of_a_step_still_share_their_objects(server, calls):
+    def paginate(part):
+        document = {"id": part}
+        return [(document, page) for page in range(4)]
+
+    source = Source(range(400), calls.wrap("read", lambda part: [part]))
+    pages = server.read(source).flat_map(paginate).collect()
+    assert len({id(document) for document, _ in pages}) == calls.count("read") == 400
 
 
 def test_later_part_can_overwrite_a_record_that_cannot_be_copied(server):
