@@ -97,6 +97,9 @@ def steps(texts: Pipeline[str], numbers: Pipeline[int], rows: Pipeline[Row]) -> 
     assert_type(texts.concat(numbers), Pipeline[str | int])
     assert_type(texts.group_by(length), Pipeline[tuple[int, list[str]]])
     assert_type(rows.group_by(["a", "b"]), Pipeline[tuple[Any, list[Row]]])
+    assert_type(texts.map_groups(length, lengths), Pipeline[int])
+    assert_type(rows.map_groups("a", lambda group: group[:2]), Pipeline[Row])
+    assert_type(rows.map_groups("a", lambda frame: frame.head(), format="pandas"), Pipeline[Any])
     assert_type(texts.select(size=length).assign(half=lambda row: row["size"] / 2), Pipeline[Row])
     assert_type(texts.aggregate(length, n=reducers.count, m=(length, mean)), Pipeline[Row])
     assert_type(rows.aggregate({"a": "b"}, total=("c", reducers.sum)), Pipeline[Row])
@@ -164,6 +167,7 @@ def mistakes(texts: Pipeline[str], numbers: Pipeline[int]) -> None:
     texts.flat_map(length)  # wrong
     numbers.map_batches(lengths)  # wrong
     texts.group_by(halve)  # wrong
+    numbers.map_groups(halve, lengths)  # wrong
     texts.count_by(halve)  # wrong
     texts.distinct(halve)  # wrong
     texts.sort(halve)  # wrong

@@ -13,6 +13,7 @@ from msgspec.structs import astuple, replace
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.pipeline.planning.small_start import can_start_with_few_tasks
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.group_functions import OnGroups
 from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
 from map_reduce.messages.stages import STAGES_MAX, StageInput
@@ -98,8 +99,11 @@ def _calls_other_code(operations: Sequence[plan.ItemOperation]) -> bool:
 
     Otherwise they are almost always quick on a small input, and another stage would only cost time.
     """
-    values = HarmlessValues(_open_plan_function, None)
-    return values.find_reachable(_list_functions(operations)) is None
+    functions = _list_functions(operations)
+    # Users cannot put rebalance() inside map_groups to mark a slow function in plain Python.
+    if any(issubclass(type(function), OnGroups) for function in functions):
+        return True
+    return HarmlessValues(_open_plan_function, None).find_reachable(functions) is None
 
 
 def _only_compute(operations: Sequence[plan.ItemOperation]) -> bool:

@@ -11,6 +11,7 @@ from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
 from map_reduce.errors import ConfigError, did_you_mean, shown
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.group_functions import OnGroupFrames
 from map_reduce.execution.pipeline.task_boundaries import shows_borders
 from map_reduce.util import hints
 from map_reduce.util.schema import Schema
@@ -19,10 +20,13 @@ from map_reduce.util.schema import Schema
 def wrap_frame_function(
     function: Callable[[Any], Any], format: Any, method: str = "map_batches"
 ) -> plan.OnFrames:
-    """Wrap a function so that it receives each batch as a data frame.
+    """Wrap a function so that it receives each batch as a data frame. Raises ConfigError."""
+    check_frame_format(format, method)
+    return plan.OnFrames(function, format)
 
-    Raises ConfigError if the format is unknown, or its library is not installed.
-    """
+
+def check_frame_format(format: Any, method: str) -> None:
+    """Raise ConfigError if a data frame format is unknown, or its library is not installed."""
     # Imported lazily, because few pipelines need it.
     from importlib.util import find_spec
 
@@ -33,27 +37,36 @@ def wrap_frame_function(
             f"the format of {method} must be one of {', '.join(formats)}, got "
             f"{shown(format)}{hint}. Omit it to get lists of items"
         )
-    step = plan.OnFrames(function, format)
-    if missing := [name for name in step.modules if find_spec(name) is None]:
+    if missing := [name for name in plan.list_frame_modules(format) if find_spec(name) is None]:
         raise ConfigError(f"for {method}(format={format!r}), {hints.install(*missing)}")
-    return step
 
 
 def with_frame_types(ordered: list[steps.Step]) -> list[steps.Step]:
     """Return equivalent steps, of which those on data frames know their column types."""
-    if not any(type(step.function) is plan.OnFrames for step in ordered):
+    if not any(type(step.function) in (plan.OnFrames, OnGroupFrames) for step in ordered):
         return ordered
     from map_reduce.client.pipeline.planning.known_columns import find_schema
 
     known: dict[steps.Step, Schema] = {}
+
+    def find_types(rows: steps.Step) -> Schema:
+        columns = find_schema(rows, known).columns
+        return Schema(tuple(column for column in columns if column.is_typed))
+
     new: dict[steps.Step, steps.Step] = {}
+    typed: plan.PlanFunction
     for step in ordered:
         new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
-        if isinstance(step, steps.ItemStep) and type(own := step.function) is plan.OnFrames:
-            columns = find_schema(step.inputs[0], known).columns
-            if schema := Schema(tuple(column for column in columns if column.is_typed)):
-                typed = plan.OnTypedFrames(own.function, own.format, schema)
-                new[step] = replace(new[step], operation=replace(step.operation, function=typed))
+        own = step.function
+        if type(own) is plan.OnFrames and (schema := find_types(step.inputs[0])):
+            typed = plan.OnTypedFrames(own.function, own.format, schema)
+        elif type(own) is OnGroupFrames:
+            [groups] = step.inputs
+            typed = replace(own, schema=find_types(groups.inputs[0]))
+        else:
+            continue
+        assert isinstance(step, steps.ItemStep)
+        new[step] = replace(new[step], operation=replace(step.operation, function=typed))
     return [*new.values()]
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.group_functions import OnGroups
 from map_reduce.execution.pipeline.pair_functions import MapValue
 from map_reduce.execution.pipeline.rows import AssignColumns, SelectColumns
 
@@ -50,7 +51,7 @@ def replace_functions(
     if type(function) in (SelectColumns, AssignColumns):
         sites = (Site(at, source, consumes=False) for at, source in enumerate(function.sources))
         function = replace(function, sources=tuple(map(wrap, sites)))
-    elif isinstance(function, MapValue | plan.OnFrames):
+    elif isinstance(function, MapValue | plan.OnFrames | OnGroups):
         function = replace(function, function=wrap(Site(0, function.function, expands)))
     else:
         function = wrap(Site(0, function, expands, not isinstance(operation, plan.FilterItems)))
