@@ -6,10 +6,11 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from map_reduce.calls import choose_policy
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import (
+    check_function,
     check_key,
-    choose_step_policy,
     find_user_line,
     name_call,
 )
@@ -34,7 +35,7 @@ def map_groups(
             'map_groups needs a key and a function, as in rows.map_groups("city", function). It '
             "builds the groups itself, so it needs no group_by before it"
         )
-    policy = choose_step_policy("map_groups", function, None, None, None, None, False, None)
+    check_function("map_groups", function, can_be_async=True)
     name = name_call("map_groups", function)
     _check_takes_one_argument(name, function)
     by = check_key("map_groups", key)
@@ -42,6 +43,8 @@ def map_groups(
     if format is not None:
         check_frame_format(format, "map_groups")
         call = OnGroupFrames(function, format, UNKNOWN)
+    # An async function needs a stage of managed calls.
+    policy = choose_policy(function, concurrency=None, rate=None, retry=None)
     operation = plan.CallItems(call, policy, "flat_map") if policy else plan.FlatMapItems(call)
     groups = steps.GroupStep(name, find_user_line(), (as_rows(last, by, open_source),), by)
     return steps.ItemStep(name, groups.place, (groups,), operation, is_part=True)

@@ -298,6 +298,10 @@ def steps_since_0_11_0():
             return super().__new__(cls, text)
 
     yield "object without default pickling", unique.map(refer_to(Word("a", 1))).sort().collect()
+    sales = server.read(Csv("sales.csv"), options=CACHE)
+    for format in None, "arrow":
+        groups = sales.map_groups("city", called, format=format)
+        yield f"groups as {format}", sorted(groups.collect(), key=repr)
 
 GENERATOR = random.Random(1)
 

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.execution.pipeline import plan, rows
-from map_reduce.execution.pipeline.group_functions import OnGroupFrames
 from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows, name_right_columns
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.figures import Figure
@@ -152,8 +151,8 @@ def find_saved_types(last: steps.Step) -> Schema:
     these columns, since the functions can return any columns.
     """
     step = last
-    while isinstance(step.function, plan.OnFrames | OnGroupFrames):
-        step = step.inputs[0].inputs[0] if step.is_part else step.inputs[0]
+    while isinstance(step.function, plan.OnFrames):
+        step = step.inputs[0]
     columns = () if step is last else find_schema(step).columns
     return Schema(
         tuple(Column(column.name, saved=column.saved) for column in columns if column.saved)

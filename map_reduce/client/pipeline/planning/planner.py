@@ -360,7 +360,9 @@ class _Planner(StageBuilder):
         assert isinstance(stage.output, plan.CollectGroups)
         operations = (*stage.output.operations, self.label(operation, step))
         output = replace(stage.output, operations=operations)
-        self.stages[index] = replace(stage, name=name_stage(stage.name, step.name), output=output)
+        # The stage of a map_groups step already has its name.
+        name = stage.name if step.is_part else name_stage(stage.name, step.name)
+        self.stages[index] = replace(stage, name=name, output=output)
         return flow._replace(is_fresh_group=len(operations) < FUSED_MAX)
 
     def _plan_top_k_sort(self, step: steps.SortStep, flow: Flow, count: int) -> Flow:
