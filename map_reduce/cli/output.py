@@ -25,7 +25,7 @@ from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.client.results.save_options import SaveOptions, check_save_options, choose_format
 from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
-from map_reduce.util.user_warnings import logged_warnings
+from map_reduce.util.user_warnings import logged_warnings, no_warnings
 from map_reduce.writers.formats import check_format, check_header
 from map_reduce.writers.unwritable import unwritable_error, unwritable_item_error
 from map_reduce.writers.values import json_encoder
@@ -73,7 +73,9 @@ def prepare_output(options: argparse.Namespace) -> None:
             "--output and cannot be used with --by"
         )
     if folder is not None:
-        chosen = choose_format(folder, format or "", saving, has_header=bool(header))
+        # The format is only a guess, because a job can have written its files already.
+        with no_warnings():
+            chosen = choose_format(folder, format or "", saving, has_header=bool(header))
         open_destination(folder, None, saving, chosen).check()
     elif options.by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs --output FOLDER")

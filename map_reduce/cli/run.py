@@ -29,6 +29,7 @@ from map_reduce.cli.query import Query
 from map_reduce.cli.run_input import apply_detected_decimal_mark, choose_input, load_query
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.submission import equal_job_policy
+from map_reduce.client.results.save_options import warn_if_named_like_other_format
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
@@ -84,6 +85,9 @@ def run_job(options: argparse.Namespace) -> int:
     if options.write_header:
         options.format = options.format or "csv"
     prepare_output(options)
+    # With --by, the save chooses the format and warns.
+    if options.output is not None and not options.format and options.by is None:
+        warn_if_named_like_other_format(options.output, "jsonl")
     printer = Printer(
         choose_style(options), query.layout, options.top, options.head, query.has_several_reducers
     )

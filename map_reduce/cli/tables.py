@@ -14,6 +14,7 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.column_names import AnySpellingRow, find_name
+from map_reduce.util.user_warnings import no_warnings
 from map_reduce.writers.aligned import TableColumn, cell_text, join_aligned, readable_text
 from map_reduce.writers.columns import (
     JOB_TABLE,
@@ -174,7 +175,9 @@ def _start_table(
         # This is imported lazily, because few runs print CSV.
         from map_reduce.execution.outputs.csv_files import prepare_csv
 
-        header, format_row = prepare_csv([*columns], style)
+        # _FormulaGuard reports the changed names together with the cells.
+        with no_warnings():
+            header, format_row = prepare_csv([*columns], style)
         return header[:-1], lambda texts: format_row(texts or [""])[:-1]
 
     def join(texts: Iterable[str]) -> str:

@@ -7,7 +7,9 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 
+from map_reduce.errors import shown
 from map_reduce.util.native import compiled
+from map_reduce.util.user_warnings import warn
 
 _FORMULA_STARTS = frozenset("=+-@\uff1d\uff0b\uff0d\uff20")
 """Leading characters that make a spreadsheet evaluate a cell as a formula."""
@@ -29,6 +31,25 @@ def protect_formula(text: str, cell: object) -> str:
     if looks_like_formula(text) and not _is_duration(cell):
         return f"'{text}"
     return text
+
+
+class FormulaReporter:
+    """Warns that :func:`protect_formula` has changed cells of a saved file."""
+
+    def __init__(self) -> None:
+        self._warning = ""
+
+    def report(self, text: str, column: str = "") -> None:
+        """Report a changed cell. The first one serves as the example."""
+        if not self._warning:
+            where = f" in the column {shown(column)}" if column else ""
+            self._warning = (
+                f"CSV cells such as {shown(text)}{where} are saved with a leading apostrophe, "
+                "because a spreadsheet would run them as formulas. To save the text unchanged, "
+                'pass format="csv-raw", or --format csv-raw in the shell'
+            )
+        # Report every cell, because an encoder can outlive a failed attempt and its warnings.
+        warn(self._warning, subject="formulas in CSV")
 
 
 def _is_duration(cell: object) -> bool:

@@ -25,7 +25,7 @@ from map_reduce.writers.columns import (
     row_encoder,
     split_pair,
 )
-from map_reduce.writers.csv_cells import csv_row_formatter, protect_formula
+from map_reduce.writers.csv_cells import FormulaReporter, csv_row_formatter, protect_formula
 from map_reduce.writers.unwritable import (
     CONVERT_HINT,
     ENCODING_ERRORS,
@@ -55,18 +55,21 @@ class _ShapedLine(str):
     has_names: bool
 
 
-def _cell_encoder(*, raw: bool) -> Callable[[list[Any], Sequence[int]], list[str]]:
+def _cell_encoder(*, raw: bool) -> Callable[..., list[str]]:
     """Return a function that converts the cells at the given positions to strings, in place.
 
-    Nested values become JSON.
+    Nested values become JSON. The row's columns, if given, are named in the formula warning.
 
     Args:
         raw: do not escape strings that a spreadsheet might interpret as formulas.
     """
     to_json = json_encoder()
     find_converter = lru_cache(find_scalar_converter)
+    report_formula = FormulaReporter().report
 
-    def to_strings(cells: list[Any], positions: Sequence[int]) -> list[str]:
+    def to_strings(
+        cells: list[Any], positions: Sequence[int], columns: Sequence[ResultColumn] = ()
+    ) -> list[str]:
         for at in positions:
             cell = cells[at]
             if type(cell) in _NUMBERS:
@@ -75,6 +78,8 @@ def _cell_encoder(*, raw: bool) -> Callable[[list[Any], Sequence[int]], list[str
             text = cell if type(cell) is str else find_converter(cell.__class__)(cell)
             if isinstance(text, str):
                 cells[at] = text if raw else protect_formula(text, cell)
+                if cells[at] is not text:
+                    report_formula(text, columns[at][1] if columns else "")
             elif text is UNKNOWN:
                 cells[at] = to_json(cell)
             else:
@@ -103,7 +108,7 @@ def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
             if type(key) in SCALARS and type(value) in SCALARS and value is not None:
                 return format_row(to_strings([key, value], (0, 1)))
             columns, cells = split_pair(key, value, JOB)
-            line = _ShapedLine(format_row(to_strings(cells, range(len(cells)))))
+            line = _ShapedLine(format_row(to_strings(cells, range(len(cells)), columns)))
         except ENCODING_ERRORS as error:
             raise unwritable_error("a CSV row", key, value, str(error)) from error
         # Do not record a column for a None value, because None fits any value columns.
@@ -137,7 +142,7 @@ def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
         try:
             if not _READS_NUL:
                 _reject_nul([name for _, name in columns])
-            return columns, to_strings(cells, positions)
+            return columns, to_strings(cells, positions, columns)
         except ENCODING_ERRORS as error:
             raise unwritable_item_error("a CSV row", item, str(error), CONVERT_HINT) from error
 

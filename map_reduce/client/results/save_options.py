@@ -9,12 +9,18 @@ from numbers import Integral
 from typing import Literal, NamedTuple, get_args
 
 from map_reduce.errors import ConfigError, did_you_mean, shown
+from map_reduce.util.user_warnings import warn
 from map_reduce.writers.file_limits import FileLimits
 from map_reduce.writers.formats import file_extension, format_by_extension
 
 SaveMode = Literal["error", "overwrite", "append"]
 
 _PARTITION_NAME = re.compile(r"[^\W_][\w .-]*")
+
+_OTHER_EXTENSION = re.compile(
+    r"\.(xlsx?|ods|tsv|orc|avro|feather|arrow|pq|zip)(\.gz|\.zst)?$", re.IGNORECASE
+)
+"""Matches the extensions of common formats that cannot be saved."""
 
 
 class SaveOptions(NamedTuple):
@@ -98,6 +104,8 @@ def choose_format(
 ) -> str:
     """Return the explicit format, or else the format for the path's extension, or else the default.
 
+    Warns if a folder with a misleading extension gets the default.
+
     Raises:
         ConfigError: a single file would get a misleading extension.
     """
@@ -114,4 +122,19 @@ def choose_format(
                 f"the format is {format}, but {os.path.basename(path)!r} has the extension of "
                 f"{by_extension}; use a name that ends with .{extension}"
             )
-    return format or by_extension or ("csv" if has_header else "jsonl")
+    if chosen := format or by_extension:
+        return chosen
+    default = "csv" if has_header else "jsonl"
+    warn_if_named_like_other_format(path, default)
+    return default
+
+
+def warn_if_named_like_other_format(folder: str | os.PathLike[str], default: str) -> None:
+    """Warn if a folder gets the default format, but has the extension of an unsupported one."""
+    name = os.path.basename(os.fspath(folder).rstrip("/"))
+    if match := _OTHER_EXTENSION.search(name):
+        warn(
+            f"{name!r} will be a folder of .{default} files, because results cannot be saved as "
+            f".{match[1]}. For one file that a spreadsheet opens, choose a name that ends with "
+            f'.csv, and pass single_file=True. To keep this folder, pass format="{default}"'
+        )

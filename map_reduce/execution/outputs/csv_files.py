@@ -23,6 +23,7 @@ from map_reduce.writers.columns import ColumnUnion, ResultColumn
 from map_reduce.writers.compressors import import_gzip, import_zstd
 from map_reduce.writers.csv_cells import (
     SPREADSHEET_SEPARATORS,
+    FormulaReporter,
     csv_row_formatter,
     looks_like_formula,
 )
@@ -39,6 +40,8 @@ def prepare_csv(names: Sequence[str], format: str) -> tuple[str, Callable[[Seque
     """Return the header line for a file with these columns, and a function that formats a row."""
     is_plain = all(map(_PLAIN_NAME.fullmatch, names))
     if split_format(format)[0] != "csv-raw":
+        for name in filter(looks_like_formula, names):
+            FormulaReporter().report(name)
         names = [f"'{name}" if looks_like_formula(name) else name for name in names]
     # With a single column, any character that occurs in both the name and the cells could be
     # mistaken for the separator.
