@@ -66,3 +66,29 @@ def test_empty_output_files_keep_their_columns(shell):
 )
 def test_invalid_save_flags_are_rejected(shell, flags, says):
     assert says in shell(f"t.csv {flags}", 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("query", ["", "--map 'fields(\"city\")' --reduce count"])
+def test_overwrite_replaces_a_foreign_file_but_not_the_input(shell, query):
+    command = f"t.csv {query} --single-file --mode overwrite --output"
+    assert "is an input of this run" in shell(f"{command} t.csv", 1)
+    Path("o.csv").write_text("old")
+    shell(f"{command} o.csv")
+    assert "Rome" in Path("o.csv").read_text()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--csv", "apostrophe"),
+        ("--output o.csv", "apostrophe"),
+        ("--output o.xlsx", "folder of .jsonl"),
+        ("--map 'fields(1)' --reduce count --by str --output o.xlsx", "folder of .jsonl"),
+    ],
+)
+def test_surprising_output_is_reported_once(shell, recwarn, flags, message):
+    Path("phones.csv").write_text("@id,phone\n1,+15550100\n2,+15550101\n")
+    shell(f"phones.csv {flags}")
+    assert (shell.messages + str([*map(str, recwarn)])).count(message) == 1

@@ -19,6 +19,7 @@ from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.results import store_manifest
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
+from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.files import Files
@@ -90,6 +91,23 @@ def test_results_are_saved_to_bucket(storage_options: dict[str, Any]) -> None:
     assert files.size("books/out/part-00001.txt") == uploads.CHUNK_BYTES + 3
     with pytest.raises(OutputError, match="is not empty"):
         open_destination("gs://books/out", storage_options).check()
+
+
+def test_single_file_of_another_program_is_overwritten(storage_options: dict[str, Any]) -> None:
+    import fsspec
+
+    files = fsspec.filesystem(
+        "gs", **storage_options, skip_instance_cache=True, use_listings_cache=False
+    )
+    files.pipe_file("books/one.txt", b"old")
+
+    def parts() -> Iterator[Any]:
+        yield [[("a", 1)]]
+        assert files.cat_file("books/one.txt") == b"old"
+
+    options = SaveOptions("overwrite", single_file=True)
+    save(parts(), open_destination("gs://books/one.txt", storage_options, options, "text"), "text")
+    assert files.cat_file("books/one.txt") == b"a\t1\n"
 
 
 def test_folder_supports_append_recovery_and_overwrite(

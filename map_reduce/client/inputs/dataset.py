@@ -20,6 +20,9 @@ from map_reduce.messages import BlockRef, Split, get_split_bytes
 if TYPE_CHECKING:
     from map_reduce.client.inputs.stable.contents import SplitContent
 
+FileArguments = tuple[Any, ...] | None
+"""The inputs of a run that can name files, as the user passed them, or None if they are unknown."""
+
 
 class StoredInput:
     """Base class for a client's data that is stored in the DHT and can be the input of jobs.
@@ -34,6 +37,9 @@ class StoredInput:
 
     is_dataset = False
     size_bytes: int
+
+    _file_arguments: FileArguments = None
+    """The files from which the data was computed. They are unknown after ``attach``."""
 
     def __init__(self) -> None:
         self._pin_lock = threading.Lock()

@@ -239,6 +239,7 @@ class JobHandle(JobControl, Generic[K, V]):
                 "use server.read(job).save(…, partition_by='key') instead"
             )
         destinations.open_location(folder, storage_options, options).check()
+        destinations.protect_inputs(folder, storage_options, options, self._file_arguments)
         status = self._await_unfetched(timeout_s)
         saved_as = "" if status is None else saved_format(status)
         # If no task ran, the status has no format, so fall back to the job's save_as.

@@ -21,6 +21,7 @@ from map_reduce.client.inputs.describe import (
     describe_input,
     describe_inputs,
     explain_missing_local_files,
+    list_inputs,
     pin_inputs,
 )
 from map_reduce.client.inputs.inference import (
@@ -30,6 +31,7 @@ from map_reduce.client.inputs.inference import (
     with_columns,
     with_types,
 )
+from map_reduce.client.inputs.input_files import find_file_arguments
 from map_reduce.client.inputs.kinds import AnyInput, SourceInput, collect_converters
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.job_division import find_job_reason
@@ -83,7 +85,7 @@ def start_job(
         submitted = submit(session, job, sources, slots, loads)
         undo.pop_all()
     idle_watch = watch_idle_slots(session, job.options, slots, partial(find_job_reason, job))
-    return JobHandle(
+    handle: JobHandle = JobHandle(
         session,
         submitted._replace(inferred_types=list_inferred_types(sources), idle_watch=idle_watch),
         job.name,
@@ -94,6 +96,8 @@ def start_job(
         reads=pinned,
         job=job,
     )
+    handle._file_arguments = find_file_arguments(list_inputs(data))
+    return handle
 
 
 def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
@@ -142,7 +146,9 @@ def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> D
     submitted, stored = submit_dataset(session, job, source, slots, loads)
     handle = JobHandle(session, submitted, job.name, show_progress=False, keeper=keeper)
     converters = collect_converters([source])
-    return Dataset(handle, submitted.job_id, stored.splits, stored.contents, converters)
+    dataset = Dataset(handle, submitted.job_id, stored.splits, stored.contents, converters)
+    dataset._file_arguments = find_file_arguments([data])
+    return dataset
 
 
 def estimate_job(

@@ -191,6 +191,7 @@ class PipelineHandle(JobControl, Generic[T]):
             mode, partition_by, single_file, rows_per_file, bytes_per_file
         )
         destinations.open_location(folder, storage_options, options).check()
+        destinations.protect_inputs(folder, storage_options, options, self._file_arguments)
         with self._waiting(timeout_s) as start_s:
             status = None
             if self._results is None:

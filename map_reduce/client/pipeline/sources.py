@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input, explain_missing_local_files
 from map_reduce.client.inputs.inference import list_inferred_types, with_columns, with_types
+from map_reduce.client.inputs.input_files import are_paths
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.jobs.handle import JobHandle
@@ -89,7 +90,7 @@ class PipelineSource:
 
             size_bytes = measure_source(data)
             return math.inf if size_bytes is None else size_bytes
-        if isinstance(data, Files | str | os.PathLike) or _are_paths(data):
+        if isinstance(data, Files | str | os.PathLike) or are_paths(data):
             files = self._find(skip_unreadable=True)
             assert isinstance(files, FileInput)
             return math.inf if files.pipes else files.size_bytes
@@ -203,14 +204,10 @@ def _as_items(source: AnyInput) -> AnyInput:
     return replace(source, splits=tuple(splits))
 
 
-def _are_paths(data: Any) -> bool:
-    return isinstance(data, list | tuple) and bool(data) and isinstance(data[0], os.PathLike)
-
-
 def _describe(data: Any) -> str:
     if isinstance(data, str | os.PathLike):
         return os.fsdecode(data)
-    if isinstance(data, Files) or _are_paths(data):
+    if isinstance(data, Files) or are_paths(data):
         paths = data.paths if isinstance(data, Files) else data
         return ", ".join(map(os.fsdecode, paths[:3]))
     if isinstance(data, StoredInput):

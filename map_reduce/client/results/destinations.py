@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+from map_reduce.client.inputs.dataset import FileArguments
 from map_reduce.client.inputs.discovery.listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.publishing import Destination, SaveLocation
@@ -71,6 +72,21 @@ def open_location(
     if not options.single_file:
         return object_store.StoreDestination(address, encoded, options.mode)
     return object_store.StoreFile(address, encoded, overwrites=options.mode == "overwrite")
+
+
+def protect_inputs(
+    path: str | os.PathLike[str],
+    storage_options: Mapping[str, Any] | None,
+    options: SaveOptions,
+    inputs: FileArguments,
+) -> None:
+    """Raise OutputError if a single file would replace an input that ``save`` did not write."""
+    if not (options.single_file and options.mode == "overwrite"):
+        return
+    # Imported lazily, because few runs save a single file.
+    from map_reduce.client.results.single_file import SingleFile, check_not_input
+
+    check_not_input(cast("SingleFile", open_location(path, storage_options, options)), inputs)
 
 
 def locate_folder(folder: str | os.PathLike[str]) -> str:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from map_reduce.client.inputs.discovery.saved_folders import STAGING
 from map_reduce.client.results import save_markers
 from map_reduce.client.results.publishing import SaveLocation, path_is_file_error
-from map_reduce.client.results.single_file import check_replaceable, path_is_folder_error
+from map_reduce.client.results.single_file import file_exists_error, path_is_folder_error
 from map_reduce.client.results.store_manifest import HEARTBEAT, StoreManifest, contested
 from map_reduce.errors import InputError, OutputError
 from map_reduce.messages import Storage
@@ -294,11 +294,10 @@ class StoreFile(StoreDestination):
     def __init__(self, address: str, options: str, *, overwrites: bool) -> None:
         super().__init__(address, options)
         self._overwrites = overwrites
-        if overwrites and not self._is_s3:
+        if overwrites and address.partition("://")[0].lower() not in OBJECT_STORES:
             raise OutputError(
-                f"{self} cannot be overwritten as a single file, because only local disks and S3 "
-                "keep the marker of an earlier save; omit either single_file=True or "
-                "mode='overwrite'"
+                f"{self} cannot be overwritten as a single file, because HDFS cannot replace a "
+                "file atomically; omit either single_file=True or mode='overwrite'"
             )
 
     def check(self) -> None:
@@ -312,7 +311,20 @@ class StoreFile(StoreDestination):
                 return
             if info["type"] != "file":
                 raise path_is_folder_error(self)
-            check_replaceable(self, overwrites=self._overwrites, is_ours=self._has_metadata(""))
+            if not self._overwrites:
+                raise file_exists_error(self)
+
+    def is_foreign(self) -> bool:
+        with self._translating_errors():
+            try:
+                info = self._store.call("info", self._path)
+            except FileNotFoundError:
+                return False
+            return info["type"] == "file" and not self._has_metadata("")
+
+    def is_at(self, path: str) -> bool:
+        # A store can have several schemes, such as s3 and s3a.
+        return path.partition("://")[2] == self._address.partition("://")[2]
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Any]:
         """Commit the upload."""

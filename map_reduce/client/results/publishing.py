@@ -11,7 +11,7 @@ While files are being written, they are invisible or have hidden names. The mani
 
 So a single write to the manifest commits a save. *Repairing* a folder means deleting the listed
 files. Every save repairs the folder when it finishes, and the next save does so for one that was
-killed. Only files that have a save marker (``save_markers.py``) are ever replaced.
+killed. In a folder, only files that have a save marker (``save_markers.py``) are ever replaced.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ PART = re.compile(
 """Matches the relative path of a saved part file. Other programs use such names too."""
 
 UNMARKED = (
-    "it is not marked as the output of save(): a version before 0.4.0 or another program wrote "
-    "it, or it was changed or copied since then"
+    "it is not marked as the output of save(): another program wrote it, or it was changed or "
+    "copied since then"
 )
 """Explanation, for error messages, of why a file without a save marker is not replaced."""
 

@@ -286,7 +286,7 @@ def test_single_file_has_one_header_with_all_columns(server, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
-def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
+def test_saved_single_file_can_be_overwritten_even_if_it_is_the_input(server, tmp_path):
     path = tmp_path / "out" / "a.txt"
     for text in ("first", "second"):
         assert server.read([text]).save(path, single_file=True, mode="overwrite") == [path]
@@ -296,11 +296,8 @@ def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
     with pytest.raises(ZeroDivisionError):
         server.read([0]).map(lambda n: 1 / n).save(path, single_file=True, mode="overwrite")
     assert path.read_text() == "second\n"
-    path.write_text("mine")
-    with pytest.raises(
-        OutputError, match=r"not marked as the output of save\(\): .* changed or copied"
-    ):
-        server.read(["third"]).save(path, single_file=True, mode="overwrite")
+    server.read(path).map(str.upper).save(path, single_file=True, mode="overwrite")
+    assert path.read_text() == "SECOND\n"
 
 
 @pytest.mark.long

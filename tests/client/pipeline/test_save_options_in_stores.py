@@ -16,7 +16,7 @@ pytest.importorskip("pyarrow")
 from loopback_only import loopback_only
 from store_servers import S3Server, closing_store_connections, s3_server
 
-from map_reduce import Parquet, Pipeline, ServerInterface
+from map_reduce import Files, Parquet, Pipeline, ServerInterface
 from map_reduce.client.history import replay
 from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.errors import MapError, OutputError
@@ -76,15 +76,19 @@ def test_destination_check_ignores_system_files(s3):
     assert destination.earlier == ["k=a/part-00000.csv"]
 
 
-def test_single_file_is_overwritten_only_if_written_by_save(s3, server):
+def test_single_file_is_overwritten_unless_it_is_a_foreign_input(s3, server):
     address = "s3://books/single/a.txt"
     how: Any = {"single_file": True, "mode": "overwrite", "storage_options": s3.options}
     for text in ("first", "second"):
         assert server.read([text]).save(address, **how) == [address]
     assert s3.files.cat("books/single/*") == {"books/single/a.txt": b"second\n"}
     s3.put("single/a.txt", b"mine")
-    with pytest.raises(OutputError, match="not marked as the output of save"):
-        server.read(["third"]).save(address, **how)
+    lines = server.read(Files("s3://books/single/*", storage_options=s3.options))
+    with pytest.raises(OutputError, match="is an input of this run"):
+        lines.save(address, **how)
+    server.read(["third"]).save(address, **how)
+    lines.map(str.upper).save(address, **how)
+    assert s3.files.cat("books/single/*") == {"books/single/a.txt": b"THIRD\n"}
 
 
 def wide_rows(server: ServerInterface, *values: Any) -> Any:
