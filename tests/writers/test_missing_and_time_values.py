@@ -128,6 +128,7 @@ def test_half_hour_offset_is_readable_by_polars_and_kept_elsewhere(tmp_path):
     "duration",
     [timedelta(hours=-7), Timedelta(hours=-7), np.timedelta64(-7, "h"), pa.scalar(timedelta(-1))],
 )
+@pytest.mark.filterwarnings("ignore:CSV cells such as")
 def test_negative_duration_is_not_escaped_as_formula(duration: object) -> None:
     text = str(duration)
     row = {"duration": duration, "text": text}

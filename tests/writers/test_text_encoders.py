@@ -25,6 +25,7 @@ class Name(str):
     pass
 
 
+@pytest.mark.filterwarnings("ignore:CSV cells such as")
 def test_results_are_encoded_exactly():
     for format, key, value, line in [
         ("jsonl", "a", {"b": 1}, '["a", {"b": 1}]\n'),
@@ -42,6 +43,7 @@ def test_results_are_encoded_exactly():
         assert result_encoder(format)(key, value) == line
 
 
+@pytest.mark.filterwarnings("ignore:CSV cells such as")
 def test_items_are_encoded_exactly():
     for format, item, encoded in [
         ("jsonl", {"é": (1, None)}, '{"é":[1,null]}'.encode()),

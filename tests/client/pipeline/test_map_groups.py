@@ -3,11 +3,11 @@
 import functools
 import os
 import random
-import time
 from collections import defaultdict
 from itertools import accumulate
 
 import pytest
+from waiting import take_time
 
 from map_reduce import Cache, Csv, Options
 from map_reduce.errors import ConfigError, FunctionError, MapReduceWarning, ReduceError
@@ -195,7 +195,7 @@ def test_cache_is_reused_until_the_function_changes(read, sales, calls, format):
 def test_cache_by_item_calls_function_only_for_changed_groups(read, calls, format):
     def slow(group):
         # Only slow calls are cached by item.
-        time.sleep(0.05)
+        take_time(0.05)
         return top_two(group) if format is None else group[:2]
 
     function = calls.wrap("f", slow)
@@ -210,7 +210,14 @@ def test_cache_by_item_calls_function_only_for_changed_groups(read, calls, forma
 @pytest.mark.workers
 def test_slow_groups_are_shared_among_workers(read):
     def find_worker(group):
-        time.sleep(0.3)
+        take_time(0.3)
         return [os.getpid()]
 
     assert len({*read(range(8)).map_groups(None, find_worker)}) == 2
+
+
+@pytest.mark.workers
+def test_function_in_plain_python_can_be_deferred_to_other_workers(read):
+    groups = read(range(8)).map_groups(None, lambda group: group)
+    assert sorted(groups.collect()) == [*range(8)]
+    assert "steps on groups" in groups.explain()

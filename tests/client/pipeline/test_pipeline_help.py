@@ -11,7 +11,12 @@ from map_reduce import Pipeline, ServerInterface
 from map_reduce.client.pipeline.method_hints import METHOD_HINTS
 
 METHODS = [name for name in dir(Pipeline) if not name.startswith("_")]
-PACKAGES = {"to_arrow": "pyarrow", "to_pandas": "pandas", "map_batches": "pandas"}
+PACKAGES = {
+    "to_arrow": "pyarrow",
+    "to_pandas": "pandas",
+    "map_batches": "pandas",
+    "map_groups": "pandas",
+}
 
 
 @pytest.fixture

@@ -53,6 +53,7 @@ def test_csv_round_trips(rows: list[list[str]]) -> None:
         "-inf",
     ],
 )
+@pytest.mark.filterwarnings("ignore:CSV cells such as")
 def test_formula_like_strings_are_escaped_in_csv_but_not_in_raw_csv(text: str) -> None:
     [[key, value]] = read_csv(result_encoder("csv")(text, 1))
     assert (key, value) == (f"'{text}", "1")

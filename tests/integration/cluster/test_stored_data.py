@@ -774,7 +774,7 @@ def test_overwriting_folder_without_save_markers_is_rejected_with_reason(
 ) -> None:
     versions.script("0.3.0", SAVE_FOLDERS, "1")
     refusal = versions.script(None, SAVE_FOLDERS, "2", "overwrite")
-    assert "a version before 0.4.0" in refusal
+    assert "not marked as the output of save()" in refusal
     assert "delete the folder once" in refusal
     assert (versions.home / "table/part-00000.csv").read_text().split() == ["day,city", "1,Rome"]
 
