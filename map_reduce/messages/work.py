@@ -186,7 +186,7 @@ class KeptOutput(msgspec.Struct, frozen=True, array_like=True):
 
     It consists of a part of the stage's output and, if a later stage needs one, a sample of its
     keys. If parts of a ``Source`` can share files, ``last_part_bytes`` is the estimated size of
-    the task's rows from its last part (``execution/sources/part_size.py``).
+    the task's rows from its last part (``execution/outputs/part_size.py``).
     """
 
     part: OutputPart

@@ -15,9 +15,9 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 
 if TYPE_CHECKING:
     from map_reduce.execution.operations.changed_items import HeldItemWatch
+    from map_reduce.execution.outputs.part_size import PartSizeMeter
     from map_reduce.execution.pipeline.plan import ItemOperation
     from map_reduce.execution.pipeline.step_meter import StepMeter
-    from map_reduce.execution.sources.part_size import PartSizeMeter
 
 
 class ItemCache(Protocol):

@@ -12,6 +12,6 @@ database does. So a part is read by one attempt, and other tasks get copies of i
                                 records      are slow      for bad ones
 
 ``part_run.py`` reads many small parts in one attempt, and ``run_watch.py`` watches their items.
-``part_size.py`` determines whether they are small enough to share a saved file.
+``outputs/part_size.py`` determines whether they are small enough to share a saved file.
 ``operations/changed_items.py`` watches the reader, and decides which records are copied.
 """

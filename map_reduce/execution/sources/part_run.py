@@ -2,7 +2,8 @@
 
 The attempt numbers the records through all parts, but origins and errors count within each part.
 The run ends early after a part that is slow, whose items cannot be watched (``run_watch.py``), or
-that ends a saved file (``part_size.py``). The master then gives each remaining part its own task.
+that ends a saved file (``outputs/part_size.py``). The master then gives each remaining part its own
+task.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Estimates how much a part adds to a saved file (``scheduling/jobs/part_files.py``).
+"""Estimates how much a ``Source``'s part adds to a saved file (``scheduling/jobs/part_files.py``).
 
 The estimate decides which parts share a file, so it depends only on the rows. If a part is divided,
 the sum of its tasks' estimates exceeds ``SMALL_PART_BYTES_MAX`` exactly if a single task's would.
@@ -6,11 +6,10 @@ the sum of its tasks' estimates exceeds ``SMALL_PART_BYTES_MAX`` exactly if a si
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any
 
-from map_reduce.execution.operations.record_steps import ItemStream
 from map_reduce.messages.work import SMALL_PART_BYTES_MAX
 from map_reduce.writers.arrow_rows import ArrowRows
 
@@ -18,6 +17,8 @@ ROW_BYTES_MIN = 256
 """Minimum estimate for a row, which limits the number of rows that are inspected."""
 
 VALUE_BYTES = 8
+
+_PairStream = Callable[[Iterable[Any]], Iterator[Any]]
 
 
 class PartSizeMeter:
@@ -33,7 +34,7 @@ class PartSizeMeter:
     def start_part(self) -> None:
         self.size_bytes = 0
 
-    def attach(self, many: ItemStream) -> ItemStream:
+    def attach(self, many: _PairStream) -> _PairStream:
         """Start a pass, and return a variant of a chain's ``many`` whose pairs are measured."""
         self.start_part()
         return lambda items: self._watch(many(items))
