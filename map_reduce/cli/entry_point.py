@@ -38,6 +38,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run_command(arguments: Sequence[str]) -> int:
     parser = build_parser()
+    if not arguments:
+        parser.print_help(sys.stderr)
+        parser.exit(EXIT_USAGE)
     parser.check(arguments)
     options = parser.parse_args(arguments)
     command: Callable[[argparse.Namespace], int] = options.command

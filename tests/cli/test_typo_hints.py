@@ -2,6 +2,7 @@
 
 import pytest
 
+from map_reduce.cli.entry_point import main
 from map_reduce.cli.flags import Parser
 
 
@@ -24,6 +25,14 @@ def test_misspelled_command_or_flag_is_rejected_with_a_hint(parser, capsys):
         with pytest.raises(SystemExit):
             parser.check(line.split())
         assert hint in capsys.readouterr().err.partition(problem)[2]
+
+
+def test_program_without_a_command_lists_the_commands_and_fails(capsys):
+    with pytest.raises(SystemExit) as caught:
+        main([])
+    printed = capsys.readouterr()
+    assert (caught.value.code, printed.out) == (2, "")
+    assert "run jobs:\n  run " in printed.err
 
 
 def test_prefixes_unrelated_words_and_arguments_are_left_to_argparse(parser, capsys):
