@@ -22,7 +22,7 @@ from map_reduce.client.jobs.monitor import STOP_S_MAX, JobMonitor
 from map_reduce.client.jobs.result_reader import ResultReader
 from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.client.progress import JobProgress
-from map_reduce.client.reporting.failures import to_exception
+from map_reduce.client.reporting.failures import mention_unread_columns, to_exception
 from map_reduce.client.reporting.task_output import print_stored_output_notice
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.client.results.fetch import fetch_result
@@ -66,6 +66,9 @@ class JobControl(StoredInput):
     """Monitors, cancels and releases a submitted job. Subclasses provide access to its results."""
 
     _PREVIEW_COLUMNS: tuple[str, ...] = ("key", "result")
+
+    _unread_columns: Sequence[str] = ()
+    """The input columns that a pipeline does not read, which the rows in its errors lack."""
 
     def __init__(
         self,
@@ -443,7 +446,7 @@ class JobControl(StoredInput):
             )
         if status.failure is not None:
             self._finish()
-            raise to_exception(status.failure)
+            raise to_exception(mention_unread_columns(status.failure, self._unread_columns))
         if warns and (status.tally.warnings or self.skipped_total):
             from map_reduce.client.reporting import job_warnings
 

@@ -357,9 +357,11 @@ class _Preview:
         name = name_plan(plan, "first items" if source is None else source.name)
         sample = SampleInput(pieces, (), 1.0, "", converters or {})
         with self._series.submitting():
-            return self._runner.submit(
+            handle = self._runner.submit(
                 plan, [sample], options, name, stored, item_options=self._options
             )
+        handle._unread_columns = [name for one in self._sources for name in one.unread]
+        return handle
 
 
 def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
+
+from msgspec.structs import replace
 
 from map_reduce import errors
 from map_reduce.client.reporting.tracebacks import replace_cell_file_names, wants_full_tracebacks
@@ -14,6 +16,7 @@ from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
 
 _ATTEMPT_LINES = r"\n(  on node \S+, .*attempt \d+|The same happened in attempt .*)"
+_LOCATION_WITH_ROW = r"\n  in .*\{.*"
 _WORKER_FAILURES = ("FunctionError", "TaskTimeoutError", "WorkerDiedError")
 
 
@@ -40,6 +43,19 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
     if failure.exception:
         plain.__cause__ = _unpickle_cause(failure)
     return plain
+
+
+def mention_unread_columns(failure: Failure, unread: Sequence[str]) -> Failure:
+    """Return the failure, with a remark after its row if that lacks columns which were not read."""
+    location = re.search(_LOCATION_WITH_ROW, failure.message)
+    if location is None:
+        return failure
+    omitted = [name for name in dict.fromkeys(unread) if f"{name!r}: " not in location[0]]
+    if not omitted:
+        return failure
+    remark = f" (this run omits unused columns: {errors.shortened(', '.join(omitted))})"
+    end = location.end()
+    return replace(failure, message=failure.message[:end] + remark + failure.message[end:])
 
 
 def check_picklable(function: Callable[..., Any], name: str) -> None:
