@@ -6,10 +6,18 @@ Several steps run inside one map or reduce function. Each step wraps its excepti
 
 from __future__ import annotations
 
+import re
 from typing import Any, Literal, NamedTuple
 
 from map_reduce.execution.diagnostics.error_text import user_frames
+from map_reduce.execution.diagnostics.pair_hints import find_pair_hint, is_pair
 from map_reduce.util.column_names import find_name
+
+_TUPLE_AS_ROW = (
+    r"tuple indices must be integers or slices, not str"
+    r"|'tuple' object (is not a mapping|has no attribute '(get|keys|values|items)')"
+)
+"""Matches Python's errors for code that uses a tuple as a dict."""
 
 
 class StepLabel(NamedTuple):
@@ -90,10 +98,14 @@ class StepFailure(Exception):
                     f"\n  the row spells this column {own!r}; use that name, or put "
                     f"rename({{{own!r}: {name!r}}}) before this step"
                 )
+        if type(error) in (TypeError, AttributeError) and re.match(_TUPLE_AS_ROW, str(error)):
+            is_batch = self.label.follows_batch and type(self.item) is list and self.item
+            hint = find_pair_hint(self.item[0] if is_batch else self.item)
+            return hint and f"\n  {hint}"
         has_too_few_args = isinstance(error, TypeError) and "required positional" in str(error)
         if not has_too_few_args or user_frames(error.__traceback__):
             return ""
-        return (
-            "\n  the function of a step is called with one argument, the item; for a pair, write "
-            "lambda pair: pair[0] + pair[1]"
-        )
+        hint = "\n  the function of a step is called with one argument, the item"
+        if is_pair(self.item):
+            hint += "; for a pair, write lambda pair: function(*pair)"
+        return hint

@@ -33,7 +33,7 @@ def map_groups(
     if function is None:
         raise FunctionError(
             'map_groups needs a key and a function, as in rows.map_groups("city", function). It '
-            "builds the groups itself, so it needs no group_by before it"
+            "builds the groups itself, so remove any group_by before it, or use flat_map there"
         )
     check_function("map_groups", function, can_be_async=True)
     name = name_call("map_groups", function)

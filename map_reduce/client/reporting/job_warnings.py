@@ -79,8 +79,8 @@ def _describe_lost_items(tally: Tally) -> str:
     items = "1 other item was" if count == 1 else f"{count:,} other items were"
     return (
         f"At least {items} discarded too, because all items made from a bad record are dropped "
-        "with it. To keep them, add rebalance() after the flat_map, or read the members of "
-        "archives as records. "
+        "with it. To keep them, add rebalance() before the failing step, and pass "
+        "Options(separate_items=True). "
     )
 
 

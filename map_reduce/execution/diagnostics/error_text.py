@@ -12,7 +12,7 @@ import os
 import re
 from collections.abc import Iterator
 from types import CodeType, TracebackType
-from typing import Any
+from typing import Any, TypeVar
 
 from map_reduce import errors
 from map_reduce.errors import (
@@ -28,11 +28,14 @@ from map_reduce.util import hints
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.redaction import redact
 
+_Error = TypeVar("_Error", bound=BaseException)
+
 RECORD_CHARACTERS_MAX = 200
 FRAMES_MAX = 12
 _MESSAGE_CHARACTERS_MAX = 4000
 _CAUSES_MAX = 3
 _GROUP_MEMBERS_MAX = 5
+_HINT_ATTRIBUTE = "_map_reduce_hint"
 _EXECUTION_FOLDER = os.path.join(PACKAGE_FOLDER, "execution", "")
 _STEP_FILES = {
     os.path.join(_EXECUTION_FOLDER, "operations", name)
@@ -86,7 +89,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     codes = [entry.tb_frame.f_code for entry in _walk_traceback(error.__traceback__)]
     files = [code.co_filename for code in codes]
     # A pipeline's steps have other signatures, so the hints do not apply to them.
-    step_files = _STEP_FILES if kind is MapError else _FOLDING_FILES
+    step_files = _STEP_FILES if kind is MapError else _STEP_FILES | _FOLDING_FILES
     is_step = not step_files.isdisjoint(files)
     if kind not in _SIGNATURE_HINTS or not files or is_step:
         return
@@ -139,6 +142,17 @@ def format_attempt(node: str, attempt: AttemptId) -> str:
     return f"on node {node}, {attempt}"
 
 
+def with_hint(error: _Error, hint: str) -> _Error:
+    """Attach a hint to an error, which only :func:`format_error` shows.
+
+    A traceback prints the original error as the cause of the job's error, so a hint in the original
+    message would appear twice.
+    """
+    if hint:
+        vars(error)[_HINT_ATTRIBUTE] = hint
+    return error
+
+
 def format_error(error: BaseException | None) -> str:
     """Format an error as ``ValueError: message``, even if its ``__str__`` raises."""
     kind = type(error)
@@ -149,6 +163,8 @@ def format_error(error: BaseException | None) -> str:
         text = str(error)
     except Exception as str_error:  # noqa: BLE001  a user's __str__ can raise anything
         text = f"(no message: __str__ raised {type(str_error).__name__})"
+    if hint := getattr(error, "__dict__", {}).get(_HINT_ATTRIBUTE):
+        text += f"; {hint}"
     notes = getattr(error, "__notes__", None)
     if isinstance(notes, list):
         text = "\n".join([text, *(note for note in notes if isinstance(note, str))])

@@ -8,6 +8,8 @@ from hashlib import blake2b
 from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
+from map_reduce.execution.diagnostics.error_text import with_hint
+from map_reduce.execution.diagnostics.pair_hints import find_pair_hint
 from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.execution.shuffle.keys import FLAT
@@ -22,13 +24,17 @@ _NO_VALUE = b"\xff\x00 a cell of map-reduce without a value"
 """Substitute for None in a flattened row, because None is not a plain key."""
 
 
-def key_function(key: ItemKey) -> KeyFunction:
-    """Return a function that extracts an item's key."""
+def key_function(key: ItemKey, *, can_be_constant: bool = False) -> KeyFunction:
+    """Return a function that extracts an item's key.
+
+    Args:
+        can_be_constant: whether the user might have meant a column name as a constant value.
+    """
     if key is None:
         return lambda item: item
     if isinstance(key, tuple):
         return fuse_getters(key, [*map(_column_getter, key)], tuple_expression(0, len(key)))
-    return _column_getter(key) if isinstance(key, str | int) else key
+    return _column_getter(key, can_be_constant) if isinstance(key, str | int) else key
 
 
 def make_keyer(key: ItemKey, convert: KeyFunction) -> KeyFunction:
@@ -58,7 +64,7 @@ def unwrap_key(key: Any) -> Any:
     return key
 
 
-def _column_getter(name: str | int) -> KeyFunction:
+def _column_getter(name: str | int, can_be_constant: bool = False) -> KeyFunction:
     # The latest item type whose columns can only be attributes.
     record_type: type | None = None
 
@@ -75,7 +81,7 @@ def _column_getter(name: str | int) -> KeyFunction:
                 record_type = type(item)
         if value is not MISSING:
             return value
-        raise _no_column_error(item, name)
+        raise _no_column_error(item, name, can_be_constant)
 
     return column
 
@@ -115,25 +121,46 @@ def _find_in_pair(pair: tuple[Any, ...], name: str) -> Any:
     return None if any(row is None for row in pair) else MISSING
 
 
-def _no_column_error(item: Any, name: str | int) -> Exception:
-    rows = item if type(item) is tuple else (item,)
+def _no_column_error(item: Any, name: str | int, can_be_constant: bool) -> Exception:
+    is_tuple = type(item) is tuple
+    rows = item if is_tuple else (item,)
     names = [str(known) for row in rows if isinstance(row, Mapping) for known in row]
     if not names:
-        return TypeError(
-            f"the item {shown(item)}, of type {type(item).__name__}, has no column {name!r}. Give "
-            "a function as the key, or read a table with Csv(…), JsonLines(…) or Parquet(…)"
+        error = TypeError(
+            f"the item {shown(item)}, of type {type(item).__name__}, has no column {name!r}"
         )
-    return missing_column_error(name, names, "this step")
+        hint = find_pair_hint(item) if isinstance(name, str) else ""
+        return with_hint(error, hint or _find_key_hint(item))
+    # Only a single row can get a default value.
+    hints = [] if is_tuple else [suggest_default(name, "this step")]
+    if can_be_constant:
+        hints.append(f"to assign a constant, write lambda row: {name!r}")
+    return missing_column_error(name, names, "; ".join(hints))
 
 
-def missing_column_error(name: str | int, names: list[str], step: str) -> KeyError:
-    """Return the error for a row without the column ``name``. ``names`` are the row's columns."""
-    return KeyError(
-        f"no column {name!r}{did_you_mean(str(name), names)}; the columns are "
-        f"{shortened(', '.join(names))}. If only some rows have it, write "
-        f"map(lambda row: {{{name!r}: None, **row}}) before {step}. To assign a constant, write "
-        f"lambda row: {name!r}"
+def _find_key_hint(item: Any) -> str:
+    """Return a hint for a column key on an item that is not a row."""
+    hint = "pass a function as the key"
+    if isinstance(item, str):
+        hint += ", or read a table with Csv(…), JsonLines(…) or Parquet(…)"
+    return hint
+
+
+def suggest_default(name: str | int, step: str) -> str:
+    """Return the hint for a column that only some rows have."""
+    return (
+        f"if only some rows have it, write map(lambda row: {{{name!r}: None, **row}}) before {step}"
     )
+
+
+def missing_column_error(name: str | int, names: list[str], hint: str) -> KeyError:
+    """Return the error for a row without the column ``name``. ``names`` are the row's columns.
+
+    The hint is omitted if the name looks misspelled.
+    """
+    similar = did_you_mean(str(name), names)
+    error = KeyError(f"no column {name!r}{similar}; the columns are {shortened(', '.join(names))}")
+    return with_hint(error, "" if similar else hint)
 
 
 def make_hashable(value: Any) -> Any:

@@ -11,8 +11,15 @@ from functools import cached_property
 from typing import Any
 
 from map_reduce.errors import shown
+from map_reduce.execution.diagnostics.error_text import with_hint
+from map_reduce.execution.diagnostics.pair_hints import find_pair_hint
 from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
-from map_reduce.execution.pipeline.keys import KeyFunction, key_function, missing_column_error
+from map_reduce.execution.pipeline.keys import (
+    KeyFunction,
+    key_function,
+    missing_column_error,
+    suggest_default,
+)
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.util.descending import descending
@@ -27,6 +34,12 @@ class NewColumns(PlanFunction, frozen=True, dict=True):
     names: tuple[str, ...]
     sources: tuple[ValueSource, ...]
 
+    def _make_getters(self) -> list[KeyFunction]:
+        return [
+            key_function(source, can_be_constant=isinstance(source, str) and source != name)
+            for name, source in zip(self.names, self.sources, strict=True)
+        ]
+
 
 class SelectColumns(NewColumns, frozen=True, dict=True):
     """Builds a row that has only the named columns."""
@@ -38,8 +51,7 @@ class SelectColumns(NewColumns, frozen=True, dict=True):
     def direct(self) -> KeyFunction:
         names = {f"name_{at}": name for at, name in enumerate(self.names)}
         cells = ", ".join(f"name_{at}: value_{at}" for at in range(len(names)))
-        getters = [*map(key_function, self.sources)]
-        return fuse_getters(self.sources, getters, f"{{{cells}}}", **names)
+        return fuse_getters(self.sources, self._make_getters(), f"{{{cells}}}", **names)
 
 
 class AssignColumns(NewColumns, frozen=True, dict=True):
@@ -56,7 +68,7 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
 
     @cached_property
     def _getters(self) -> list[tuple[str, KeyFunction]]:
-        return list(zip(self.names, map(key_function, self.sources), strict=True))
+        return list(zip(self.names, self._make_getters(), strict=True))
 
 
 class DeclareColumn(AssignColumns, frozen=True, dict=True):
@@ -180,15 +192,17 @@ def _row_type(method: str, row: Any) -> type[dict[str, Any]]:
 
 
 def _make_non_dict_error(method: str, item: Any) -> TypeError:
-    return TypeError(
-        f"{method} needs rows that are dicts, not {shown(item)}, of type {type(item).__name__}. "
-        "Read a table with Csv(…), JsonLines(…) or Parquet(…), join with merge=True, or make the "
-        "rows with select"
+    error = TypeError(
+        f"{method} needs rows that are dicts, not {shown(item)}, of type {type(item).__name__}"
     )
+    hint = find_pair_hint(item) or "make the rows with select(name=function)"
+    if isinstance(item, str):
+        hint += ", or read a table with Csv(…), JsonLines(…) or Parquet(…)"
+    return with_hint(error, hint)
 
 
 def _find_spelling(method: str, name: str, row: Mapping[Any, Any]) -> str:
     """Return a column name as the row spells it. Raises KeyError if there is no such column."""
     if (found := find_name(name, row)) is None:
-        raise missing_column_error(name, [*map(str, row)], method)
+        raise missing_column_error(name, [*map(str, row)], suggest_default(name, method))
     return found
