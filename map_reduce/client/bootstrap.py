@@ -128,7 +128,7 @@ def _warn_of_unused_cluster(reason: str) -> None:
     text = f"jobs run in this process, not on the cluster: {reason}"
     # Python raises a ValueError if standard error is closed.
     with suppress(ValueError):
-        warnings.warn(text, RuntimeWarning, stacklevel=4)
+        warnings.warn(text, RuntimeWarning, stacklevel=5)
 
 
 def _warn_of_unreachable_cluster(found: ClusterLocation) -> None:

@@ -12,8 +12,8 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
-from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, NoReturn, TextIO, TypeVar, cast, overload
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, TextIO, cast, overload
 
 from map_reduce.client.bootstrap import (
     address_equals,
@@ -25,6 +25,7 @@ from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.reporting.iteration_errors import iterate_while_open
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
+from map_reduce.util.keyword_hints import with_keyword_hints
 from map_reduce.util.user_folders import EMBEDDED as EMBEDDED
 from map_reduce.util.user_warnings import warn, warning_scope
 
@@ -72,28 +73,9 @@ if TYPE_CHECKING:
 
 DATASET_TTL_S = 86_400.0
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
-
-
-def _with_keyword_hints(method: _Method) -> _Method:
-    """Decorate a method so that the TypeError for an unknown keyword includes a hint.
-
-    Accepting ``**keywords`` in the method itself would obscure its signature.
-    """
-
-    @wraps(method)
-    def call(*arguments: Any, **keywords: Any) -> Any:
-        for name in sorted(keywords.keys() - (method.__kwdefaults__ or {}).keys()):
-            from map_reduce.client.pipeline.method_hints import find_keyword_hint
-
-            if advice := find_keyword_hint(name, keywords[name]):
-                raise TypeError(f"{method.__qualname__}() has no argument {name!r}; {advice}")
-        return method(*arguments, **keywords)
-
-    return cast("_Method", call)
-
 
 @with_short_tracebacks
+@with_keyword_hints
 class ServerInterface:
     """Run functions in parallel, on this machine or on a cluster.
 
@@ -366,11 +348,9 @@ class ServerInterface:
         options: Options | None = None,
     ) -> Pipeline[tuple[InKey, InValue]]: ...
 
+    # A path gives lines or rows, depending on its file extension.
     @overload
-    def read(self, data: Paths, *, options: Options | None = None) -> Pipeline[str]: ...
-
-    @overload
-    def read(self, data: Untyped, *, options: Options | None = None) -> Pipeline[Any]: ...
+    def read(self, data: Paths | Untyped, *, options: Options | None = None) -> Pipeline[Any]: ...
 
     @overload
     def read(
@@ -417,7 +397,6 @@ class ServerInterface:
         **keywords: Unpack[MapKeywords],
     ) -> Generator[Result, None, None]: ...
 
-    @_with_keyword_hints
     def map(
         self,
         function: Callable[..., Any],
@@ -451,9 +430,17 @@ class ServerInterface:
             iterables: the function receives one item from each iterable, until the shortest is
                 exhausted.
             ordered: if false, results are yielded as soon as they are ready.
-            options: as for :meth:`read`, but calls have no timeout unless you set one.
-            concurrency, rate, retry, version, dedupe, calls_max, default: as for
-                :meth:`Pipeline.map`.
+            options: the run's settings, such as ``Options(cache=True)`` to reuse the results of
+                earlier runs. Calls have no timeout unless you set ``timeout_s``.
+            concurrency: the maximum number of concurrent calls on all workers together.
+            rate: the maximum rate of calls on all workers together, such as "600/min".
+            retry: how to retry a failed call: a :class:`Retry`, or the maximum number of attempts.
+            version: identifies the function in the cache in place of its code, so that editing the
+                function does not repeat any calls.
+            dedupe: if true, call the function only once for equal items.
+            calls_max: the maximum number of calls in this run, including retries. If more are
+                needed, the run raises ``CallLimitError``.
+            default: the result for an item whose call fails. The loop then continues, and warns.
             read_in_thread: if true, read the items in a background thread, as ``Pool.imap`` does.
                 Results are then still yielded while the input blocks, for example on a queue that
                 your loop fills. By default, items are read in the thread that iterates over the

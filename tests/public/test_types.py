@@ -1,7 +1,7 @@
 """Type-checks user programs with mypy and pyright.
 
-Both check the samples in ``typed/``, the examples and the README's programs. They must report every
-line that ends in ``# wrong``, and no other line.
+Both check the samples in ``typed/``, the examples, and the programs of the README and the tables
+guide. They must report every line that ends in ``# wrong``, and no other line.
 """
 
 import json
@@ -16,6 +16,15 @@ pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 SAMPLES = sorted([*ROOT.glob("tests/public/typed/*.py"), *ROOT.glob("examples/*.py")])
+
+GUIDE_SETTINGS = (
+    "# mypy: allow-untyped-defs, allow-untyped-calls, disable-error-code=import-untyped\n"
+)
+"""The guide's functions have no annotations, and its libraries have no stubs."""
+
+
+def read_programs(page):
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(encoding="utf-8"), re.DOTALL)
 
 
 def run(folder, *arguments):
@@ -47,9 +56,10 @@ def pyright(folder):
 @pytest.mark.parametrize("check", [mypy, pyright])
 def test_type_checker_flags_exactly_the_marked_lines(check, tmp_path):
     programs = {path.name: path.read_text(encoding="utf-8") for path in SAMPLES}
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    for number, block in enumerate(re.findall(r"```python\n(.*?)```", readme, re.DOTALL)):
+    for number, block in enumerate(read_programs("README.md")):
         programs[f"readme_{number}.py"] = block
+    # The guide's blocks continue each other.
+    programs["tables_guide.py"] = GUIDE_SETTINGS + "\n".join(read_programs("docs/guides/tables.md"))
     for name, text in programs.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
     wrong = {

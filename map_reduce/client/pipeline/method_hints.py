@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from map_reduce.errors import FunctionError, shown
-from map_reduce.job import Options
+from map_reduce.client.pipeline import steps
+from map_reduce.errors import FunctionError
 from map_reduce.util.column_names import fold_name
+from map_reduce.util.keyword_table import RANDOM_ORDER
 
 _AGGREGATES = {
     "sum": "sum",
@@ -22,8 +23,6 @@ _NULL_KEYS = "  # a key of None matches nothing"
 
 _AS_RDD_JOIN = ".map(lambda pair: ((pair[0] or pair[1])[0], tuple(p and p[1] for p in pair)))"
 """Converts the pairs of whole items from an outer join to Spark's (key, (left, right))."""
-
-_SHUFFLE = "map(lambda item: (random.random(), item)).sort(0).map(lambda pair: pair[1])"
 
 _NAMES = {
     "reduceByKey": "fold_by_key(function)",
@@ -100,8 +99,8 @@ _NAMES = {
     "shape num_rows count_rows": "count()",
     "isEmpty empty": "take(1) == []",
     "first": "take(1)[0]",
-    "takeSample": f"{_SHUFFLE}.take(5)",
-    "shuffle random_shuffle randomize_block_order": _SHUFFLE,
+    "takeSample": f"{RANDOM_ORDER}.take(5)",
+    "shuffle random_shuffle randomize_block_order": RANDOM_ORDER,
     "train_test_split randomSplit random_split split split_proportionately": "assign(is_test="
     'lambda row: zlib.crc32(str(row["id"]).encode()) % 100 < 20)'
     "  # to split the items into train and test, filter by this column",
@@ -134,11 +133,46 @@ _NAMES = {
 METHOD_HINTS = {name: hint for names, hint in _NAMES.items() for name in names.split()}
 """Maps method names from other libraries to the equivalent pipeline code."""
 
-_PER_GROUP_NAMES = ("first", "head", "nlargest", "nsmallest", "unique", "value_counts", "describe")
-"""Names of pandas methods that operate on each group after a ``groupby``.
+_GROUP_NAMES = {
+    "agg": 'aggregate(key, total=("amount", reducers.sum))',
+    "size": "aggregate(key, size=reducers.count)",
+    "describe summary": 'aggregate(key, count=("amount", reducers.count), '
+    'mean=("amount", reducers.mean), min=("amount", reducers.min), max=("amount", reducers.max))',
+    "unique": 'aggregate(key, x=("amount", lambda _, values: list(dict.fromkeys(values))))',
+    "value_counts": "map_groups(key, lambda frame: frame.value_counts().reset_index(), "
+    'format="pandas")',
+    "first": "map_groups(key, lambda rows: rows[:1])",
+    "last": "map_groups(key, lambda rows: rows[-1:])",
+    "head": "map_groups(key, lambda rows: rows[:2])",
+    "tail": "map_groups(key, lambda rows: rows[-2:])",
+    **{
+        name: f'map_groups(key, lambda frame: frame.{name}(2, "amount"), format="pandas")'
+        for name in ("nlargest", "nsmallest")
+    },
+    **{
+        name: f'map_groups(key, lambda frame: frame.assign(x=frame["amount"].{name}()), '
+        'format="pandas")'
+        for name in ("cumsum", "shift", "diff", "rank")
+    },
+    "apply transform applyInPandas": 'map_groups(key, function, format="pandas")',
+    **{
+        names: f'aggregate(key, x=("amount", reducers.{reducer}))'
+        for names, reducer in _AGGREGATES.items()
+    },
+}
 
-The usual hints would be wrong there, because they operate on all items.
-"""
+GROUP_HINTS = {name: hint for names, hint in _GROUP_NAMES.items() for name in names.split()}
+"""Maps methods that operate on each group to the code that replaces ``group_by(key)`` as well."""
+
+_COUNT_NAMES = {
+    "sort_values orderBy sortBy": "sort(1) or sort(1, reverse=True)",
+    "nlargest topk most_common": "top(2, key=1)",
+    "nsmallest takeOrdered": "sort(1).take(2)",
+    "to_dict": "dict(pipeline.collect())",
+}
+
+COUNT_HINTS = {name: hint for names, hint in _COUNT_NAMES.items() for name in names.split()}
+"""Maps method names to the equivalent code for the (key, count) pairs of ``count_by``."""
 
 _SERVER_NAMES = {
     "starmap": "list(server.map(lambda item: function(*item), items))",
@@ -160,10 +194,18 @@ SERVER_METHOD_HINTS = {
 """Maps method names of pools, executors and Spark contexts to the equivalent ``server`` code."""
 
 
-def find_method_hint(name: str, *, is_grouped: bool) -> str:
-    """Return a hint for the error about a missing pipeline method, or "" if none is known."""
-    if is_grouped and fold_name(name) in map(fold_name, _PER_GROUP_NAMES):
-        return ""
+def find_method_hint(name: str, last: steps.Step) -> str:
+    """Return a hint for a missing method of a pipeline that ends with ``last``, or ""."""
+    if isinstance(last, steps.GroupStep) and (hint := find_hint(name, GROUP_HINTS)):
+        key = [*last.key] if isinstance(last.key, tuple) else last.key
+        written = "key" if callable(key) else repr(key)
+        code = hint.removeprefix("; write ").replace("(key,", f"({written},", 1)
+        return (
+            f"; instead of group_by({written}), write {code}\n"
+            "  group_by gives (key, items) pairs, and map_values(function) transforms their lists"
+        )
+    if isinstance(last, steps.CountStep) and (hint := find_hint(name, COUNT_HINTS)):
+        return hint
     return find_hint(name, METHOD_HINTS)
 
 
@@ -192,12 +234,3 @@ def reject_model_class(function: object, method: str = "map_batches") -> None:
             f"worker, write get_model = per_worker(lambda: {name}()) and "
             f"{method}(lambda batch: get_model()(batch))"
         )
-
-
-def find_keyword_hint(name: str, value: object) -> str:
-    """Return a hint for a keyword that ``server.map`` does not accept, or "" if none is known."""
-    if name in ("chunksize", "batch_size"):
-        return "remove it: the batch size adapts to how long the calls take"
-    if name in Options.__struct_fields__:
-        return f"write options=Options({name}={shown(value)})"
-    return ""

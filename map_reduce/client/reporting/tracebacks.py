@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 USER_ERRORS = (UserCodeError, InputError, OutputError, ConfigError, CallLimitError)
 
-_RERAISING_FUNCTIONS = ("call_public", "_get_result")
+_RERAISING_FUNCTIONS = ("call_public", "call_with_hints", "_get_result")
 """Names of the library functions that re-raise a user function's exception.
 
 The executor and ``Pool`` raise the user's original exception, which can have any type. Unlike a bug

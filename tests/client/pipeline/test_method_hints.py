@@ -15,7 +15,12 @@ from itertools import chain
 import pytest
 
 from map_reduce import Csv, JsonLines, Parquet, Pipeline, reducers
-from map_reduce.client.pipeline.method_hints import METHOD_HINTS, SERVER_METHOD_HINTS
+from map_reduce.client.pipeline.method_hints import (
+    COUNT_HINTS,
+    GROUP_HINTS,
+    METHOD_HINTS,
+    SERVER_METHOD_HINTS,
+)
 from map_reduce.errors import ConfigError
 
 pandas = pytest.importorskip("pandas")
@@ -227,6 +232,45 @@ CASES = {
     "quantile approxQuantile": aggregate_case(FRAME.amount.quantile(0.9)),
 }
 
+YEARS = FRAME.groupby("year")
+
+
+def per_year(values):
+    return values.reset_index(name="x")
+
+
+GROUP_CASES = {
+    "agg": YEARS.agg(total=("amount", "sum")),
+    "size": YEARS.size().reset_index(name="size"),
+    "describe summary": YEARS.amount.describe()[["count", "mean", "min", "max"]],
+    "unique": per_year(YEARS.amount.apply(lambda values: [*values.dropna().unique()])),
+    "value_counts": YEARS.value_counts().reset_index(),
+    "first": YEARS.head(1),
+    "last": YEARS.tail(1),
+    "head": YEARS.head(2),
+    "tail": YEARS.tail(2),
+    "nlargest": FRAME.sort_values("amount", ascending=False).groupby("year").head(2),
+    "nsmallest": FRAME.sort_values("amount").groupby("year").head(2),
+    **{
+        name: FRAME.assign(x=getattr(YEARS.amount, name)())
+        for name in ("cumsum", "shift", "diff", "rank")
+    },
+    "apply transform applyInPandas": YEARS.head(3),
+    **{
+        names: per_year(YEARS.amount.agg(names.split()[0]))
+        for names in ("sum", "mean avg", "min", "max", "median", "std", "nunique")
+    },
+    "quantile approxQuantile": per_year(YEARS.amount.quantile(0.9)),
+}
+
+COUNTS = [("c", 1), ("a", 2), ("b", 3)]
+COUNT_CASES = {
+    "sort_values orderBy sortBy": [COUNTS, COUNTS[::-1]],
+    "nlargest topk most_common": [[("b", 3), ("a", 2)]],
+    "nsmallest takeOrdered": [COUNTS[:2]],
+    "to_dict": [dict(COUNTS)],
+}
+
 SERVER_CASES = {
     "starmap": case([False] * 4, items=PAIRS, function=operator.eq),
     "imap": case([*map(str, CITIES)], items=CITIES, function=str),
@@ -262,7 +306,12 @@ def follow(hint, pipelines, **variables):
 
 @pytest.mark.parametrize(
     ("hints", "cases"),
-    [(METHOD_HINTS, CASES), (SERVER_METHOD_HINTS, SERVER_CASES | SERVER_OBJECTS)],
+    [
+        (METHOD_HINTS, CASES),
+        (GROUP_HINTS, GROUP_CASES),
+        (COUNT_HINTS, COUNT_CASES),
+        (SERVER_METHOD_HINTS, SERVER_CASES | SERVER_OBJECTS),
+    ],
 )
 def test_every_hint_has_a_test_case(hints, cases):
     assert sorted(hints) == sorted(" ".join(cases).split())
@@ -312,10 +361,33 @@ def test_join_hints_warn_that_none_keys_never_match():
             assert "None matches nothing" in hint, name
 
 
-@pytest.mark.parametrize("name", ["size", "first", "head", "nlargest", "valueCounts"])
-def test_per_group_method_after_group_by_gets_no_hint(read, name):
-    with pytest.raises(AttributeError, match=f"no attribute '{name}'$"):
-        getattr(read(ROWS).group_by("city"), name)
+@pytest.mark.parametrize("names", GROUP_CASES, ids=lambda names: names.split()[0])
+def test_hint_after_group_by_gives_the_result_of_pandas(read, names):
+    rows = plain(GROUP_CASES[names])
+    # approx does not support the lists that unique gives.
+    expected = AnyOrder(rows if names == "unique" else map(pytest.approx, rows))
+    for name in names.split():
+        with pytest.raises(AttributeError) as caught:
+            getattr(read(ROWS).group_by("year"), name)
+        hint = str(caught.value).splitlines()[0].partition("instead of group_by('year'), write ")[2]
+        assert [expected] == follow(hint, [read(ROWS)], function=lambda frame: frame.head(3))
+
+
+@pytest.mark.parametrize(("key", "written"), [(["city", "year"], "['city', 'year']"), (len, "key")])
+def test_hint_after_group_by_repeats_the_key(read, key, written):
+    with pytest.raises(AttributeError) as caught:
+        read(ROWS).group_by(key).size()
+    assert f"write aggregate({written}, size=" in str(caught.value)
+
+
+@pytest.mark.parametrize("names", COUNT_CASES, ids=lambda names: names.split()[0])
+def test_hint_after_count_by_works_on_the_counts(read, names):
+    counts = read([*"abbacb"]).count_by()
+    for name in names.split():
+        with pytest.raises(AttributeError) as caught:
+            getattr(counts, name)
+        hint = str(caught.value).partition("; write ")[2]
+        assert follow(hint, [counts] * len(COUNT_CASES[names])) == COUNT_CASES[names]
 
 
 @pytest.mark.filterwarnings("ignore:.*neither Parquet nor Arrow")

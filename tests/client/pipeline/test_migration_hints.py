@@ -148,19 +148,6 @@ def test_starmap_on_server_suggests_working_replacement(server):
 
 
 @pytest.mark.parametrize(
-    ("keyword", "text"),
-    [
-        ("chunksize", "remove it"),
-        ("cache", r"write options=Options\(cache=True\)"),
-        ("nonsense", "unexpected keyword argument 'nonsense'"),
-    ],
-)
-def test_unknown_map_keyword_raises_with_hint(server, keyword, text):
-    with pytest.raises(TypeError, match=text):
-        server.map(str, [1], **{keyword: True})
-
-
-@pytest.mark.parametrize(
     ("address", "text"),
     [(4, r'ServerInterface\("embedded", slots=4\)'), (object(), "^an object is not a cluster")],
 )

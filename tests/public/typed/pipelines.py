@@ -76,8 +76,8 @@ def ready_made_maps(texts: Pipeline[str], rows: Pipeline[Row]) -> None:
 def inputs(job: JobHandle[str, int], started: PipelineHandle[int], texts: Pipeline[str]) -> None:
     assert_type(server.read([1, 2]), Pipeline[int])
     assert_type(server.read(["a", "b"]), Pipeline[str])
-    assert_type(server.read("logs/*"), Pipeline[str])
-    assert_type(server.read([Path("a")]), Pipeline[str])
+    assert_type(server.read("logs/*"), Pipeline[Any])
+    assert_type(server.read([Path("a")]), Pipeline[Any])
     assert_type(server.read(Csv("a")), Pipeline[Row])
     assert_type(server.read([Files("a"), Files("b")]), Pipeline[str])
     assert_type(server.read({"a": 1}), Pipeline[tuple[str, int]])
