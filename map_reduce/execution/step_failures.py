@@ -9,8 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any, Literal, NamedTuple
 
-from map_reduce.execution.diagnostics.error_text import user_frames
-from map_reduce.execution.diagnostics.pair_hints import find_pair_hint, is_pair
+from map_reduce.execution.diagnostics.error_text import find_pair_hint, is_pair, user_frames
 from map_reduce.util.column_names import find_name
 
 _TUPLE_AS_ROW = (

@@ -10,7 +10,7 @@ from __future__ import annotations
 import linecache
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from types import CodeType, TracebackType
 from typing import Any, TypeVar
 
@@ -106,6 +106,38 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
         takes_a_value = kind is not MapError and len(called) == 1 and "list" in str(error)
         if files[-1].startswith(_EXECUTION_FOLDER) or takes_a_value:
             yield hint
+
+
+def is_pair(item: Any) -> bool:
+    return type(item) is tuple and len(item) == 2
+
+
+def find_pair_hint(item: Any) -> str:
+    """Return how to get rows instead of this pair, or "" if the item is not a pair.
+
+    A worker does not know which step has made a pair, so the hint depends on the pair's shape.
+    """
+    if not is_pair(item):
+        return ""
+    if isinstance(item[1], list):
+        return (
+            "the item is a (key, items) pair, not a row. If it comes from group_by(key), replace "
+            'that step with aggregate(key, total=("amount", reducers.sum)) or '
+            "map_groups(key, lambda rows: rows[:2]), or continue with map_values(len)"
+        )
+    sides = [side for side in item if side is not None]
+    if sides and all(isinstance(side, Mapping) for side in sides):
+        return (
+            "the item is a (left, right) pair, not a row. If it comes from a join, pass merge=True "
+            "to join"
+        )
+    hint = (
+        "the item is a (key, value) pair, not a row. Select its parts by position, as in "
+        "sort(key=1) or map(lambda pair: pair[1])"
+    )
+    if type(item[1]) is int:
+        hint += ". For rows of counts, write aggregate(key, count=reducers.count)"
+    return hint
 
 
 def exception_chain(error: BaseException | None) -> Iterator[BaseException]:

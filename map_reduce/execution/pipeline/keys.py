@@ -8,8 +8,7 @@ from hashlib import blake2b
 from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
-from map_reduce.execution.diagnostics.error_text import with_hint
-from map_reduce.execution.diagnostics.pair_hints import find_pair_hint
+from map_reduce.execution.diagnostics.error_text import find_pair_hint, with_hint
 from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.execution.shuffle.keys import FLAT

@@ -11,8 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from map_reduce.errors import shown
-from map_reduce.execution.diagnostics.error_text import with_hint
-from map_reduce.execution.diagnostics.pair_hints import find_pair_hint
+from map_reduce.execution.diagnostics.error_text import find_pair_hint, with_hint
 from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
 from map_reduce.execution.pipeline.keys import (
     KeyFunction,
