@@ -22,7 +22,6 @@ from map_reduce.client.bootstrap import (
     open_session,
 )
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
-from map_reduce.client.reporting.iteration_errors import iterate_while_open
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
 from map_reduce.util.keyword_hints import with_keyword_hints
@@ -448,6 +447,7 @@ class ServerInterface:
         """
         from map_reduce.client.loops import server_map
         from map_reduce.client.loops.results import wrap_results_generator
+        from map_reduce.client.reporting.iteration_errors import iterate_while_open
 
         limits = {
             "concurrency": concurrency,
