@@ -15,7 +15,7 @@ DIFFERENCES = {
     "test_unpickleable_result": "MaybeEncodingError not raised",  # the result is a lambda
     "test_pool_worker_lifetime": "no attribute 'pid'",
 }
-"""Expected failures, each with a substring of its error. docs/reference/pool.md lists them."""
+"""Expected failures, each with a substring of its error. See docs/internals/worker-state.md."""
 
 
 def test_cpython_pool_tests_pass_except_for_known_differences(monkeypatch):
