@@ -51,9 +51,21 @@ toc_object_entries = False  # the entries have headings
 html_theme = "furo"
 html_title = f"map-reduce {release}"
 html_static_path = ["static"]
-html_css_files = ["tables.css"]
+html_css_files = ["tables.css", "sidebar.css"]
+html_js_files = ["sidebar.js"]
 html_copy_source = False
 html_show_sourcelink = False
+
+MAINTAINER_PAGES = (
+    "docs/internals/",
+    "docs/decisions/",
+    "docs/architecture",
+    "docs/earlier-releases",
+    "CONTRIBUTING",
+    "tests/",
+    "benchmarks/",
+)
+"""Prefixes of the pages that the search omits, because they would outrank the pages for users."""
 
 PAGE_LINK = re.compile(r"\]\(([^)#]+)\.(?:md|ipynb)\)")
 VAGUE_ARGUMENTS = re.compile(r"\[.*\b(?:Any|[A-Z]|T_co|Key|Value)\b.*\]")
@@ -76,6 +88,13 @@ def add_contents(app: Any, page: str, source: list[str]) -> None:
     elif page == "docs/decisions/README":
         rows = re.findall(r"^\|.*", source[0], re.M)
         source[0] += list_pages("docs/decisions", "\n".join(rows))
+
+
+def exclude_from_search(app: Any, env: Any) -> None:
+    """Keep the maintainers' pages out of the search index."""
+    for page in env.found_docs:
+        if page.startswith(MAINTAINER_PAGES):
+            env.metadata[page]["no-search"] = ""
 
 
 def tidy_signature(
@@ -152,5 +171,6 @@ def setup(app: Any) -> None:
     app.connect("autodoc-process-docstring", join_attribute_names)
     app.connect("autodoc-process-docstring", shorten_overview)
     app.connect("missing-reference", link_short_name)
+    app.connect("env-updated", exclude_from_search)
     app.connect("env-check-consistency", check_entries)
     app.connect("build-finished", add_index)
