@@ -9,6 +9,7 @@ that shard's signatures are computed. docs/guides/prepare-a-corpus.md explains t
 
 import struct
 import sys
+import zlib
 from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b, shake_128
@@ -21,7 +22,7 @@ SHINGLE_WORDS = 5
 BANDS = 14
 BAND_HASHES = 8
 SEED = 1
-TEST_SHARE = 0.2
+TEST_PERCENT = 20
 # This suits the small sample. A real corpus has many thousands of rows per shard.
 SHARD_ROWS = 4
 
@@ -77,10 +78,14 @@ def find_copies(buckets: Iterable[list[Any]]) -> set[Any]:
     return set(parent)
 
 
-def draw(purpose: str, doc: Row) -> float:
-    """Return a number from 0 to 1 that depends only on the seed, the purpose and the id."""
-    digest = blake2b(f"{SEED} {purpose} {doc['id']}".encode(), digest_size=8).digest()
-    return int.from_bytes(digest, "big") / 2**64
+def draw(doc: Row) -> bytes:
+    """Return a pseudo-random sort key that depends only on the seed and the id."""
+    return blake2b(f"{SEED} order {doc['id']}".encode(), digest_size=8).digest()
+
+
+def choose_split(doc: Row) -> str:
+    """Return the document's split, which depends only on its id."""
+    return "test" if zlib.crc32(str(doc["id"]).encode()) % 100 < TEST_PERCENT else "train"
 
 
 server = ServerInterface()
@@ -104,8 +109,8 @@ print("signatures:", signing.report.cache, file=sys.stderr)
 print("near copies:", len(copies))
 
 survivors = signatures.select("id").filter(lambda row: row["id"] not in copies)
-shuffled = docs.join(survivors, on="id", how="semi").sort(lambda doc: draw("order", doc))
-corpus = shuffled.assign(split=lambda doc: "test" if draw("split", doc) < TEST_SHARE else "train")
+shuffled = docs.join(survivors, on="id", how="semi").sort(draw)
+corpus = shuffled.assign(split=choose_split)
 paths = corpus.start().save(
     "out/corpus", "jsonl.gz", partition_by="split", rows_per_file=SHARD_ROWS, mode="overwrite"
 )

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import zlib
 from hashlib import blake2b, shake_128
 from pathlib import Path
 
@@ -39,8 +40,8 @@ def bands_of(doc):
     return {(band, *lowest[band::14]) for band in range(14)}
 
 
-def draw(purpose, doc):
-    return int(blake2b(f"1 {purpose} {doc['id']}".encode(), digest_size=8).hexdigest(), 16) / 2**64
+def draw(doc):
+    return int(blake2b(f"1 order {doc['id']}".encode(), digest_size=8).hexdigest(), 16) / 2**64
 
 
 def sequential(docs):
@@ -60,8 +61,8 @@ def sequential(docs):
             bands, members = bands | cluster[0], members + cluster[1]
         clusters.append((bands, members))
     survivors = [min(members, key=lambda doc: doc["id"]) for _, members in clusters]
-    for doc in sorted(survivors, key=lambda doc: draw("order", doc)):
-        split = "test" if draw("split", doc) < 0.2 else "train"
+    for doc in sorted(survivors, key=draw):
+        split = "test" if zlib.crc32(str(doc["id"]).encode()) % 100 < 20 else "train"
         folders.setdefault(f"corpus/split={split}", []).append({**doc, "split": split})
     return folders
 
