@@ -20,21 +20,20 @@ pytestmark = pytest.mark.engines
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/start/from-dask-and-pyspark.md").read_text(encoding="utf-8")
-ROWS = [
-    [cell.strip("`") for cell in line.strip("| ").split(" | ")]
-    for line in PAGE.splitlines()
-    if line.startswith("|") and not line.endswith(("| map-reduce |", "| --- |"))
-]
-DATABASE_ROWS = [row for row in ROWS if "sqlite:" in row[2]]
 TABLES = {name: f"examples/sample_{name}.csv" for name in ("orders", "customers")}
 
 
-def list_cases(column):
-    return [
-        pytest.param(row[column], row[2], id=row[column])
-        for row in ROWS
-        if row[column] != "none" and row not in DATABASE_ROWS
-    ]
+def list_rows(library, *, uses_database):
+    """Return (their code, our code) for the rows of the tables about a library."""
+    tables = re.findall(rf"^\| {library} .*\n\| --- .*\n((?:\|.*\n)+)", PAGE, re.MULTILINE)
+    rows = [line.strip("|` ").split("` | `") for line in "".join(tables).splitlines()]
+    selected = [(theirs, ours) for theirs, ours in rows if ("sqlite:" in ours) == uses_database]
+    assert selected
+    return selected
+
+
+def list_cases(library):
+    return [pytest.param(*row, id=row[0]) for row in list_rows(library, uses_database=False)]
 
 
 @pytest.fixture(scope="module")
@@ -158,7 +157,11 @@ def summarize(value, our_code, words):
     if ".sample(" in our_code:
         assert {*items} <= {*words}
         return round(len(items) / words.count(), 1)
-    if "random_split(" in our_code:
+    if "is_test" in our_code:
+        # Our code marks the rows, while the other libraries return two tables.
+        if isinstance(items[0], dict):
+            marked = [(row.pop("is_test"), row) for row in items]
+            items = [[row for mark, row in marked if mark is is_test] for is_test in (False, True)]
         larger, smaller = items
         assert len(larger) > len(smaller)
         items = larger + smaller
@@ -178,9 +181,8 @@ def assert_same_result(their_code, their_names, our_code, our_names):
     assert summarize(evaluate(our_code, our_names), our_code, our_names["words"]) == expected
 
 
-def load_twice_and_read(column, names):
+def load_twice_and_read(load, read, names):
     """Run the cells that load a database table and read it, and return the sorted rows."""
-    load, read = (row[column] for row in DATABASE_ROWS)
     shutil.rmtree("out", ignore_errors=True)
     Path("out").mkdir()
     # The second load must replace the rows of the first.
@@ -189,25 +191,26 @@ def load_twice_and_read(column, names):
     return sorted(plain(eval(read, {**names})), key=repr)
 
 
-def assert_same_table(column, their_names, our_names):
-    expected = load_twice_and_read(column, their_names)
+def assert_same_table(library, their_names, our_names):
+    their_code, our_code = zip(*list_rows(library, uses_database=True), strict=True)
+    expected = load_twice_and_read(*their_code, their_names)
     assert len(expected) == our_names["orders"].count()
-    assert load_twice_and_read(2, our_names) == expected
+    assert load_twice_and_read(*our_code, our_names) == expected
 
 
-@pytest.mark.parametrize(("their_code", "our_code"), list_cases(0))
+@pytest.mark.parametrize(("their_code", "our_code"), list_cases("Dask"))
 def test_row_gives_same_result_as_dask(their_code, our_code, dask_names, our_names):
     assert_same_result(their_code, dask_names, our_code, our_names)
 
 
-@pytest.mark.parametrize(("their_code", "our_code"), list_cases(1))
+@pytest.mark.parametrize(("their_code", "our_code"), list_cases("PySpark"))
 def test_row_gives_same_result_as_spark(their_code, our_code, spark_names, our_names):
     assert_same_result(their_code, spark_names, our_code, our_names)
 
 
 def test_database_rows_give_same_table_as_dask(dask_names, our_names):
-    assert_same_table(0, dask_names, our_names)
+    assert_same_table("Dask", dask_names, our_names)
 
 
 def test_database_rows_give_same_table_as_spark(spark_names, our_names):
-    assert_same_table(1, spark_names, our_names)
+    assert_same_table("PySpark", spark_names, our_names)

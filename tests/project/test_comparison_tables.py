@@ -22,7 +22,7 @@ LAST_CELL = re.compile(r"^\|.* \| `([^`]+)` \|$", re.MULTILINE)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["from-pool-and-joblib", "from-dask-and-pyspark"])
+@pytest.mark.parametrize("name", ["from-pandas", "from-pool-and-joblib", "from-dask-and-pyspark"])
 def test_snippets_in_comparison_tables_run(name, tmp_path, monkeypatch):
     for package in ("joblib", "pandas", "pyarrow"):
         pytest.importorskip(package)

@@ -145,6 +145,12 @@ def test_guide_starts_with_example_and_ends_with_traps_section(page):
     assert re.findall(r"^## (.*)", without_code(text), re.MULTILINE)[-1] == "Traps"
 
 
+@pytest.mark.parametrize("page", GUIDES, ids=name_of)
+def test_guide_has_at_most_five_traps(page):
+    traps = page.read_text(encoding="utf-8").partition("\n## Traps\n")[2]
+    assert 1 <= len(re.findall(r"^- ", traps, re.MULTILINE)) <= 5
+
+
 @each_page()
 def test_docs_describe_current_behavior_not_history(page):
     text = without_code(page.read_text(encoding="utf-8"))
