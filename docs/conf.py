@@ -53,6 +53,7 @@ html_title = f"map-reduce {release}"
 html_static_path = ["static"]
 html_css_files = ["tables.css", "sidebar.css"]
 html_js_files = ["sidebar.js"]
+html_search_scorer = str(Path(__file__).with_name("search_scorer.js"))
 html_copy_source = False
 html_show_sourcelink = False
 
