@@ -34,7 +34,7 @@ BOUNDS_BYTES_MAX = 32 << 10
 Every map task's order contains these keys, so fewer are used if they are large.
 """
 
-JOINED_BYTES_MAX = 64 << 10
+MERGED_BYTES_MAX = 64 << 10
 """Maximum size of a split that is formed by merging small parts."""
 
 
@@ -103,9 +103,9 @@ class PartSpan(msgspec.Struct, frozen=True, array_like=True):
 
 
 Joining = Literal["", "split", "all"]
-"""Which output parts the script joins, so that the result does not show how tasks were divided.
+"""Which output parts the script merges, so that the result does not show how tasks were divided.
 
-These are none, the parts of each split, or all parts. Files that it joins have fixed chunks.
+These are none, the parts of each split, or all parts. Files that it merges have fixed chunks.
 """
 
 
@@ -121,7 +121,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
             row.
         is_as_job: whether a pipeline wrote this file in the way that a job would.
         is_staged: whether the part only lists files (``execution/pipeline/staging.py``).
-        span: only set if the stage streams, or if its tasks are divided and their parts are joined.
+        span: only set if the stage streams, or if its tasks are divided and their parts are merged.
         batched_items: the number of items in the part's records, if those are batches for calls.
         joining: see :data:`Joining`.
         is_shared: whether ``joining`` is set, and idle slots have shared the part's split. It is
@@ -163,8 +163,8 @@ def parts_to_splits(
     for part in parts:
         last = splits[-1] if splits else None
         inline = part.inline if last is None else last.inline + part.inline
-        joins = last is not None and last.ref is None and part.ref is None
-        if last is not None and joins and len(inline) <= JOINED_BYTES_MAX:
+        merges = last is not None and last.ref is None and part.ref is None
+        if last is not None and merges and len(inline) <= MERGED_BYTES_MAX:
             count = last.count + part.records
             splits[-1] = msgspec.structs.replace(last, inline=inline, count=count)
         elif part.records:
@@ -177,7 +177,7 @@ def parts_to_splits(
 SMALL_PART_BYTES_MAX = 32 << 10
 """Maximum size of a part's saved rows up to which the next part of a ``Source`` can share its file.
 
-Joining that much in the script takes about as long as scheduling a task.
+Merging that much in the script takes about as long as scheduling a task.
 """
 
 

@@ -1,8 +1,8 @@
 """Selects whether the bytes of a saved file can depend on how many rows were written at a time.
 
 The output of isal and the pages of Parquet depend on the sizes of the writes. With *fixed chunks*,
-these sizes depend only on the rows. So the script can join the files of a divided task into exactly
-the file that an undivided task writes (docs/decisions/0064-work-stealing.md).
+these sizes depend only on the rows. So the script can merge the files of a divided task into
+exactly the file that an undivided task writes (docs/decisions/0064-work-stealing.md).
 
 The setting is a context variable, because it applies to every function that writes or rewrites a
 file during a task or a save.

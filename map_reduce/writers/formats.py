@@ -94,8 +94,8 @@ def look_up_format(format: str) -> FileFormat:
     return FORMATS[split_format(format)[0]]
 
 
-def is_join_byte_identical(format: str) -> bool:
-    """Return whether joining files in this format gives the same bytes as writing a single file.
+def is_merge_byte_identical(format: str) -> bool:
+    """Return whether merging files in this format gives the same bytes as writing a single file.
 
     Parquet pages and isal's gzip output depend on how many rows were written at a time.
     """

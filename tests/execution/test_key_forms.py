@@ -17,7 +17,7 @@ import pytest
 from execution_runs import attempt_in_child, in_child, items_split, reduce_work, results_of
 
 from map_reduce.errors import BadKeyError
-from map_reduce.execution.cache.outputs import PartialOutput, SegmentJoiner
+from map_reduce.execution.cache.outputs import PartialOutput, SegmentMerger
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, canonical_form, hash_keys
 from map_reduce.execution.shuffle.segments import encode_segment
@@ -363,6 +363,6 @@ def test_cached_segment_with_numpy_true_is_repartitioned(tmp_path):
     (right,) = assign_partitions(hash_keys([True], plain=True), 2)
     segment = encode_segment(1 - right, [numpy.True_], [], [1])
     (tmp_path / "entry").write_bytes(segment)
-    with closing(SegmentJoiner(tmp_path / "output", None, 2)) as joiner:
+    with closing(SegmentMerger(tmp_path / "output", None, 2)) as joiner:
         joiner.add(PartialOutput(LocalEntry(tmp_path / "entry"), len(segment)))
         assert joiner.finish().sizes[1 - right] == 0

@@ -6,15 +6,15 @@ from types import SimpleNamespace
 from map_reduce.execution.outputs.result_writer import INLINE_BYTES_MAX
 from map_reduce.execution.outputs.sharing import (
     CONCURRENT_SPLITS_MAX,
-    JOINED_BYTES_PER_S_MAX,
-    can_join_cached,
-    can_join_items,
-    is_cheap_to_join,
+    MERGED_BYTES_PER_S_MAX,
+    can_merge_cached,
+    can_merge_items,
+    is_cheap_to_merge,
 )
 
 
 def writer(encoded_bytes, size_bytes=0):
-    return SimpleNamespace(encoded_bytes=encoded_bytes, bytes=size_bytes, is_joinable=True)
+    return SimpleNamespace(encoded_bytes=encoded_bytes, bytes=size_bytes, is_mergeable=True)
 
 
 def test_concurrent_tasks_divide_the_maximum_rate_between_them():
@@ -25,9 +25,9 @@ def test_concurrent_tasks_divide_the_maximum_rate_between_them():
         (999, CONCURRENT_SPLITS_MAX),
     ):
         work = SimpleNamespace(splits=splits)
-        limit = 2 * JOINED_BYTES_PER_S_MAX // concurrent
-        assert is_cheap_to_join(work, writer(limit), 2.0)
-        assert not is_cheap_to_join(work, writer(limit + 1), 2.0)
+        limit = 2 * MERGED_BYTES_PER_S_MAX // concurrent
+        assert is_cheap_to_merge(work, writer(limit), 2.0)
+        assert not is_cheap_to_merge(work, writer(limit + 1), 2.0)
 
 
 def test_items_are_shared_only_if_they_would_be_a_separate_split():
@@ -39,13 +39,13 @@ def test_items_are_shared_only_if_they_would_be_a_separate_split():
         (1, 2, 0, True),
     ]:
         work = SimpleNamespace(first=first, splits=splits)
-        assert can_join_items(work, writer(0, size_bytes), 1.0) == expected
-        assert not can_join_items(work, writer(1 << 40, size_bytes), 1.0)
+        assert can_merge_items(work, writer(0, size_bytes), 1.0) == expected
+        assert not can_merge_items(work, writer(1 << 40, size_bytes), 1.0)
 
 
 def test_rate_of_a_cached_task_is_measured_only_on_its_partial_output():
     work = SimpleNamespace(splits=1)
-    large_output = partial(is_cheap_to_join, work, writer(1 << 40))
-    assert can_join_cached(large_output, work, writer(1), 1.0)
-    assert not can_join_cached(large_output, work, writer(1 << 40), 1.0)
-    assert not can_join_cached(lambda spent_s: False, work, writer(1), 1.0)
+    large_output = partial(is_cheap_to_merge, work, writer(1 << 40))
+    assert can_merge_cached(large_output, work, writer(1), 1.0)
+    assert not can_merge_cached(large_output, work, writer(1 << 40), 1.0)
+    assert not can_merge_cached(lambda spent_s: False, work, writer(1), 1.0)

@@ -59,7 +59,7 @@ def test_master_receives_each_property_of_a_stage():
         (stage(output=plan.CollectGroups()), quick),
         (stage(output=plan.CollectGroups((BATCHES,))), {**shuffle, "records_at_a_time": 4}),
     ]
-    plain = Stage("name", (StageInput(0, 3),), joined_bytes=plan.JOINED_BYTES)
+    plain = Stage("name", (StageInput(0, 3),), joined_bytes=plan.MERGED_BYTES)
     for planned, fields in cases:
         assert planned.describe_for_master() == replace(plain, **fields)
 

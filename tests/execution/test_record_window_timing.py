@@ -169,7 +169,7 @@ def test_fast_records_are_released_only_for_a_reason(clock):
 
 
 @pytest.mark.parametrize(
-    ("can_join", "frames", "frame_s", "is_released"),
+    ("can_merge", "frames", "frame_s", "is_released"),
     [
         (False, 4, 0.25, True),
         (True, 4, 0.25, False),
@@ -180,9 +180,9 @@ def test_fast_records_are_released_only_for_a_reason(clock):
     ids=["slow batches", "joinable", "too early", "fast batches", "last batch"],
 )
 def test_frames_that_cannot_be_joined_are_released_if_record_batches_are_slow(
-    clock, can_join, frames, frame_s, is_released
+    clock, can_merge, frames, frame_s, is_released
 ):
-    task = Task(clock, has_frames=True, can_join=lambda _: can_join).map(frames, frame_s)
+    task = Task(clock, has_frames=True, can_merge=lambda _: can_merge).map(frames, frame_s)
     assert bool(task.release()) == is_released
 
 

@@ -567,7 +567,7 @@ def test_early_save_replaces_only_large_parts_and_merges_the_tallies(path):
         return early_save.save_part(reduced, path, (4, 2), order, LocalInput(digests=False), run)
 
     run = Mock()
-    large = plan.JOINED_BYTES + 1
+    large = plan.MERGED_BYTES + 1
     part = OutputPart(3, b"csv", None)
     saved = MapOutput(
         "",

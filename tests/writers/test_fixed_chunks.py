@@ -12,7 +12,7 @@ pytest.importorskip("pyarrow")
 import pyarrow as pa
 from pyarrow import parquet
 
-from map_reduce.client.results.file_merging import join_files
+from map_reduce.client.results.file_merging import merge_files
 from map_reduce.client.results.save import finish_file
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.util.schema import UNKNOWN, Column, Schema
@@ -74,7 +74,7 @@ def test_chunked_and_joined_files_equal_a_file_written_at_once(
         parts = [write(tmp_path / str(at), format, rows[at : at + 1100], 500) for at in starts]
         if format == "parquet":
             parquet_files.align_schemas(parts)
-        join_files([parts], tmp_path / "joined", format, has_header=format == "csv.gz")
+        merge_files([parts], tmp_path / "joined", format, has_header=format == "csv.gz")
     assert chunked.read_bytes() == whole.read_bytes()
     assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
 
@@ -104,7 +104,7 @@ def test_parquet_types_do_not_depend_on_where_tables_and_tasks_end(values, tmp_p
         chunked = write(tmp_path / "chunked", "parquet", rows, 1)
         parts = [write(tmp_path / str(at), "parquet", [row], 1) for at, row in enumerate(rows)]
         parquet_files.align_schemas(parts, splits=[parts])
-        join_files([parts], tmp_path / "joined", "parquet", has_header=False)
+        merge_files([parts], tmp_path / "joined", "parquet", has_header=False)
     assert chunked.read_bytes() == whole.read_bytes()
     assert (tmp_path / "joined").read_bytes() == whole.read_bytes()
     earlier = write(tmp_path / "earlier", "parquet", rows, len(rows))

@@ -31,7 +31,7 @@ def test_format_names_determine_extension_kind_and_stored_name():
         assert row.takes_only_lines is extension.startswith("txt")
         assert formats.file_extension(name) == extension
         assert formats.as_item_format(name) == item_format
-        assert formats.is_join_byte_identical(name) is is_identical
+        assert formats.is_merge_byte_identical(name) is is_identical
 
 
 def test_parquet_encoders_keep_values_as_cells():

@@ -147,11 +147,11 @@ def test_cast_only_widens_the_original_type_and_cleans_up_after_a_failure(
 
 def test_joined_file_keeps_order_and_schema(write, tmp_path):
     joined = tmp_path / "joined"
-    parquet.join_parquet([write("b", table_of([1, 2])), write("a", table_of([3]))], joined)
+    parquet.merge_parquet([write("b", table_of([1, 2])), write("a", table_of([3]))], joined)
     assert read(joined) == {"a": [1, 2, 3]}
     schema = pa.schema({"a": pa.int8()}, {b"kept": b"yes"})
     pq.ParquetWriter(tmp_path / "empty", schema).close()
-    parquet.join_parquet([tmp_path / "empty"], joined)
+    parquet.merge_parquet([tmp_path / "empty"], joined)
     found = parquet.read_schema(joined)
     assert (found, found.metadata) == (schema, schema.metadata)
 

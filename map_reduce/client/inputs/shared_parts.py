@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from map_reduce.messages import BlockRef, OutputPart, PartItems, Split, parts_to_splits
 
 INLINE_BYTES_MAX = 64 << 10
-"""Maximum size of a joined split's inline data, which every order for the split contains."""
+"""Maximum size of a merged split's inline data, which every order for the split contains."""
 
 
-def join_shared_parts(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
+def merge_shared_parts(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
     """Convert a pipeline's output parts to splits, with one split for each shared task.
 
     Workers share a task only if its items would be a separate split (``outputs/sharing.py``).
@@ -45,7 +45,7 @@ def join_shared_parts(parts: Iterable[OutputPart]) -> tuple[PartItems, ...]:
 def store_inline_pieces(
     split: Split, put: Callable[[bytes], BlockRef], bytes_max: int = INLINE_BYTES_MAX
 ) -> Split:
-    """Move a joined split's inline pieces to blocks, if they exceed ``bytes_max`` together."""
+    """Move a merged split's inline pieces to blocks, if they exceed ``bytes_max`` together."""
     if not isinstance(split, PartItems):
         return split
     if sum(len(piece) for piece in split.pieces if isinstance(piece, bytes)) <= bytes_max:

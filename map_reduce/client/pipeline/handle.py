@@ -10,7 +10,7 @@ from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Literal, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
-from map_reduce.client.inputs.shared_parts import join_shared_parts
+from map_reduce.client.inputs.shared_parts import merge_shared_parts
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.jobs.result_reader import PREVIEW_BYTES_MAX
 from map_reduce.client.reporting.progress_bar import ProgressBar
@@ -285,7 +285,7 @@ class PipelineHandle(JobControl, Generic[T]):
                 return ItemInput(self._results, keyed=False, length=len(self._results))
             parts = [*self._reader.parts(self._await_items(start_s, None))]
             varies = _can_be_shared(parts)
-            splits = join_shared_parts(parts)
+            splits = merge_shared_parts(parts)
             return RingInput(splits, (), self.fetch_block, has_varying_chunks=varies)
 
     def _take_table(self, names: Sequence[str] | None) -> Any:

@@ -150,7 +150,7 @@ def save_parts(
 
 
 def _find_split(part: OutputPart, number: int) -> int:
-    """Return the number of a part's split. Parts that are all joined count as one split."""
+    """Return the number of a part's split. Parts that are all merged count as one split."""
     if part.joining == "all":
         return 0
     return number if part.span is None else part.span.split
@@ -171,7 +171,7 @@ def _finish_columns(
 
 
 def _with_spans(parts: list[OutputPart]) -> list[OutputPart]:
-    """Return the parts with spans if they are all joined, even if no task was divided."""
+    """Return the parts with spans if they are all merged, even if no task was divided."""
     if not any(part.joining == "all" for part in parts):
         return parts
     return [
@@ -205,13 +205,13 @@ def _open_files(
         return NewFiles(destination, format, header, rule)
     # Imported lazily, because it imports csv.
     from map_reduce.client.results.file_layout import FileLayoutDestination
-    from map_reduce.client.results.small_files import JoinRule
+    from map_reduce.client.results.small_files import MergeRule
 
     limits = partitions.get_file_size_limits(filled)
-    join_rule = JoinRule.of(parts)
-    joining = FileLayoutDestination.for_divided_tasks(destination, format, limits, join_rule)
-    files = NewFiles(joining, format, header, rule)
-    files.on_add = joining.record_part
+    merge_rule = MergeRule.of(parts)
+    merging = FileLayoutDestination.for_divided_tasks(destination, format, limits, merge_rule)
+    files = NewFiles(merging, format, header, rule)
+    files.on_add = merging.record_part
     return files
 
 

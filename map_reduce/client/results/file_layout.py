@@ -19,7 +19,7 @@ from map_reduce.client.results import file_merging, small_files
 from map_reduce.client.results.file_cutting import cut_files
 from map_reduce.client.results.publishing import PART, Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.client.results.small_files import JoinRule, TaskFile, group_by_source
+from map_reduce.client.results.small_files import MergeRule, TaskFile, group_by_source
 from map_reduce.client.results.staged_files import Outlines, StagedFileHandle
 from map_reduce.client.results.unchanged_files import differ_only_in_bytes
 from map_reduce.errors import OutputError
@@ -28,7 +28,7 @@ from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import delete_file
 from map_reduce.writers.chunking import has_fixed_chunks
 from map_reduce.writers.file_limits import FileLimits
-from map_reduce.writers.formats import file_extension, is_join_byte_identical, look_up_format
+from map_reduce.writers.formats import file_extension, is_merge_byte_identical, look_up_format
 
 PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
@@ -50,12 +50,12 @@ class FileLayoutDestination:
         self._has_header = False
         # Maps each file to its task and row count. It stays empty if no task was divided.
         self._divided: dict[Path, tuple[tuple[int, int], int]] = {}
-        self._rule = JoinRule()
+        self._rule = MergeRule()
         self._limits = options.limits
 
     @classmethod
     def for_divided_tasks(
-        cls, destination: Destination, format: str, limits: FileLimits, rule: JoinRule
+        cls, destination: Destination, format: str, limits: FileLimits, rule: MergeRule
     ) -> FileLayoutDestination:
         """Return a destination that merges small files, without exceeding the given size limits."""
         if not isinstance(destination, FileLayoutDestination):
@@ -106,7 +106,7 @@ class FileLayoutDestination:
             self._check_extensions()
         try:
             files, replaced = self._plan_file_changes()
-            can_differ = has_fixed_chunks() and not is_join_byte_identical(self._format)
+            can_differ = has_fixed_chunks() and not is_merge_byte_identical(self._format)
             if self._options.mode == "overwrite" and can_differ:
                 files = self._keep_unchanged_files(files)
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
@@ -167,7 +167,7 @@ class FileLayoutDestination:
         is_parquet = look_up_format(self._format).kind == "parquet"
         for number, (folder, path) in enumerate(self._files):
             task, rows = self._divided.get(path, ((number, 0), 0))
-            split = 0 if self._rule.joins_all else task[0]
+            split = 0 if self._rule.merges_all else task[0]
             # The values 1 and "1" share a partition folder, so each file records its value's type.
             types = file_merging.read_partition_types(path) if folder and is_parquet else ()
             source = split, folder, frozenset(types)
@@ -178,7 +178,7 @@ class FileLayoutDestination:
     def _merge(self, group: list[TaskFile]) -> list[Path]:
         """Return the files that replace a group of files with the same source."""
         paths = [file.path for file in group]
-        is_exact = is_join_byte_identical(self._format) and not is_address(str(self._location))
+        is_exact = is_merge_byte_identical(self._format) and not is_address(str(self._location))
         is_shared = group[0].task[0] in self._rule.shared_splits
         if not (is_exact or is_shared or small_files.is_small(group)):
             return paths
@@ -199,12 +199,12 @@ class FileLayoutDestination:
         return paths
 
     def _concatenate_all_files(self) -> Path:
-        joined = self._location.scratch()
+        merged = self._location.scratch()
         splits = [[file.path for file in one] for one in group_by_source(self._describe_files())]
-        file_merging.join_files(
-            splits, joined, self._format, has_header=self._has_header, on_read=delete_file
+        file_merging.merge_files(
+            splits, merged, self._format, has_header=self._has_header, on_read=delete_file
         )
-        return joined
+        return merged
 
     def _merge_files(self, paths: list[Path]) -> list[Path]:
         """Merge the files into one, but return the originals if that exceeds the size limit."""
@@ -212,13 +212,13 @@ class FileLayoutDestination:
             return paths
         for path in paths:
             self._outlines.fetch(path)
-        joined = self._location.scratch()
-        file_merging.join_files([paths], joined, self._format, has_header=self._has_header)
-        if joined.stat().st_size > (self._limits.size_bytes or math.inf):
+        merged = self._location.scratch()
+        file_merging.merge_files([paths], merged, self._format, has_header=self._has_header)
+        if merged.stat().st_size > (self._limits.size_bytes or math.inf):
             return paths
         for path in paths:
             delete_file(path)
-        return [joined]
+        return [merged]
 
     def _append(self) -> tuple[PendingFiles, Sequence[str]]:
         place, format = self._location, self._format

@@ -31,15 +31,15 @@ from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import look_up_format, split_format
 
 
-def join_files(
+def merge_files(
     splits: Sequence[Sequence[Path]],
-    joined: Path,
+    merged: Path,
     format: str,
     *,
     has_header: bool,
     on_read: Callable[[Path], object] = bool,
 ) -> None:
-    """Concatenate files that have the same columns into the file ``joined``.
+    """Concatenate files that have the same columns into the file ``merged``.
 
     Text is recompressed as a single stream, for two reasons. Some programs stop reading at the end
     of the first stream. Also, the cache identifies a file by its bytes, so they must not depend on
@@ -50,7 +50,7 @@ def join_files(
         on_read: called with each text file once it is no longer needed.
     """
     if look_up_format(format).kind == "parquet":
-        parquet_files.join_parquet([*chain.from_iterable(splits)], joined)
+        parquet_files.merge_parquet([*chain.from_iterable(splits)], merged)
         return
     packing = split_format(format)[1]
 
@@ -73,7 +73,7 @@ def join_files(
             yield chunk
 
     compressor = make_compressor(packing) if packing else None
-    with open_for_writing(joined) as target:
+    with open_for_writing(merged) as target:
         for data in chain.from_iterable(map(read_chunks, splits)):
             target.write(compressor.compress(data) if compressor else data)
         if compressor:

@@ -22,19 +22,19 @@ Fetching or re-encoding larger files would be slow.
 """
 
 
-class JoinRule(NamedTuple):
+class MergeRule(NamedTuple):
     """How a run's files are merged.
 
     Attributes:
-        joins_all: whether the files of different splits are merged.
+        merges_all: whether the files of different splits are merged.
         shared_splits: the splits whose files are merged, however large they are.
     """
 
-    joins_all: bool = False
+    merges_all: bool = False
     shared_splits: frozenset[int] = frozenset()
 
     @classmethod
-    def of(cls, parts: Sequence[OutputPart]) -> JoinRule:
+    def of(cls, parts: Sequence[OutputPart]) -> MergeRule:
         """Return the rule that a run's output parts request."""
         return cls(
             any(part.joining == "all" for part in parts),

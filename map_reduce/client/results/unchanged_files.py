@@ -12,7 +12,7 @@ import logging
 import os
 from pathlib import Path
 
-from map_reduce.client.results.file_merging import join_files
+from map_reduce.client.results.file_merging import merge_files
 from map_reduce.system.files import delete_file
 from map_reduce.writers.formats import look_up_format
 
@@ -37,7 +37,7 @@ def differ_only_in_bytes(
         if not _can_have_same_rows(old, new, format):
             return False
         # Comparing the bytes of a rewritten copy is exact, even for NaN and negative zero.
-        join_files([[old]], scratch, format, has_header=has_header)
+        merge_files([[old]], scratch, format, has_header=has_header)
     except Exception as error:  # noqa: BLE001  Each library has its own errors for another format.
         log.debug("cannot compare %s with the new results: %s", old, error)
         return False

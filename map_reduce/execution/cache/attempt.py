@@ -33,13 +33,13 @@ from map_reduce.execution.cache.output_file import (
     restore_entry_secrets,
 )
 from map_reduce.execution.cache.outputs import (
-    OutputJoiner,
-    PairJoiner,
+    OutputMerger,
+    PairMerger,
     PartialOutput,
     PartialOutputWriter,
-    SegmentJoiner,
+    SegmentMerger,
 )
-from map_reduce.execution.outputs.sharing import can_join_cached
+from map_reduce.execution.outputs.sharing import can_merge_cached
 from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.tracking.progress import ProgressTracker, return_none
 from map_reduce.execution.tracking.work_stealing import RecordWindow
@@ -130,26 +130,26 @@ class CachedAttempt:
         self._usual_partitions = 0 if is_in_script() else work.partitions
         self._counts = Counts()
         self._tallies: list[Tally] = []
-        self._joiner: OutputJoiner
+        self._merger: OutputMerger
         if functions.open_writer is None:
-            self._joiner = SegmentJoiner(output, small, work.partitions)
+            self._merger = SegmentMerger(output, small, work.partitions)
         else:
             writer = functions.open_writer(output, local.digests)
-            self._joiner = PairJoiner(output, writer, work.partitions)
+            self._merger = PairMerger(output, writer, work.partitions)
             self._functions = functions._replace(open_writer=_open_partial_output_writer)
-            if functions.can_join is not None:
-                can_join = partial(can_join_cached, partial(functions.can_join, work, writer))
-                self._functions = self._functions._replace(can_join=can_join)
+            if functions.can_merge is not None:
+                can_merge = partial(can_merge_cached, partial(functions.can_merge, work, writer))
+                self._functions = self._functions._replace(can_merge=can_merge)
 
     def run(self) -> tuple[MapOutput, Path | None]:
         """Return the attempt's outcome, and its file if it has one."""
-        with closing(self._joiner):
+        with closing(self._merger):
             if isinstance(self._work.split, SplitGroup):
                 self._add_group(self._work.split)
             else:
                 self._add_partial_outputs()
             with self._uncached_warnings():
-                joined = self._joiner.finish()
+                joined = self._merger.finish()
         counts = replace(self._counts, records_out=joined.values, bytes_out=joined.size_bytes)
         tally = _add_tallies(self._tallies)
         rest = self._tracker.window.rest
@@ -229,7 +229,7 @@ class CachedAttempt:
             has_other_tokens=summary.tokens != tokens,
         )
         with self._uncached_warnings():
-            self._joiner.add(PartialOutput(entry, summary.size_bytes, is_current, as_ones))
+            self._merger.add(PartialOutput(entry, summary.size_bytes, is_current, as_ones))
         self._tallies.append(summary.tally)
         records = summary.records
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
@@ -278,7 +278,7 @@ class CachedAttempt:
         if kept is not None and kept.part.ref is None:
             path.write_bytes(kept.part.inline)
         with self._uncached_warnings():
-            has_sums = self._joiner.add(PartialOutput(LocalEntry(path), counts.bytes_out))
+            has_sums = self._merger.add(PartialOutput(LocalEntry(path), counts.bytes_out))
         self._tallies.append(piece.output.tally)
         self._count(
             records_in=counts.records_in,

@@ -1,4 +1,4 @@
-"""Joins an attempt's partial outputs, whether cached or newly mapped, into its final output."""
+"""Merges an attempt's partial outputs, whether cached or newly mapped, into its final output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.work import KeptOutput
 
 HELD_BYTES_MAX = 1 << 20
-"""Maximum output size to join in memory. Creating a file would take longer than a small task."""
+"""Maximum output size to merge in memory. Creating a file would take longer than a small task."""
 
 _NUMPY_BOOL = b"\x8c\x02b1"
 """The name of NumPy's boolean dtype, as it occurs in a pickle."""
@@ -44,7 +44,7 @@ class PartialOutput(NamedTuple):
     as_ones: bool = False
 
 
-class JoinedOutput(NamedTuple):
+class MergedOutput(NamedTuple):
     """An attempt's final output. ``path`` is None if the output has no file."""
 
     sizes: tuple[int, ...]
@@ -54,19 +54,19 @@ class JoinedOutput(NamedTuple):
     kept: KeptOutput | None = None
 
 
-class OutputJoiner(Protocol):
-    """Joins partial outputs, which are added in the order of their records."""
+class OutputMerger(Protocol):
+    """Merges partial outputs, which are added in the order of their records."""
 
     def add(self, piece: PartialOutput) -> bool:
         """Append a partial output. Return whether its ints were summed without a combiner."""
 
-    def finish(self) -> JoinedOutput: ...
+    def finish(self) -> MergedOutput: ...
 
     def close(self) -> None: ...
 
 
-class SegmentJoiner:
-    """Joins partial outputs for a shuffle by concatenating their segments, as after spills."""
+class SegmentMerger:
+    """Merges partial outputs for a shuffle by concatenating their segments, as after spills."""
 
     def __init__(self, path: Path, small: bytearray | None, partitions: int) -> None:
         self._path = path
@@ -99,13 +99,13 @@ class SegmentJoiner:
             self._held = [[] for _ in held]
             self._held_bytes = 0
 
-    def finish(self) -> JoinedOutput:
+    def finish(self) -> MergedOutput:
         with closing(MapOutputWriter(self._path, self._small)) as output:
             for partition, held in enumerate(self._held):
                 for data in chain(self._runs.segments(partition), held):
                     output.write(data)
             path = output.finish()
-        return JoinedOutput(tuple(self._sizes), self._values, sum(self._sizes), path)
+        return MergedOutput(tuple(self._sizes), self._values, sum(self._sizes), path)
 
     def close(self) -> None:
         self._runs.close()
@@ -119,8 +119,8 @@ def _can_have_numpy_true(header: SegmentHeader, data: bytes) -> bool:
     return not is_plain_fingerprint(header.hashes) and _NUMPY_BOOL in data
 
 
-class PairJoiner:
-    """Joins the partial outputs of a stage without a shuffle, using the stage's writer."""
+class PairMerger:
+    """Merges the partial outputs of a stage without a shuffle, using the stage's writer."""
 
     def __init__(self, path: Path, writer: ResultWriter, partitions: int) -> None:
         self._path = path
@@ -134,18 +134,18 @@ class PairJoiner:
             self._writer.flush()
         return False
 
-    def finish(self) -> JoinedOutput:
+    def finish(self) -> MergedOutput:
         writer = self._writer
         kept = KeptOutput(writer.finish(), writer.sample())
         path = self._path if kept.part.ref else None
-        return JoinedOutput((0,) * self._partitions, writer.records, writer.bytes, path, kept)
+        return MergedOutput((0,) * self._partitions, writer.records, writer.bytes, path, kept)
 
     def close(self) -> None:
         self._writer.close()
 
 
 class PartialOutputWriter(ResultWriter):
-    """Writes the pairs of a partial output in the format that :class:`PairJoiner` reads."""
+    """Writes the pairs of a partial output in the format that :class:`PairMerger` reads."""
 
     def _explain_unpicklable(
         self, keys: list[Any], values: list[Any], error: Exception

@@ -67,7 +67,7 @@ def save_part(
 
     Returns the outcome and the path of the output file, like ``run_attempt``.
     """
-    if reduced.part.size_bytes <= plan.JOINED_BYTES:
+    if reduced.part.size_bytes <= plan.MERGED_BYTES:
         return reduced, path
     stage, number = saving_input
     [split] = parts_to_splits([reduced.part], as_items=True)

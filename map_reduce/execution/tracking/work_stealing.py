@@ -46,8 +46,8 @@ STUCK_S = 0.1
 HEAVY_RECORD_BATCH_S = 0.25
 """Minimum time for a record batch or frame to count as slow, since it holds thousands of rows."""
 
-JOINABLE_WAIT_S = 0.5
-"""Time that a task of slow frames waits for its output to become joinable, before it is divided."""
+MERGEABLE_WAIT_S = 0.5
+"""Time that a task of slow frames waits for a mergeable output, before it is divided."""
 
 REST_S_MIN = 0.05
 """Minimum amount of remaining work that is worth releasing to another worker."""
@@ -197,9 +197,9 @@ class RecordWindow:
         shows_borders: whether results can depend on the boundaries between tasks. If so, records
             are not released merely because slots are idle.
         has_state: returns whether the steps keep state, which then counts like ``shows_borders``.
-        can_join: set if the script joins the outputs of shared records. Given the mapping time, it
-            returns whether that is possible and cheap.
-        needs_small_shuffle: whether ``can_join`` instead predicts that the shuffle stays small.
+        can_merge: set if the script merges the outputs of shared records. Given the mapping time,
+            it returns whether that is possible and cheap.
+        needs_small_shuffle: whether ``can_merge`` instead predicts that the shuffle stays small.
         paused_until_s: the time at which the last pause ended. Infinite during a pause.
     """
 
@@ -221,7 +221,7 @@ class RecordWindow:
         self.resumes_groups = False
         self.shows_borders = False
         self.has_state: Callable[[], bool] = bool
-        self.can_join: Callable[[float], bool] | None = None
+        self.can_merge: Callable[[float], bool] | None = None
         # Records before this number are never released.
         self._kept_before: float = 0
         self._first = first
@@ -540,7 +540,7 @@ class RecordWindow:
 
     def can_share(self, spent_s: float) -> bool:
         """Return whether idle slots can take fast records, after ``spent_s`` seconds of mapping."""
-        if self.shows_borders or not (self.can_join is None or self.can_join(spent_s)):
+        if self.shows_borders or not (self.can_merge is None or self.can_merge(spent_s)):
             return False
         # This check comes last, because it can take milliseconds.
         return not self.has_state()
@@ -554,7 +554,7 @@ class RecordWindow:
 
     def _slow_threshold(self, part: RecordRange, spent_s: float, *, is_preempted: bool) -> float:
         """Return the time per record above which the remaining records are released."""
-        if self.has_frames and self.can_join is not None:
+        if self.has_frames and self.can_merge is not None:
             return self._slow_frame_threshold(part.read, spent_s)
         if is_preempted and self._reading_s <= max(CHEAP_READING_S, spent_s):
             return 0.0
@@ -563,12 +563,12 @@ class RecordWindow:
         return self._slow_record_s
 
     def _slow_frame_threshold(self, read: _BatchPosition, spent_s: float) -> float:
-        """Return the time per frame above which frames are released, although they can be joined.
+        """Return the time per frame above which frames are released, although they can be merged.
 
-        The script joins only the outputs of records that were released for idle slots. So prefer
+        The script merges only the outputs of records that were released for idle slots. So prefer
         that, and otherwise divide only a task that has several slow record batches.
         """
-        if spent_s < JOINABLE_WAIT_S or self.can_share(spent_s) or self._estimate_unread(read) < 1:
+        if spent_s < MERGEABLE_WAIT_S or self.can_share(spent_s) or self._estimate_unread(read) < 1:
             return math.inf
         return HEAVY_RECORD_BATCH_S / read.records
 

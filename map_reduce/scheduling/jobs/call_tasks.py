@@ -1,7 +1,7 @@
 """Divides the input of a stage with a concurrency limit into a few long tasks.
 
 An attempt has fewer and fewer calls in flight as it nears its end, so the ideal is one task per
-concurrently running attempt (``lanes`` in the code). Stored parts are first joined into large
+concurrently running attempt (``lanes`` in the code). Stored parts are first merged into large
 splits, identically on every master. These splits are then divided among the cluster's slots.
 
 If the stage streams, its attempts deliver partial outputs. A loop needs the earliest results first,
@@ -19,8 +19,8 @@ from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.states import TaskState
 from map_reduce.scheduling.jobs.tasks import MapTask
 
-JOINED_BYTES_MAX = 64 << 20
-"""Maximum size of a joined split. It is limited because each attempt fetches its whole split."""
+MERGED_BYTES_MAX = 64 << 20
+"""Maximum size of a merged split. It is limited because each attempt fetches its whole split."""
 
 TASK_RECORDS_MIN = 32
 """Minimum number of records that justifies an additional worker process."""

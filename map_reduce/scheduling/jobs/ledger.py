@@ -189,7 +189,7 @@ class Ledger:
         is_first = isinstance(task, MapTask) and not task.first
         return is_first and isinstance(self.splits[task.index], SourcePart)
 
-    def join_run(self, head: MapTask, parts: int) -> None:
+    def merge_run(self, head: MapTask, parts: int) -> None:
         """Make a task cover ``parts`` splits, whose tasks must be pending. See ``part_runs.py``."""
         for task in self.maps[head.index + 1 : head.index + parts]:
             task.parts = 0
@@ -543,7 +543,7 @@ class Ledger:
 
     def parts(self) -> tuple[OutputPart, ...]:
         """Return the parts of the result, in order."""
-        # Include the spans, so that the client can join the parts that belong to one split.
+        # Include the spans, so that the client can merge the parts that belong to one split.
         is_joined = self.is_divided and any(
             kept.part.form or kept.part.is_shared for kept in self._kept()
         )

@@ -2,13 +2,13 @@
 
 The parts form fixed groups, each of which starts as one run (``part_runs.py``). A group's file ends
 after its first large part, and so does its run. If timing or a failure has shortened the run
-further, the script joins the tasks' files, like those of a task that idle slots have shared::
+further, the script merges the tasks' files, like those of a task that idle slots have shared::
 
     parts          │ a │ b │ c │ D │ e │ f │      D is large
     tasks          │ a   b │ c │ D │ e │ f │      b was slow
     files          │ a   b   c   D │ e │ f │
 
-So the script joins at most one large part in each group.
+So the script merges at most one large part in each group.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Joins the tasks of many small parts of a ``Source`` into *runs*, which one attempt reads.
+"""Merges the tasks of many small parts of a ``Source`` into *runs*, which one attempt reads.
 
 Each part keeps its split and its task. The first task of a run covers the following parts too,
 whose own tasks are left out of the ledger's counts and queues::
@@ -55,11 +55,11 @@ def can_have_runs(spec: JobSpec, stage: StageTasks) -> bool:
 
 
 def create_runs(ledger: Ledger, slots: int) -> None:
-    """Join the tasks of small parts that have not been started, if the stage has many parts."""
+    """Merge the tasks of small parts that have not been started, if the stage has many parts."""
     runs = find_fixed_runs(ledger) if ledger.stage.groups_parts else _find_free_runs(ledger, slots)
     for run in runs:
         if all(map(_is_new, ledger.maps[run.start : run.stop])):
-            ledger.join_run(ledger.maps[run.start], len(run))
+            ledger.merge_run(ledger.maps[run.start], len(run))
 
 
 def find_fixed_runs(ledger: Ledger) -> Iterator[range]:
@@ -105,8 +105,8 @@ def _is_new(task: MapTask) -> bool:
     return task.parts == 1 and not is_started
 
 
-def _measure(split: Split, can_join: bool = True) -> int:
+def _measure(split: Split, can_merge: bool = True) -> int:
     """Return the bytes that a split adds to a run. They exceed the limit if it cannot be in one."""
-    if can_join and isinstance(split, SourcePart) and split.ref is None:
+    if can_merge and isinstance(split, SourcePart) and split.ref is None:
         return len(split.name) + len(split.data) + split.size_bytes
     return RUN_BYTES_MAX + 1

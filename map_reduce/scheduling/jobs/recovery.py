@@ -38,7 +38,7 @@ def restore(
     # A run's entry is outdated only if the run was shortened later. It still covers its parts.
     for win in sorted(written.maps, key=lambda win: win.task):
         if win.parts > 1 and ledger.maps[win.task].parts:
-            ledger.join_run(ledger.maps[win.task], win.parts)
+            ledger.merge_run(ledger.maps[win.task], win.parts)
         if win.spool is not None and ledger.maps[win.task].parts:
             ledger.maps[win.task].records = win.spool.count
         task = ledger.task_for_range(win.task, win.first, win.last)
@@ -123,8 +123,8 @@ def adopt(
 def _restore_shared_splits(ledger: Ledger) -> None:
     """Treat each divided split that has no committed task as shared by idle slots.
 
-    Only a committed output records why its split was divided. Joining too many parts is harmless,
-    but joining too few would change the result's files and splits.
+    Only a committed output records why its split was divided. Merging too many parts is harmless,
+    but merging too few would change the result's files and splits.
     """
     for head in ledger.maps:
         tasks = ledger.map_tasks(head.index, head.index + 1)

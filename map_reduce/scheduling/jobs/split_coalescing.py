@@ -1,4 +1,4 @@
-"""Joins adjacent stored parts into larger splits, with the same result on every master."""
+"""Merges adjacent stored parts into larger splits, with the same result on every master."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from map_reduce.messages import BlockRef, PartItems, Split, Stage, get_split_byt
 from map_reduce.scheduling.jobs.partitioning import split_bytes_for
 
 JOINED_INLINE_BYTES_MAX = 256 << 10
-JOINED_PARTS_MAX = 1000
-"""Maximum number of parts in a joined split.
+MERGED_PARTS_MAX = 1000
+"""Maximum number of parts in a merged split.
 
 Every message that starts an attempt contains the inline parts, and the names of all other parts.
 """
@@ -22,30 +22,30 @@ Every message that starts an attempt contains the inline parts, and the names of
 def join_stored_inputs(
     stage: Stage, inputs: Sequence[tuple[Split, ...]], splits: int
 ) -> list[tuple[Split, ...]]:
-    """Join the parts that a stage reads from earlier stages into about ``splits`` splits in all."""
+    """Merge the parts that a stage reads from earlier stages into about ``splits`` splits."""
     usual_bytes = split_bytes_for(sum(map(get_split_bytes, chain.from_iterable(inputs))), splits)
     # Allow 50 % more than the target size, as for splits of files.
     bytes_max = usual_bytes * 3 // 2
     return [
-        tuple(join_splits(cast("Sequence[PartItems]", own), bytes_max)) if read.stage else own
+        tuple(merge_splits(cast("Sequence[PartItems]", own), bytes_max)) if read.stage else own
         for read, own in zip(stage.inputs, inputs, strict=True)
     ]
 
 
-def join_kept_parts(splits: Sequence[Split], bytes_max: int) -> tuple[Split, ...]:
-    """Join the small output parts of an earlier job into larger splits.
+def merge_kept_parts(splits: Sequence[Split], bytes_max: int) -> tuple[Split, ...]:
+    """Merge the small output parts of an earlier job into larger splits.
 
-    Several parts are never joined into a single split, just as a short list gets two splits.
+    Several parts are never merged into a single split, just as a short list gets two splits.
     """
     sizes = [*map(get_split_bytes, splits)]
     about_half = (sum(sizes) + max(sizes, default=0)) // 2
-    return tuple(join_splits(cast("Sequence[PartItems]", splits), min(bytes_max, about_half)))
+    return tuple(merge_splits(cast("Sequence[PartItems]", splits), min(bytes_max, about_half)))
 
 
-def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartItems]:
-    """Join adjacent splits into splits of at most ``bytes_max`` bytes.
+def merge_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartItems]:
+    """Merge adjacent splits into splits of at most ``bytes_max`` bytes.
 
-    The inline size and the number of parts of each joined split are limited too.
+    The inline size and the number of parts of each merged split are limited too.
     """
     group: list[PartItems] = []
     size_bytes = inline_bytes = 0
@@ -53,21 +53,21 @@ def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartIte
         size_bytes += get_split_bytes(split)
         inline_bytes += len(split.inline)
         is_too_large = size_bytes > bytes_max or inline_bytes > JOINED_INLINE_BYTES_MAX
-        if group and (is_too_large or len(group) == JOINED_PARTS_MAX):
-            yield _join(group)
+        if group and (is_too_large or len(group) == MERGED_PARTS_MAX):
+            yield _merge(group)
             group = []
             size_bytes = get_split_bytes(split)
             inline_bytes = len(split.inline)
         group.append(split)
     if group:
-        yield _join(group)
+        yield _merge(group)
 
 
 def _list_pieces(split: PartItems) -> tuple[bytes | BlockRef, ...]:
     return split.pieces or (split.ref or split.inline,)
 
 
-def _join(group: Sequence[PartItems]) -> PartItems:
+def _merge(group: Sequence[PartItems]) -> PartItems:
     if len(group) == 1:
         return group[0]
     pieces = tuple(chain.from_iterable(map(_list_pieces, group)))

@@ -18,7 +18,7 @@ from store_servers import closing_store_connections, s3_server
 from waiting import take_time
 
 from map_reduce import JsonLines, Options, Parquet, ServerInterface, Source, reducers
-from map_reduce.client.inputs.shared_parts import join_shared_parts, store_inline_pieces
+from map_reduce.client.inputs.shared_parts import merge_shared_parts, store_inline_pieces
 from map_reduce.client.pipeline.planning import task_division
 from map_reduce.client.results.file_cutting import cut_files
 from map_reduce.messages import BlockRef, OutputPart, PartSpan, get_split_bytes
@@ -349,7 +349,7 @@ def test_parts_of_a_shared_task_form_one_split():
 
     parts = [part(0, 0, b"a"), part(1, 0, b"b"), part(2, 0, b"c"), part(2, 1, b"")]
     parts += [part(2, 5, b"dd", is_shared=True), part(3, 0, b"e")]
-    splits = join_shared_parts(parts)
+    splits = merge_shared_parts(parts)
     assert [(one.first_index, one.count) for one in splits] == [(0, 2), (2, 3), (5, 1)]
     assert splits[1].pieces == (b"c", b"dd")
     stored = store_inline_pieces(splits[1], lambda data: BlockRef("block", len(data), b""), 2)

@@ -4,7 +4,7 @@ import gzip
 
 import pytest
 
-from map_reduce.client.results.file_merging import join_files
+from map_reduce.client.results.file_merging import merge_files
 from map_reduce.client.results.unchanged_files import differ_only_in_bytes
 from map_reduce.writers.chunking import fixed_chunks
 
@@ -29,7 +29,7 @@ def test_only_a_file_with_the_same_rows_in_other_bytes_is_recognized(tmp_path, f
     rows = [*range(100)]
     with fixed_chunks():
         write(old, rows)
-        join_files([[old]], new, format, has_header=False)
+        merge_files([[old]], new, format, has_header=False)
         assert differ_only_in_bytes(old, new, format, scratch, has_header=False)
         assert not differ_only_in_bytes(new, new, format, scratch, has_header=False)
         for other in rows[1:], [7, *rows[1:]], [*rows[:-1], 7]:

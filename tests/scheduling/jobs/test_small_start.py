@@ -11,7 +11,7 @@ from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 from map_reduce.execution.tracking.partition_window import PartitionWindow
 from map_reduce.messages import PartItems
 from map_reduce.scheduling.jobs.partitioning import PARTITIONS_PER_SLOT
-from map_reduce.scheduling.jobs.split_coalescing import join_kept_parts
+from map_reduce.scheduling.jobs.split_coalescing import merge_kept_parts
 from map_reduce.scheduling.jobs.tasks import StageTasks
 
 
@@ -137,4 +137,4 @@ def test_indivisible_task_keeps_its_partitions():
 )
 def test_small_persisted_parts_are_coalesced(parts, bytes_max, joined):
     splits = [PartItems(bytes(10), None, 1, index) for index in range(parts)]
-    assert len(join_kept_parts(splits, bytes_max)) == joined
+    assert len(merge_kept_parts(splits, bytes_max)) == joined

@@ -75,7 +75,7 @@ def test_attempt_gets_only_the_cache_entries_that_overlap_its_records():
 
 
 def test_joined_splits_are_as_large_as_all_limits_allow(monkeypatch):
-    monkeypatch.setattr(split_coalescing, "JOINED_PARTS_MAX", 4)
+    monkeypatch.setattr(split_coalescing, "MERGED_PARTS_MAX", 4)
     monkeypatch.setattr(split_coalescing, "JOINED_INLINE_BYTES_MAX", 12)
 
     def fits(group, bytes_max):
@@ -85,7 +85,7 @@ def test_joined_splits_are_as_large_as_all_limits_allow(monkeypatch):
         rng = random.Random(seed)
         parts = [PartItems(bytes([n]) * rng.randint(1, 7), None, 3) for n in range(20)]
         bytes_max = rng.randint(5, 20)
-        joined = [*split_coalescing.join_splits(parts, bytes_max)]
+        joined = [*split_coalescing.merge_splits(parts, bytes_max)]
         groups = [split.pieces or (split.inline,) for split in joined]
         assert [*chain(*groups)] == [part.inline for part in parts]
         assert [split.count for split in joined] == [3 * len(group) for group in groups]
@@ -101,7 +101,7 @@ def test_several_kept_parts_are_joined_into_at_least_two_splits():
         (5, 20, [2, 2, 1]),
         (0, 9, []),
     ]:
-        joined = split_coalescing.join_kept_parts(
+        joined = split_coalescing.merge_kept_parts(
             [PartItems(bytes(10), None, 1)] * parts, bytes_max
         )
         assert [split.count for split in joined] == counts

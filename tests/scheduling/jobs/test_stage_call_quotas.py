@@ -32,7 +32,7 @@ from map_reduce.scheduling.jobs import call_tasks
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas, divide_by_claims, divide_fairly
 from map_reduce.scheduling.jobs.effects import Start
 from map_reduce.scheduling.jobs.events import AttemptRefused, NodesKnown, NodeSlots, Tick
-from map_reduce.scheduling.jobs.split_coalescing import join_splits
+from map_reduce.scheduling.jobs.split_coalescing import merge_splits
 from map_reduce.scheduling.jobs.tasks import StageTasks
 from map_reduce.workers.call_channel import CallLink
 
@@ -205,7 +205,7 @@ def parts(count, records=1, size_bytes=100):
 
 def begin(splits, limits, slots, **settings):
     spec = replace(
-        job(*join_splits(splits, call_tasks.JOINED_BYTES_MAX), input_bytes=1000), partitions=1
+        job(*merge_splits(splits, call_tasks.MERGED_BYTES_MAX), input_bytes=1000), partitions=1
     )
     stage = StageTasks(2, True, input_ends=(len(spec.splits),), calls=limits)
     scheduler = scheduler_of(spec, stage=stage, **settings)
@@ -243,7 +243,7 @@ def test_preempted_task_is_requeued_without_being_divided():
 
 
 def test_coalesced_splits_respect_size_limit():
-    joined = [*join_splits(parts(5, 10, 30 << 20), call_tasks.JOINED_BYTES_MAX)]
+    joined = [*merge_splits(parts(5, 10, 30 << 20), call_tasks.MERGED_BYTES_MAX)]
     assert [(split.first_index, split.count) for split in joined] == [(0, 20), (20, 20), (40, 10)]
     assert [get_split_bytes(split) >> 20 for split in joined] == [60, 60, 30]
 
