@@ -18,7 +18,7 @@ from map_reduce.execution.sources.reading import PartRecords
 from map_reduce.execution.tracking.progress import READ_PHASE, ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.splits import SourcePart
-from map_reduce.messages.work import WorkerChoice
+from map_reduce.messages.work import Counts, MapOutput, WorkerChoice
 from map_reduce.shipping.items import pickle_items
 
 
@@ -162,6 +162,7 @@ def take(batches, stop=9):
 
 
 def test_part_is_spooled_immediately_only_for_a_search_or_a_new_worker(tmp_path):
+    output = MapOutput("", (), Counts())
     for known, settings, is_spooled in [
         ([], {}, False),
         ([], {"careful": True}, True),
@@ -171,9 +172,9 @@ def test_part_is_spooled_immediately_only_for_a_search_or_a_new_worker(tmp_path)
     ]:
         with open_reader(tmp_path, lambda part: range(3), known, **settings) as reader:
             assert take(reader.start_pass(None)) == ([0] if is_spooled else [0, 1, 2])
-            assert (reader.hand_over_spool() is not None) == is_spooled
+            assert (reader.complete(output).spool is not None) == is_spooled
             reader.start_pass(None)
-            assert reader.hand_over_spool() is None
+            assert reader.complete(output).spool is None
         assert not [*tmp_path.iterdir()]
 
 

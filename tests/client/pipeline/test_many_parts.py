@@ -117,9 +117,10 @@ def test_later_part_can_overwrite_a_buffer(server, calls, buffers, length):
     assert calls.count("read") <= 310 + 40
 
 
-@pytest.mark.parametrize("fixture", ["server", "inline_server"])
-def test_later_part_can_overwrite_a_record_that_follows_many_strings(request, fixture):
-    server = request.getfixturevalue(fixture)
+@pytest.mark.parametrize("is_inline", [False, True])
+def test_later_part_can_overwrite_a_record_that_follows_many_strings(
+    server, inline_server, is_inline
+):
     trailer = {}
 
     def read(part):
@@ -127,7 +128,8 @@ def test_later_part_can_overwrite_a_record_that_follows_many_strings(request, fi
         trailer["part"] = part
         yield trailer
 
-    trailers = server.read(Source(range(400), read)).collect()[130::131]
+    records = (inline_server if is_inline else server).read(Source(range(400), read))
+    trailers = records.collect()[130::131]
     assert trailers == [{"part": part} for part in range(400)]
 
 
