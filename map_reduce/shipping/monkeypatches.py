@@ -485,7 +485,10 @@ def _resolve_path(
                 and not is_user_module(sys.modules.get(target[0]))
             )
             return ((*target, name), MISSING) if is_deleted else None
-        target = (value.__name__,) if issubclass(type(value), types.ModuleType) else (*target, name)
+        # A module starts a new path, unless it is the value that the script assigns.
+        is_assigned = use is NameUse.SETS and number == len(path)
+        is_module = issubclass(type(value), types.ModuleType)
+        target = (value.__name__,) if is_module and not is_assigned else (*target, name)
         if issubclass(type(value), staticmethod | classmethod):
             break
     return None if is_user_module(sys.modules.get(target[0])) else (target, value)

@@ -28,6 +28,15 @@ def error_of(function, **options):
 """
 
 PROGRAMS = {
+    "a module that is assigned to an attribute of another module": {
+        "helper.py": "",
+        "job.py": """
+import csv, helper, pickle, string
+helper.codec = pickle
+string.codec = csv
+assert in_worker(lambda: (helper.codec.__name__, string.codec.__name__)) == ("pickle", "csv")
+""",
+    },
     "classes that only the results of an earlier job know": {
         "orders.py": """
 SCALE = 1
