@@ -128,7 +128,7 @@ from map_reduce.messages import (
     get_partial_output_span,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.splits import SplitGroup
+from map_reduce.messages.splits import SourcePart, SplitGroup
 from map_reduce.messages.timeouts import (
     NO_NODE_S_MAX,
     QUOTA_LEASE_S,
@@ -155,13 +155,6 @@ from map_reduce.scheduling.jobs.events import (
 )
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.losses import LossTracker
-from map_reduce.scheduling.jobs.part_files import list_grouped_outputs
-from map_reduce.scheduling.jobs.part_runs import (
-    FAILED_ATTEMPTS_MAX,
-    can_have_runs,
-    create_runs,
-    dissolve_runs,
-)
 from map_reduce.scheduling.jobs.partitioning import (
     PARTITIONS_PER_SLOT,
     REDUCE_TASKS_PER_SLOT,
@@ -484,11 +477,19 @@ class JobScheduler:
             if backs_up and self.calls is None:
                 self._use_idle_slots()
         elif ledger.stage.groups_parts:
+            # Imported lazily, because few jobs read a Source.
+            from map_reduce.scheduling.jobs.part_files import list_grouped_outputs
+
             self._end(JobPhase.DONE, parts=list_grouped_outputs(ledger))
         else:
             self._end(JobPhase.DONE, parts=ledger.parts())
 
     def _create_runs(self) -> None:
+        if not any(isinstance(split, SourcePart) for split in self.ledger.splits):
+            return
+        # Imported lazily, because few jobs read a Source.
+        from map_reduce.scheduling.jobs.part_runs import can_have_runs, create_runs
+
         # A run that fails repeats the parts that have succeeded, so it needs retries.
         if self.limits.attempts_max > 1 and can_have_runs(self.spec, self.ledger.stage):
             create_runs(self.ledger, self.nodes.slots_total)
@@ -1090,6 +1091,8 @@ class JobScheduler:
 
     def _on_run_failed(self, attempt: Attempt) -> None:
         """Give each part of a failed run its own task. The failure counts against none of them."""
+        from map_reduce.scheduling.jobs.part_runs import FAILED_ATTEMPTS_MAX, dissolve_runs
+
         self._shorten_run(attempt, 1)
         self._requeue(attempt.task)
         if self._progress.attempts_failed > FAILED_ATTEMPTS_MAX:
