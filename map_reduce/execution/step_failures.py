@@ -19,6 +19,10 @@ _TUPLE_AS_ROW = (
 """Matches Python's errors for code that uses a tuple as a dict."""
 
 
+def _is_caused_by_none(error: BaseException) -> bool:
+    return type(error) in (TypeError, AttributeError) and "'NoneType'" in str(error)
+
+
 class StepLabel(NamedTuple):
     """Identifies a function in a pipeline.
 
@@ -101,6 +105,13 @@ class StepFailure(Exception):
             is_batch = self.label.follows_batch and type(self.item) is list and self.item
             hint = find_pair_hint(self.item[0] if is_batch else self.item)
             return hint and f"\n  {hint}"
+        if type(self.item) is dict and _is_caused_by_none(error):
+            missing = [name for name, value in self.item.items() if value is None]
+            if missing:
+                return (
+                    f"\n  the row has a missing value; test for it first, as in "
+                    f"row[{missing[0]!r}] is not None"
+                )
         has_too_few_args = isinstance(error, TypeError) and "required positional" in str(error)
         if not has_too_few_args or user_frames(error.__traceback__):
             return ""

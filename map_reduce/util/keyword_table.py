@@ -9,9 +9,6 @@ from typing import Any
 from map_reduce.errors import did_you_mean, shown
 from map_reduce.util.column_names import fold_name
 
-RANDOM_ORDER = "map(lambda item: (random.random(), item)).sort(0).map(lambda pair: pair[1])"
-"""Pipeline code that shuffles the items."""
-
 _CALL_STEPS = "map filter flat_map map_batches with_column"
 _CALLS = f"server.map {_CALL_STEPS} map_values map_groups"
 _SHUFFLES = "group_by map_groups count_by reduce_by_key fold_by_key distinct sort join rebalance"
@@ -56,7 +53,11 @@ KEYWORD_HINTS = {
     ("map", "batched batch_size"): "write map_batches(function, size=100)",
     ("map filter flat_map", "axis"): "remove it: the function receives one row at a time",
     ("map_batches write", "batch_size chunksize"): "write size=100",
-    ("map_batches map_groups write", "batch_format"): 'write format="pandas"',
+    ("map_batches write", "batch_format"): (
+        'write format="pandas"  # each frame is only a part of the table; for a lag or a window, '
+        "use map_groups"
+    ),
+    ("map_groups", "batch_format"): 'write format="pandas"',
     ("sort", "by columns keyfunc"): 'write sort(["city", "amount"])',
     ("sort", "ascending descending asc desc"): (
         'write sort("amount", reverse=True)  # for descending order'
@@ -70,7 +71,9 @@ KEYWORD_HINTS = {
         "  # for the smallest; top gives the largest"
     ),
     ("sample", "frac"): "write sample(0.1)",
-    ("sample", "n k num size"): f"write {RANDOM_ORDER}.limit(2)  # a sample of exactly 2 items",
+    ("sample", "n k num size"): (
+        "write top(2, key=lambda item: random.random())  # a list of exactly 2 items; import random"
+    ),
     ("sample", "random_state"): "write seed=1",
     ("sample", "replace with_replacement"): "remove it: sample never selects an item twice",
     ("distinct", "subset by on columns keys"): 'write distinct(["city"])',
@@ -111,7 +114,10 @@ KEYWORD_HINTS = {
     (_CSV, "types dtype dtypes schema schema_overrides converters"): (
         'write Csv("data.csv", types={"amount": float})'
     ),
-    (_CSV, "infer_schema parse_dates try_parse_dates"): 'write Csv("data.csv", types="infer")',
+    (_CSV, "infer_schema"): 'write Csv("data.csv", types="infer")',
+    (_CSV, "parse_dates try_parse_dates"): (
+        'remove it: with Csv("data.csv", types="infer"), a day becomes a datetime.date'
+    ),
     (_CSV, "header has_header names column_names new_columns"): (
         'write Csv("data.csv", header=["town", "total"])  # for a file without a header row'
     ),

@@ -140,11 +140,19 @@ def as_item_format(format: str) -> str:
     return "lines" + format[4:] if split_format(format)[0] == "text" else format
 
 
+def suggest_workbook(format: str) -> str:
+    """Return a hint for a format or an extension of Excel, which cannot be saved, or else ""."""
+    if format.lower() not in ("excel", "xls", "xlsx"):
+        return ""
+    return '. For a workbook, write to_pandas().to_excel("out.xlsx", index=False)'
+
+
 def check_format(format: str, allowed: tuple[str, ...] = tuple(FORMATS)) -> None:
     """Raise ConfigError unless ``format`` is an allowed format or a compressed variant of one."""
     base, dot, compression = str(format).partition(".")
     if base not in allowed or (dot and compression not in COMPRESSIONS):
         hint = did_you_mean(base, allowed) if base not in allowed else ""
+        hint = suggest_workbook(base) or hint
         examples = " or ".join(f"{allowed[0]}.{suffix}" for suffix in COMPRESSIONS)
         raise ConfigError(
             f"results can be saved as {', '.join(allowed)}, or compressed, as {examples}, not as "

@@ -5,7 +5,6 @@ from __future__ import annotations
 from map_reduce.client.pipeline import steps
 from map_reduce.errors import FunctionError
 from map_reduce.util.column_names import fold_name
-from map_reduce.util.keyword_table import RANDOM_ORDER
 
 _AGGREGATES = {
     "sum": "sum",
@@ -24,6 +23,8 @@ _NULL_KEYS = "  # a key of None matches nothing"
 _AS_RDD_JOIN = ".map(lambda pair: ((pair[0] or pair[1])[0], tuple(p and p[1] for p in pair)))"
 """Converts the pairs of whole items from an outer join to Spark's (key, (left, right))."""
 
+_RANDOM_ORDER = "map(lambda item: (random.random(), item)).sort(0).map(lambda pair: pair[1])"
+
 _NAMES = {
     "reduceByKey": "fold_by_key(function)",
     "foldByKey": "fold_by_key(function)  # it takes no zero value",
@@ -35,10 +36,12 @@ _NAMES = {
     "groupby groupBy": 'group_by("city") or aggregate("city", total=("amount", reducers.sum))',
     "groupByKey": "reduce_by_key(reducers.collect)",
     "agg": 'aggregate("city", total=("amount", reducers.sum))',
-    "countByValue frequencies value_counts": 'count_by() or count_by("city")',
+    "countByValue frequencies": 'count_by() or count_by("city")',
+    "value_counts": 'count_by("city").sort(1, reverse=True)',
     "countByKey": "count_by(0)",
     "fold treeReduce reduction": "reduce(lambda a, b: a + b, initial=0)",
-    "flatMap explode": "flat_map(function)",
+    "flatMap": "flat_map(function)",
+    "explode": 'flat_map(lambda row: [{**row, "tags": tag} for tag in row["tags"] or [None]])',
     "flatten": "flat_map(lambda items: items)",
     "mapPartitions map_partitions": "map_batches(function)",
     "mapInPandas": 'map_batches(function, format="pandas")',
@@ -99,11 +102,11 @@ _NAMES = {
     "shape num_rows count_rows": "count()",
     "isEmpty empty": "take(1) == []",
     "first": "take(1)[0]",
-    "takeSample": f"{RANDOM_ORDER}.take(5)",
-    "shuffle random_shuffle randomize_block_order": RANDOM_ORDER,
+    "takeSample": f"{_RANDOM_ORDER}.take(5)",
+    "shuffle random_shuffle randomize_block_order": _RANDOM_ORDER,
     "train_test_split randomSplit random_split split split_proportionately": "assign(is_test="
     'lambda row: zlib.crc32(str(row["id"]).encode()) % 100 < 20)'
-    "  # to split the items into train and test, filter by this column",
+    "  # to split the items into train and test, import zlib and filter by this column",
     "shard": 'save("out", rows_per_file=1000)  # saves shards of up to 1,000 rows',
     "dedup deduplicate": 'distinct("text")  # removes exact duplicates',
     "minhash minhash_dedup": "flat_map(function).reduce_by_key(reducers.collect)  # if function "
@@ -120,6 +123,7 @@ _NAMES = {
     "write_sql write_database": 'to_sql("sqlite:///out.db", "table")',
     "to_parquet write_parquet save_to_disk": 'save("out", format="parquet")',
     "to_csv write_csv": 'save("out", format="csv")',
+    "to_excel write_excel": 'to_pandas().to_excel("out.xlsx", index=False)',
     "to_json write_json": 'save("out", format="jsonl")',
     "saveAsTextFile to_textfiles": 'map(str).save("out", format="lines")',
     "visualize toDebugString": "explain()",
@@ -183,8 +187,10 @@ _SERVER_NAMES = {
     "submit shutdown": "executor = server.executor() once, and use that executor for all calls",
     "parallelize from_sequence from_items from_list from_pylist": "server.read(items)",
     "load_dataset read_json": 'server.read(JsonLines("data/*.jsonl.gz"))',
-    "read_parquet": 'server.read(Parquet("data"))',
-    "read_csv": 'server.read(Csv("data.csv", types="infer"))',
+    "from_pandas from_arrow from_polars createDataFrame": "server.read(frame)",
+    "read_excel": 'server.read(Excel("data.xlsx"))',
+    "read_parquet scan_parquet": 'server.read(Parquet("data"))',
+    "read_csv scan_csv": 'server.read(Csv("data.csv", types="infer"))',
     "textFile read_text": 'server.read("data.txt")',
 }
 

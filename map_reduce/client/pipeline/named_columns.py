@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -11,7 +12,7 @@ from map_reduce import maps
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
-from map_reduce.files import Files, JsonLines
+from map_reduce.files import Csv, Files, JsonLines
 from map_reduce.util.user_warnings import warn
 
 OpenSource = Callable[[Any], PipelineSource]
@@ -32,22 +33,46 @@ _PASS_THROUGH = steps.SampleStep | steps.ConcatStep | steps.RebalanceStep | step
 
 def warn_if_table_is_read_as_lines(last: steps.Step) -> None:
     """Warn if the items are the raw lines of a table that was given as a bare path."""
+    for source in _list_unchanged_sources(last):
+        if (table := _detect_table(source)) is None:
+            continue
+        from map_reduce.writers.text import UNPARSED_JSON
+
+        warn(
+            f"{source.name} is read as lines of text, so the result has one value per line. "
+            f"For rows with columns, write read({type(table).__name__}(…)). To keep the "
+            "lines without this warning, write read(Files(…))",
+            subject=UNPARSED_JSON if isinstance(table, JsonLines) else "",
+        )
+
+
+def warn_if_csv_lines_are_counted(last: steps.Step) -> None:
+    """Warn if the items are the lines of a CSV file, which are more than its rows."""
+    for source in _list_unchanged_sources(last):
+        # Detection lists and samples the files, so skip it for logs and other text files.
+        is_named_like_csv = re.search(r"\.[ct]sv\b", source.name, re.IGNORECASE)
+        if is_named_like_csv and isinstance(_detect_table(source), Csv):
+            warn(
+                f"{source.name} is read as lines of text, so the count includes any header. "
+                "To count its rows, write read(Csv(…)). To count the lines without this warning, "
+                "write read(Files(…))"
+            )
+
+
+def _list_unchanged_sources(last: steps.Step) -> list[PipelineSource]:
+    """Return the pipeline's sources if its items are their records, and otherwise no sources."""
     ordered = steps.topological_order(last)
     kinds = _PASS_THROUGH | steps.ReadStep | steps.PersistStep
     if not all(isinstance(step, kinds) for step in ordered):
-        return
-    for source in cast("list[PipelineSource]", steps.list_sources(ordered)):
-        table = None if isinstance(source.data, Files) else source.as_table([ANY_COLUMN])
-        # The format of a pipe is unknown, because it cannot be sampled.
-        if table is not None and table._found_format:
-            from map_reduce.writers.text import UNPARSED_JSON
+        return []
+    return cast("list[PipelineSource]", steps.list_sources(ordered))
 
-            warn(
-                f"{source.name} is read as lines of text, so the result has one value per line. "
-                f"For rows with columns, write read({type(table).__name__}(…)). To keep the "
-                "lines without this warning, write read(Files(…))",
-                subject=UNPARSED_JSON if isinstance(table, JsonLines) else "",
-            )
+
+def _detect_table(source: PipelineSource) -> Files | None:
+    """Return the input that would give the rows of a bare path, or None if it is not a table."""
+    table = None if isinstance(source.data, Files) else source.as_table([ANY_COLUMN])
+    # The format of a pipe is unknown, because it cannot be sampled.
+    return table if table is not None and table._found_format else None
 
 
 def with_table_inputs(step: steps.Step, open_source: OpenSource) -> steps.Step:

@@ -134,6 +134,8 @@ def rename(
     last: steps.Step, given: Any, named: Mapping[str, Any], open_source: OpenSource
 ) -> steps.Step:
     """Return the step of ``rename(given, **named)``."""
+    if isinstance(columns := named.get("columns"), Mapping):
+        raise ConfigError(f"rename takes its dict without columns=; write rename({shown(columns)})")
     renamed = {**given, **named} if isinstance(given, Mapping) else {}
     if not renamed or not all(isinstance(name, str) for name in (*renamed, *renamed.values())):
         raise ConfigError(

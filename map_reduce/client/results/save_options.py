@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple, get_args
 from map_reduce.errors import ConfigError, did_you_mean, shown
 from map_reduce.util.user_warnings import warn
 from map_reduce.writers.file_limits import FileLimits
-from map_reduce.writers.formats import file_extension, format_by_extension
+from map_reduce.writers.formats import file_extension, format_by_extension, suggest_workbook
 
 SaveMode = Literal["error", "overwrite", "append"]
 
@@ -111,9 +111,10 @@ def choose_format(
     """
     by_extension = format_by_extension(path)
     if options.single_file and not (format or by_extension) and os.path.splitext(path)[1]:
+        hint = suggest_workbook(os.path.splitext(path)[1][1:]) or ", or pass format="
         raise ConfigError(
             f"no format matches the extension of {os.path.basename(path)!r}; use .csv, .jsonl, "
-            ".parquet or .txt, or pass format="
+            f".parquet or .txt{hint}"
         )
     if options.single_file and format and by_extension:
         extension = file_extension(format)
@@ -137,4 +138,5 @@ def warn_if_named_like_other_format(folder: str | os.PathLike[str], default: str
             f"{name!r} will be a folder of .{default} files, because results cannot be saved as "
             f".{match[1]}. For one file that a spreadsheet opens, choose a name that ends with "
             f'.csv, and pass single_file=True. To keep this folder, pass format="{default}"'
+            f"{suggest_workbook(match[1])}"
         )

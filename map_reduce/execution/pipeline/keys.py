@@ -133,7 +133,9 @@ def _no_column_error(item: Any, name: str | int, can_be_constant: bool) -> Excep
     # Only a single row can get a default value.
     hints = [] if is_tuple else [suggest_default(name, "this step")]
     if can_be_constant:
-        hints.append(f"to assign a constant, write lambda row: {name!r}")
+        hints.insert(
+            0, f"a string names a column; to assign a constant, write lambda row: {name!r}"
+        )
     return missing_column_error(name, names, "; ".join(hints))
 
 

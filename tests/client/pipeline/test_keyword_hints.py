@@ -46,13 +46,16 @@ CASES = {
     "map batched": case("rows.{}.collect()", ROWS),
     "map_batches batch_size": case("server.read(range(101)).write(len, {})", [100, 1]),
     "map_batches batch_format": case("rows.write(lambda frame: frame.shape, {})", [(3, 3)]),
+    "map_groups batch_format": case(
+        "rows.map_groups('id', lambda frame: [frame.shape], {}).collect()", [(1, 3)] * 3
+    ),
     "sort by": case("rows.{}.collect()", [SECOND, THIRD, FIRST]),
     "sort ascending": case("rows.{}.collect()", [FIRST, THIRD, SECOND]),
     "sort na_position": case("rows.{}.collect()", [THIRD, FIRST, SECOND]),
     "top by": case("rows.{}", [FIRST, THIRD]),
     "top ascending": case("rows.{}", [THIRD, FIRST]),
     "sample frac": case("30 < server.read(range(1000)).{}.count() < 200"),
-    "sample n": case("rows.{}.distinct().count()", 2),
+    "sample n": case("len(set(server.read(range(99)).{}))", 2),
     "sample random_state": case("server.read(range(10)).sample(0.25, {}).collect()", [0, 8, 9]),
     "distinct subset": case("rows.{}.sort('id').collect()", [FIRST, SECOND]),
     "distinct keep": case("rows.{}.sort('id').collect()", [SECOND, THIRD]),

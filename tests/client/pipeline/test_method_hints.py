@@ -14,7 +14,7 @@ from itertools import chain
 
 import pytest
 
-from map_reduce import Csv, JsonLines, Parquet, Pipeline, reducers
+from map_reduce import Csv, Excel, JsonLines, Parquet, Pipeline, reducers
 from map_reduce.client.pipeline.method_hints import (
     COUNT_HINTS,
     GROUP_HINTS,
@@ -38,6 +38,7 @@ OTHER = [("a", 4), (None, 3), ("c", 6)]
 MATCHES = [("a", (2, 4)), ("a", (4, 4))]
 LEFT_ONLY = [(None, (3, None)), ("b", (5, None))]
 RIGHT_ONLY = [(None, (None, 3)), ("c", (None, 6))]
+TAGS = [{"tags": ["a", "b"]}, {"tags": []}, {"tags": None}]
 CITY_CODES = [{"city": "Rome", "code": 1}, {"city": None, "code": 2}]
 
 # As in Spark and SQL, missing keys form a group, and a sum of no values is missing.
@@ -116,7 +117,10 @@ CASES = {
     ),
     "groupByKey": case(AnyOrder([("a", [2, 4]), (None, [3]), ("b", [5])]), items=PAIRS),
     "agg": case(AnyOrder(TOTALS)),
-    "countByValue frequencies value_counts": case(
+    "value_counts": case(
+        [*FRAME.city.dropna().value_counts().items()], items=[row for row in ROWS if row["city"]]
+    ),
+    "countByValue frequencies": case(
         AnyOrder([*pandas.Series(CITIES, dtype=object).value_counts(dropna=False).items()]),
         AnyOrder([(city, CITIES.count(city)) for city in {*CITIES}]),
         items=CITIES,
@@ -124,7 +128,8 @@ CASES = {
     ),
     "countByKey": case(AnyOrder([("a", 2), (None, 1), ("b", 1)]), items=PAIRS),
     "fold treeReduce reduction": case(6, items=[1, 2, 3]),
-    "flatMap explode": case([1, None], items=[[1, None], []], function=list),
+    "flatMap": case([1, None], items=[[1, None], []], function=list),
+    "explode": case(pandas.DataFrame(TAGS).explode("tags"), items=TAGS),
     "flatten": case([1, None], items=[[1, None], []]),
     "mapPartitions map_partitions": case(ROWS, function=list),
     "mapInPandas": case(FRAME.dropna(), function=lambda frame: frame.dropna()),
@@ -217,6 +222,7 @@ CASES = {
     "foreachPartition foreachBatch write_datasink": case([ROWS], function=list),
     "to_parquet write_parquet save_to_disk": case(saved(pandas.read_parquet, ROWS)),
     "to_csv write_csv": case(saved(pandas.read_csv, ROWS)),
+    "to_excel write_excel": case(Satisfies(lambda _: plain(pandas.read_excel("out.xlsx")) == ROWS)),
     "to_json write_json": case(saved(read_json, ROWS)),
     "saveAsTextFile to_textfiles": case(
         saved(lambda path: path.read_text().splitlines(), [*map(str, ROWS)])
@@ -276,7 +282,8 @@ SERVER_CASES = {
     "imap": case([*map(str, CITIES)], items=CITIES, function=str),
     "imap_unordered": case(AnyOrder(map(str, CITIES)), items=CITIES, function=str),
     "parallelize from_sequence from_items from_list from_pylist": case(CITIES, items=CITIES),
-    "load_dataset read_json read_parquet read_csv": case(FRAME),
+    "load_dataset read_json read_parquet scan_parquet read_csv scan_csv read_excel": case(FRAME),
+    "from_pandas from_arrow from_polars createDataFrame": case(FRAME, frame=FRAME),
     "textFile read_text": case(["a", "", "b"]),
 }
 
@@ -319,7 +326,8 @@ def test_every_hint_has_a_test_case(hints, cases):
 
 @pytest.mark.parametrize("names", CASES, ids=lambda names: names.split()[0])
 @pytest.mark.long
-def test_code_in_method_hints_gives_expected_results(read, tmp_path, names):
+def test_code_in_method_hints_gives_expected_results(read, tmp_path, monkeypatch, names):
+    monkeypatch.chdir(tmp_path)
     results, items, variables = CASES[names]
     variables = {**variables, "other": read(variables.get("other", OTHER))}
     first = read(items).persist() if variables.get("is_persisted") else read(items)
@@ -399,8 +407,10 @@ def test_code_in_server_hints_gives_expected_results(inline_server, tmp_path, na
     FRAME.to_csv(tmp_path / "data.csv", index=False)
     FRAME.to_json(tmp_path / "data/a.jsonl.gz", orient="records", lines=True)
     FRAME.to_parquet(tmp_path / "data/a.parquet")
+    FRAME.to_excel(tmp_path / "data.xlsx", index=False)
     (tmp_path / "data.txt").write_text("a\n\nb\n")
-    scope = {"Csv": Csv, "JsonLines": JsonLines, "Parquet": Parquet, "items": items, **variables}
+    scope = {kind.__name__: kind for kind in (Csv, Excel, JsonLines, Parquet)}
+    scope |= {"items": items, **variables}
     for hint in find_hints(SERVER_METHOD_HINTS, names):
         code = hint.replace('"data', f'"{tmp_path.as_posix()}/data')
         assert plain(result) == list(eval(code, {**scope, "server": inline_server})), hint

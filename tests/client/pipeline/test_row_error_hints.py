@@ -5,7 +5,7 @@ import traceback
 import pytest
 
 from map_reduce import Csv, Options, reducers
-from map_reduce.errors import MapReduceWarning, UserCodeError
+from map_reduce.errors import ConfigError, FunctionError, MapReduceWarning, UserCodeError
 
 ROWS = [
     {"city": "Rome", "amount": 5},
@@ -151,3 +151,47 @@ def test_hint_for_discarded_items_keeps_them(read, expand):
     with pytest.warns(MapReduceWarning, match=hint):
         assert make_items().map(int).persist().collect() == []
     assert make_items(separate_items=True).rebalance().map(int).persist().collect() == [5, 7]
+
+
+def test_missing_value_in_a_comparison_suggests_a_test_for_none(read):
+    rows = read([*ROWS, {"city": "Oslo", "amount": None}])
+    text = print_error(rows.filter(lambda row: row["amount"] > 1))
+    assert text.count("as in row['amount'] is not None") == 1
+    assert rows.filter(lambda row: row["amount"] is not None and row["amount"] > 1).count() == 2
+
+
+def test_none_that_is_not_in_the_row_gets_no_hint(read):
+    text = print_error(read(ROWS).map(lambda row: row.get("tax") + 1))
+    assert "missing value" not in text
+
+
+@pytest.mark.parametrize(("name", "expected"), [("std", 2.08), ("n_unique", 3), ("avg", 2.67)])
+def test_reducer_of_another_library_suggests_the_equivalent(read, name, expected):
+    with pytest.raises(AttributeError) as as_attribute:
+        getattr(reducers, name)
+    with pytest.raises(FunctionError) as as_string:
+        read(ROWS).aggregate(x=("amount", name))
+    [code] = {str(one.value).partition("; write ")[2] for one in (as_attribute, as_string)}
+    [row] = read(ROWS).aggregate(x=("amount", eval(code)))
+    assert round(row["x"], 2) == expected
+
+
+def test_unknown_reducer_lists_all_built_in_reducers():
+    with pytest.raises(AttributeError) as caught:
+        reducers.kurtosis  # noqa: B018  the lookup fails
+    listed = str(caught.value).partition("reducers are ")[2].split(", ")
+    names = {code.partition("(")[0] for code in listed}
+    assert names == {*reducers.__all__} - {"Reducer", "as_reducer"}
+
+
+def test_rename_with_the_keyword_of_pandas_suggests_the_plain_dict(read):
+    with pytest.raises(ConfigError) as caught:
+        read(ROWS).rename(columns={"city": "town"})
+    code = str(caught.value).partition("; write ")[2]
+    assert eval(f"read(ROWS).{code}").take(1) == [{"town": "Rome", "amount": 5}]
+
+
+@pytest.mark.parametrize("keywords", [{"single_file": True}, {"format": "xlsx"}])
+def test_saving_a_workbook_suggests_pandas(read, tmp_path, keywords):
+    with pytest.raises(ConfigError, match=r"write to_pandas\(\)\.to_excel\("):
+        read(ROWS).save(tmp_path / "out.xlsx", **keywords)

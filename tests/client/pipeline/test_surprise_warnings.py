@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from one_folder import module_folder, working_folder  # noqa: F401  # fixtures
 
-from map_reduce import Options, reducers
+from map_reduce import Csv, Files, Options, reducers
 
 CONTACTS = [{"id": n % 2, "phone": f"+155501{n:02}"} for n in range(4)]
 
@@ -103,3 +103,20 @@ def test_folder_named_like_another_format_causes_a_warning(server, how, path, fo
     found = list_warnings(lambda: SAVES[how](server, path, format))
     assert ["folder of .jsonl files" in warning for warning in found] == [True] * count
     assert {file.suffix for file in Path(path).iterdir()} == {".jsonl"}
+
+
+@pytest.mark.parametrize(
+    ("wrap", "name", "count", "is_warned"),
+    [
+        (str, "counted.csv", 3, True),
+        (Csv, "counted.csv", 2, False),
+        (Files, "counted.csv", 3, False),
+        (str, "counted.txt", 3, False),
+    ],
+)
+def test_count_warns_only_if_a_csv_path_is_read_as_lines(server, wrap, name, count, is_warned):
+    Path(name).write_text("id,city\n1,Rome\n2,Oslo\n")
+    counts = []
+    messages = list_warnings(lambda: counts.append(server.read(wrap(name)).count()))
+    assert counts == [count]
+    assert ["write read(Csv(…))" in message for message in messages] == [True] * is_warned
