@@ -17,8 +17,9 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from map_reduce.counters import Origin
+from map_reduce.counters import Origin, has_counts
 from map_reduce.execution.batches import Batch
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.skipping.policy import BadRecordFilter
 from map_reduce.execution.sources.copies import RecordPickler
 from map_reduce.execution.sources.live_records import RecordStream
@@ -32,6 +33,7 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.local_files import SPOOL_FILE
 from map_reduce.messages.splits import SourcePart, SplitGroup
 from map_reduce.messages.work import MapOutput, Rest
+from map_reduce.util.job_local import is_in_script
 
 PART_S_MAX = 0.005
 """Average time per part above which a task for each part costs little in comparison."""
@@ -130,7 +132,15 @@ class PartRunReader:
         for index, part in enumerate(self._parts):
             if not self._start_part(index):
                 break
-            yield from self._open_part(part)
+            try:
+                yield from self._open_part(part)
+            except UserCodeFailure:
+                if not (index and self._can_release_failed_part()):
+                    raise
+                # The part's own task tries it again, and reports the failure if it recurs.
+                with self._lock:
+                    self._end = index
+                break
             # Check after 2, 4, 8, … parts too, so that a failure repeats only a few of them.
             if (index + 1).bit_count() == 1:
                 self._check_earlier_items()
@@ -142,6 +152,12 @@ class PartRunReader:
                 with self._lock:
                     self._end = index + 1
         self._check_earlier_items()
+
+    def _can_release_failed_part(self) -> bool:
+        """Return whether the output can be kept, because the current part has added nothing."""
+        has_records = self._stream.number > self._offset
+        # Inline mode never retries, and the failed call could have changed a counter.
+        return not (has_records or is_in_script() or has_counts())
 
     def _check_earlier_items(self) -> None:
         if self._watch.has_changed_items():

@@ -53,8 +53,10 @@ class RunWatch(HeldItemWatch):
         """Take a snapshot of the items that the holder has received from the current part."""
         if not has_mutable_values(self._items):
             return
-        # Inline mode never retries, so its runs must end before an item can change.
-        snapshot = None if is_in_script() else self._pickler.dump(self._items)
+        # The run must end before an item can change if that is likely, because the records share an
+        # object, or if it would not be retried, as in inline mode.
+        must_end = bool(self.constants) or is_in_script()
+        snapshot = None if must_end else self._pickler.dump(self._items)
         self._snapshot_bytes += len(snapshot or b"")
         if snapshot is None or self._snapshot_bytes > SNAPSHOT_BYTES_MAX:
             self.has_unwatched_items = True

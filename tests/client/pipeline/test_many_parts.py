@@ -214,6 +214,16 @@ def test_each_part_has_its_own_retries(server, tmp_path, calls, fails_at):
     assert calls.count("read") <= 400 + 80 + 60
 
 
+def test_part_that_fails_to_open_repeats_no_other_part(server, tmp_path, calls):
+    def read(part):
+        if part % 100 == 7 and is_first_time(tmp_path, part):
+            raise ConnectionResetError
+        return read_three(part)
+
+    assert server.read(Source(range(400), calls.wrap("read", read))).collect() == ROWS[:1200]
+    assert calls.count("read") == 400 + 4
+
+
 def test_crash_in_a_run_loses_no_part(server, tmp_path):
     def read(part):
         if part == 517 and is_first_time(tmp_path, part):
