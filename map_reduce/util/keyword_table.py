@@ -12,6 +12,7 @@ from map_reduce.util.column_names import fold_name
 _CALL_STEPS = "map filter flat_map map_batches with_column"
 _CALLS = f"server.map {_CALL_STEPS} map_values map_groups"
 _SHUFFLES = "group_by map_groups count_by reduce_by_key fold_by_key distinct sort join rebalance"
+_ONE_KEY = "distinct group_by count_by sort"
 _CSV = "server.read Csv"
 _TABLES = f"{_CSV} Excel Parquet JsonLines JsonArray"
 _INPUTS = f"{_TABLES} Files TextRecords WholeFiles"
@@ -188,6 +189,8 @@ def explain_call(method: Callable[..., Any], keywords: Mapping[str, Any], messag
         for name, value in keywords.items()
         if name not in known
     ]
+    if not lines and function in _ONE_KEY.split() and "positional arguments but" in message:
+        return f'{message}; for several columns, write {function}(["city", "year"])'
     return "\n".join(lines) or message
 
 

@@ -1,5 +1,6 @@
 """An error about a row or a pair has the hint for that mistake, once, and no other hint."""
 
+import random
 import traceback
 
 import pytest
@@ -195,3 +196,19 @@ def test_rename_with_the_keyword_of_pandas_suggests_the_plain_dict(read):
 def test_saving_a_workbook_suggests_pandas(read, tmp_path, keywords):
     with pytest.raises(ConfigError, match=r"write to_pandas\(\)\.to_excel\("):
         read(ROWS).save(tmp_path / "out.xlsx", **keywords)
+
+
+@pytest.mark.parametrize("method", ["distinct", "group_by", "count_by", "sort"])
+def test_several_key_arguments_suggest_a_list(read, method):
+    rows = read([{"city": "Rome", "year": 1}, {"city": "Rome", "year": 2}])
+    with pytest.raises(TypeError) as caught:
+        getattr(rows, method)("city", "year", "day")
+    assert eval("rows." + str(caught.value).partition(", write ")[2]).count() == 2
+
+
+def test_sample_with_a_count_suggests_an_exact_sample(read):
+    numbers = read(range(100))
+    with pytest.raises(ConfigError) as caught:
+        numbers.sample(10)
+    code = str(caught.value).partition(" and write ")[2]
+    assert len({*eval(f"numbers.{code}", {"numbers": numbers, "random": random})}) == 10
