@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input, explain_missing_local_files
 from map_reduce.client.inputs.inference import list_inferred_types, with_columns, with_types
-from map_reduce.client.inputs.input_files import are_paths
+from map_reduce.client.inputs.input_files import are_paths, find_file_arguments
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.jobs.handle import JobHandle
@@ -63,6 +63,8 @@ class PipelineSource:
         self._has_cluster = has_cluster
         self._is_read_once = isinstance(data, ReadOnce)
         data = data.files if self._is_read_once else data
+        # An open file is replaced by a dataset later, so record its name now.
+        self.file_arguments = find_file_arguments([data])
         self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
         self.is_unordered = isinstance(data, JobHandle)
         # Open a stream only now, so that the name above describes the stream itself.

@@ -1,6 +1,8 @@
 """``single_file=True, mode="overwrite"`` on a file that another program wrote."""
 
+import gc
 import os
+import weakref
 from pathlib import Path
 
 import pyarrow as pa
@@ -50,10 +52,17 @@ RUNS = {
     "dataset": lambda server, path: server.read(server.dataset(Csv(path))),
     "job": lambda server, path: start_job(server, [Files(path)]),
     "job after job": lambda server, path: start_job(server, start_job(server, path)),
+    "tuple parts": lambda server, path: server.read(
+        Source([(path, 1)], lambda part: read_lines(part[0]))
+    ),
+    "names": lambda server, path: server.read([path]).flat_map(read_lines),
+    "job after pipeline": lambda server, path: start_job(server, server.read(Csv(path))),
+    "dataset of pipeline": lambda server, path: server.read(server.dataset(server.read(Csv(path)))),
     "pipeline after job": lambda server, path: server.read(start_job(server, path)),
 }
 
 
+@pytest.mark.filterwarnings("ignore:the input is a list of file names")
 @pytest.mark.parametrize("run", RUNS)
 def test_file_is_replaced_unless_it_is_an_input(server, target, run):
     with pytest.raises(OutputError, match="because it is an input of this run"):
@@ -62,6 +71,38 @@ def test_file_is_replaced_unless_it_is_an_input(server, target, run):
     target.write_text("old")
     overwrite(RUNS[run](server, "other.csv"), target)
     assert "Rome" in target.read_text()
+
+
+def test_open_file_is_protected(read, target):
+    with target.open() as file:
+        lines = read(file).map(str.strip)
+        assert lines.count() == 2
+        with pytest.raises(OutputError, match="because it is an input of this run"):
+            overwrite(lines, target)
+    assert target.read_text() == OLD
+
+
+def test_input_is_protected_after_a_change_of_the_working_folder(read, target, monkeypatch):
+    path = target.resolve()
+    handle = read(Csv(target)).start()
+    handle.result()
+    monkeypatch.chdir("data")
+    with pytest.raises(OutputError, match="the working folder has changed"):
+        overwrite(handle, path)
+    assert path.read_text() == OLD
+
+
+def test_handle_does_not_keep_the_texts_of_a_source_alive(server):
+    class Texts(list):
+        pass
+
+    texts = Texts(["A sentence.", "Another one."])
+    reference = weakref.ref(texts)
+    handle = start_job(server, Source(texts, str.split))
+    handle.result()
+    del texts
+    gc.collect()
+    assert reference() is None
 
 
 def test_file_in_an_input_folder_is_protected_before_any_call(read, calls):
