@@ -94,7 +94,7 @@ def test_function_receives_its_frame_format_and_known_types():
     for format, kind in [("arrow", pa.Table), ("pandas", pd.DataFrame), ("polars", pl.DataFrame)]:
         function = plan.OnFrames(lambda frame: [type(frame), str(frame["n"][0])], format)
         assert function(batch) == [kind, "1"]
-        assert set(function.modules) == {"pyarrow", kind.__module__.partition(".")[0]}
+        assert {*plan.list_frame_modules(format)} == {"pyarrow", kind.__module__.partition(".")[0]}
     schema = Schema((Column("n", arrow=pa.schema({"n": pa.int8()}).serialize().to_pybytes()),))
     assert plan.OnTypedFrames(lambda frame: frame.schema.types, "arrow", schema)(batch[1:]) != [
         pa.null()

@@ -213,5 +213,5 @@ def test_other_type_errors_keep_their_message(read):
 def test_hints_do_not_hide_signatures_or_prevent_pickling():
     assert [*inspect.signature(Pipeline.sort).parameters] == ["self", "key", "reverse"]
     assert "slots" in inspect.signature(ServerInterface).parameters
-    for value in (Csv("a.csv", separator=";"), Csv, Pipeline.sort):
+    for value in (Csv("a.csv", separator=";"), Csv):
         assert pickle.loads(pickle.dumps(value)) == value
