@@ -34,6 +34,9 @@ def group_by(case: Case, table: Table) -> Table:
     call = f"group_by({key.code})"
     if case.happens(0.4):
         call += ".flat_map(lambda group: group[1])"
+        # The seed decides, because another draw would give each seed another case.
+        if case.number % 2:
+            call = f"map_groups({key.code}, lambda items: items)"
         return case.derive(table, call, table.items, is_ordered=False)
     if not table.is_ordered:
         call += ".map_values(len)"
