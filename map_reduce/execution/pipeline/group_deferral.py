@@ -8,9 +8,10 @@ partitions. Map tasks can release single items, so a reduce task *defers* the st
 - The steps after a ``rebalance()`` have proven slow.
 
 Deferred items are stored among the finished results, so the order stays the same. The task runs the
-steps itself from the first item that a copy cannot replace: one that is not plain data, that its
-generator still refers to, or that shares a mutable object with another item. The steps before a
-``rebalance()`` are known to have no side effects (``planning/deferred_groups.py``).
+steps itself from the first item that a copy cannot replace: one that is not plain data, or that
+shares a mutable object with another item. It also runs them for each item that its generator still
+refers to. The steps before a ``rebalance()`` are known to have no side effects
+(``planning/deferred_groups.py``).
 """
 
 from __future__ import annotations
@@ -140,6 +141,11 @@ class GroupDeferrer:
         if self._can_defer:
             # The list holds this function's only reference, which the item's check relies on.
             while holder := [*islice(items, 1)]:
+                # Later items can still be deferred. The first ones are in use merely because
+                # ``step_runner.py`` watches them.
+                if self._has_generator and self._is_in_use(holder):
+                    yield run(holder)
+                    continue
                 if (deferred := self._try_to_pickle(holder)) is None:
                     self._can_defer = False
                     yield run(holder)
@@ -172,6 +178,12 @@ class GroupDeferrer:
         self._bytes_max = bytes_max
         self._can_defer = not self._has_state()
 
+    def _is_in_use(self, holder: list[Any]) -> bool:
+        """Return whether a generator can still refer to a part of the list's item."""
+        # If the item comes straight from the generator, the generator's reader refers to it too.
+        references = chain(holder, holder) if self.position == 1 else holder
+        return bool(objects_in_use(references))
+
     def _try_to_pickle(self, holder: list[Any]) -> DeferredItem | None:
         """Return the list's item in its stored form, or None if a copy cannot replace it."""
         # The values of a large group are streamed from disk, so they are not a list.
@@ -186,12 +198,10 @@ class GroupDeferrer:
         return DeferredItem(data) if len(data) <= self._bytes_max else None
 
     def _is_independent(self, holder: list[Any]) -> bool:
-        """Return whether the list's item is plain data that no other code can see or change."""
+        """Return whether the list's item is plain data that shares nothing with other items."""
         while self._unchecked:
             if not _are_separate(self._unchecked.popitem()[1]):
                 return False
-        if self._has_generator and objects_in_use(holder):
-            return False
         # A copy of a set can have another order, and an array can be a view.
         parts = find_mutable_objects(holder).values()
         return all(isinstance(part, dict | list) or is_dataclass(part) for part in parts)

@@ -147,15 +147,19 @@ def test_which_groups_can_be_deferred(read, monkeypatch, step, options, expected
 
 
 @pytest.mark.parametrize("expand", [list_rows, copy_rows])
-def test_workers_share_a_large_group_after_rebalance(read, tmp_path, expand):
+def test_workers_share_a_large_group_after_rebalance(read, tmp_path, calls, expand):
     def meet(row):
         take_time(0.06 if row["id"] == 1 else 0.002)
-        if row["id"] > 1:
-            (tmp_path / str(os.getpid())).touch()
-            eventually(lambda: len([*tmp_path.iterdir()]) >= 2)
+        # A generator's first items are watched, and so stay in their task.
+        if row["id"] > 10:
+            (tmp_path / f"{os.getpid()}.pid").touch()
+            eventually(lambda: len([*tmp_path.glob("*.pid")]) >= 2)
         return row["id"]
 
-    assert one_group(read).flat_map(expand).rebalance().map(meet).collect() == IDS
+    rows = one_group(read).flat_map(expand).rebalance()
+    assert rows.map(calls.wrap("step", meet)).collect() == IDS
+    # A retry would bring in a second worker too.
+    assert calls.count("step") == len(IDS)
 
 
 @pytest.mark.long

@@ -141,7 +141,11 @@ def test_error_names_the_step_and_the_key(read, format, function, message):
     ("call", "error", "message"),
     [
         (lambda rows: rows.map_groups("city", lambda key, group: []), FunctionError, "one argum"),
-        (lambda rows: rows.group_by("city").map_groups(top_two), FunctionError, "remove any group_by"),
+        (
+            lambda rows: rows.group_by("city").map_groups(top_two),
+            FunctionError,
+            "remove any group_by",
+        ),
         (lambda rows: rows.map_groups(top_two, "city"), FunctionError, "needs a function"),
         (lambda rows: rows.map_groups("city", top_two, format="panda"), ConfigError, "pandas"),
     ],
