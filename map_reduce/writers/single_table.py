@@ -63,8 +63,28 @@ def _reconcile(fields: list[Any], tables: Tables) -> list[Any]:
     ]
     # If the values conflict, the unification reports the error.
     with suppress(*CONVERSION_ERRORS):
-        return _reconcile_decimals(fields, tables)
+        return _order_keys(_reconcile_decimals(fields, tables))
     return fields
+
+
+def _order_keys(fields: list[Any]) -> list[Any]:
+    """Return fields whose nested keys have the order that pyarrow infers for a single table."""
+    if not any("struct<" in str(field.type) for field in fields):
+        return fields
+    # Old versions sort the keys. Newer ones keep them in the order of their first appearance.
+    if pa.array([{"b": 0, "a": 0}]).type.field(0).name == "b":
+        return fields
+    stored = _sort_keys(_promote([field.type for field in fields]))
+    own = _sort_keys(_promote([*map(get_original_type, fields)]))
+    return [with_original_type(fields[0].with_type(stored), own)]
+
+
+def _sort_keys(kind: Any) -> Any:
+    children = [kind.field(at) for at in range(kind.num_fields)]
+    changed = [child.with_type(_sort_keys(child.type)) for child in children]
+    if types.is_struct(kind):
+        return pa.struct(sorted(changed, key=lambda child: child.name))
+    return kind if changed == children else with_child_fields(kind, changed)
 
 
 def _find_first_zones(fields: list[Any], tables: Tables) -> Zones:

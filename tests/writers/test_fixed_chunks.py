@@ -133,6 +133,7 @@ def test_column_without_values_does_not_decide_the_zone(tmp_path):
 
 
 def test_frame_with_string_views_in_a_struct_is_saved(tmp_path):
+    pytest.importorskip("pyarrow", minversion="18")  # Older versions cannot cast views.
     rows = [{"value": {"text": str(number)}} for number in range(3000)]
     kind = pa.struct([("text", pa.string_view())])
     frame = ArrowRows(pa.Table.from_pylist(rows, pa.schema([("value", kind)])))
