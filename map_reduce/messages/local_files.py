@@ -51,6 +51,7 @@ class LocalInput(NamedTuple):
         gaps: the blocks that were omitted from the split and the side inputs, in order.
         compresses: whether the attempt compresses its output.
         arrays: on an engine, the files with the array data that was split off from ``functions``.
+        run_journal: if set, the attempt only replays these finished parts of its run.
     """
 
     functions: Path | None = None
@@ -64,10 +65,11 @@ class LocalInput(NamedTuple):
     gaps: tuple[LocalGap, ...] = ()
     compresses: bool = False
     arrays: tuple[Path, ...] = ()
+    run_journal: bytes = b""
 
 
 OPEN_JOURNAL_FILE = "open-journal"
-"""File name of the journal of call outcomes that have not been passed to the node yet."""
+"""File name of the journal of call outcomes, or of a run's parts, that the node still lacks."""
 
 BAD_RECORDS_FILE = "bad-records"
 """Name under which an attempt passes its skipped records to its node, like a cache entry."""

@@ -768,6 +768,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
         error_round: as in ``CallStatus``.
         spool: the records of ``rest``, if they come from a ``Source``.
         parts: the number of a run's parts that the output covers, including its spool.
+        next_failed: the outcome of the run's next part, if that has failed.
     """
 
     name: str
@@ -784,6 +785,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     error_round: Count = 0
     spool: PartItems | None = None
     parts: Count = 1
+    next_failed: Failed | None = None
 
 
 def is_part_run(work: object) -> bool:

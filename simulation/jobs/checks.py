@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.splits import SourcePart
 from map_reduce.scheduling.jobs.effects import Commit, Finish, SchedulerEffect, Share, Start, Stop
 from map_reduce.scheduling.jobs.events import Committed, Event, TakenOver
 from map_reduce.scheduling.jobs.scheduler import JobScheduler
@@ -371,6 +372,9 @@ class SchedulerCheck:
         if task_key not in self._started and self._scheduler.ledger.stage.has_partial_outputs:
             # The task that follows a partial output continues its predecessor's attempt numbers.
             expected = id_.number
+        elif isinstance(getattr(start.work, "split", None), SourcePart) and id_.number:
+            # A part can have had its first attempt in a run.
+            expected = expected or 1
         assert id_.number == expected, f"{id_} is not the next, which is {expected + 1}"
         self._started[task_key] = id_.number + 1
         node = self._scheduler.nodes.get(start.node)

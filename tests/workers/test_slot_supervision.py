@@ -462,3 +462,11 @@ def test_spares_are_limited_to_slots_and_renewed_only_for_new_modules(node, worl
         node.pool.expect_pipelines()
         world.run_background()
         assert (len(world.workers), len(world.live)) == (started, 1)
+
+
+def test_queued_replay_is_not_withdrawn(world):
+    node = Node(world, slots=1)
+    node.submit()
+    replay = node.submit()
+    replay.local = replay.local._replace(run_journal=b"journal")
+    assert not node.pool.withdraw(replay.order.attempt)

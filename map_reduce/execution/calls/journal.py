@@ -19,11 +19,10 @@ from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decode
 from map_reduce.messages.call_cache import CallResultKey, NamedFile
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.messages.length_prefixes import add_length_prefix, iter_complete_frames
 from map_reduce.system import require_module
 from map_reduce.system.files import DELETABLE, discard_file, replace_file
 from map_reduce.util.secret_values import reveal
-
-_LENGTH_BYTES = 8
 
 
 class JournalRow(msgspec.Struct, frozen=True, array_like=True):
@@ -104,9 +103,9 @@ class JournalWriter:
             self.size_bytes += len(row.pickled)
             if self._open is None and self._open_path is not None:
                 self._open = open(self._open_path, "wb", opener=DELETABLE)  # noqa: SIM115
-                self._open.write(_add_length_prefix(self._tokens))
+                self._open.write(add_length_prefix(self._tokens))
             if self._open is not None:
-                self._open.write(_add_length_prefix(row))
+                self._open.write(add_length_prefix(row))
                 self._open.flush()
 
     def flush(self) -> None:
@@ -151,20 +150,11 @@ def read_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
 
 def read_open_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
     """Return an open journal's tokens and complete rows. Raises OSError or msgspec.DecodeError."""
-    data = memoryview(path.read_bytes())
-    frames = []
-    while (end := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")) <= len(data):
-        frames.append(data[_LENGTH_BYTES:end])
-        data = data[end:]
+    frames = [*iter_complete_frames(path.read_bytes())]
     if not frames:
         return (), []
     tokens = msgpack_decoder(ObjectTokens).decode(frames[0])
     return tokens, [*map(msgpack_decoder(JournalRow).decode, frames[1:])]
-
-
-def _add_length_prefix(value: object) -> bytes:
-    data = msgspec.msgpack.encode(value)
-    return len(data).to_bytes(_LENGTH_BYTES, "big") + data
 
 
 def _write(path: Path, journal: _JournalFile) -> str:

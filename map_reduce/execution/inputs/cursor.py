@@ -163,7 +163,7 @@ class SplitCursor:
     @property
     def position(self) -> int:
         """The position by which another attempt can find the current record."""
-        return self.batch.positions[self._index()]
+        return self.batch.positions[self._index()] - self._tracker.part_offset
 
     @property
     def number(self) -> int:

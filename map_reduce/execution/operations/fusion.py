@@ -150,6 +150,7 @@ def _transform(
     earlier step nor the closing of this generator is attributed to this step.
     """
     passed = 0
+    count.get_pending = lambda: passed
     try:
         for item in items:
             count.has_moved = True
@@ -163,6 +164,7 @@ def _transform(
             yield result
     finally:
         count.items_out += passed
+        passed = 0
 
 
 def drop_columns(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
@@ -191,6 +193,7 @@ def _select(
     # Keep the setup short, because it can run once for each call of an earlier ``flat_map``.
     get_row = _narrow_rows(items, narrower, count, rest) if type(items) in LAZY_ROW_TYPES else None
     passed = 0
+    count.get_pending = lambda: passed
     skipped = 0
     try:
         for item in items:
@@ -211,6 +214,7 @@ def _select(
                 yield row
     finally:
         count.items_out += passed
+        passed = 0
         # Count the skipped rows for the steps before the join too. Those steps never received the
         # rows, but would have passed them on.
         if skipped:
@@ -334,6 +338,7 @@ def _expand(
             see its results one at a time.
     """
     passed = 0
+    count.get_pending = lambda: passed
     try:
         for item in items:
             count.has_moved = True
@@ -364,6 +369,7 @@ def _expand(
                 return
     finally:
         count.items_out += passed
+        passed = 0
 
 
 def _expand_lazily(

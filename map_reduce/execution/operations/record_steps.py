@@ -36,6 +36,7 @@ class StepCount:
     """Counts the items that a step has emitted. The count is updated when a stream ends.
 
     Attributes:
+        get_pending: returns the items of the running stream, which ``items_out`` still lacks.
         latest: the number of items that a ``flat_map`` has produced from its current input so far.
         has_moved: set when a call of the step's function starts. The watcher thread clears it and
             restarts the timeout.
@@ -47,6 +48,7 @@ class StepCount:
     def __init__(self, label: StepLabel) -> None:
         self.label = label
         self.items_out = 0
+        self.get_pending: Callable[[], int] = int
         self.latest = 0
         self.has_moved = False
         self.generator_s: float | None = None

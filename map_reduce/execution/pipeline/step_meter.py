@@ -165,6 +165,18 @@ class StepMeter:
         """Include these item counts in the attempt's metrics."""
         self._running.update(counts)
 
+    def peek_counts(self) -> dict[int, int]:
+        """Return the uncommitted item counts by label number, even while the steps are running."""
+        totals: dict[int, int] = {}
+        for count in self._running:
+            number = count.label.number
+            totals[number] = totals.get(number, 0) + count.items_out + count.get_pending()
+        return totals
+
+    def add_counts(self, totals: dict[int, int]) -> None:
+        """Commit the result of :meth:`peek_counts` from an earlier attempt."""
+        self._kept.update(totals)
+
     def commit_counts(self) -> None:
         """Commit the item counts, because the records processed so far are finished."""
         for count in self._running:

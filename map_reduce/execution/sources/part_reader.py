@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from map_reduce.counters import TaskFunction
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.operations.changed_items import HeldItemWatch
 from map_reduce.execution.skipping.policy import BadRecordFilter
@@ -83,6 +84,10 @@ class PartReader:
         # Another task cannot resume the read, so records are released only through the spool.
         self._tracker.window.reserve_records_before(math.inf)
         return self._stream.as_batches(self.split.name)
+
+    def wrap_map(self, function: TaskFunction) -> TaskFunction:
+        """Return the function unchanged. Only a run of parts has to see the pairs."""
+        return function
 
     def reread(self) -> Iterator[Batch]:
         """Return the records that were mapped so far, as they were before the steps saw them."""

@@ -1,78 +1,103 @@
-"""Notices if a part's reader changes the held items of the earlier parts in its run.
+"""Collects the pairs of each part in a run, and notices if a later part changes them.
 
-A task for one part serializes its items before its worker reads another part, so a reader can reuse
-one buffer for all parts. In a run, the holder still has the items at that time. Copies would hide
-what a reader adds to an item, and which items share an object. So the holder gets the same items as
-in a task for one part, and the run fails if they change later. Each part then gets its own task.
+A task for one part serializes its pairs before its worker reads another part, so a reader can reuse
+one buffer for all parts. In a run, the collector still holds the pairs at that time. Copies would
+hide what a reader adds to an item, and which items share an object. So the collector gets the same
+pairs as in a task for one part. If they change later, the output is rebuilt from the journal.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 
-from map_reduce.execution.operations.changed_items import HeldItemWatch
+from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.execution.sources.copies import RecordPickler
 from map_reduce.util.job_local import is_in_script
 
 PART_CPU_S_MAX = 0.05
-"""CPU time after which a part's items are no longer kept, which limits their size."""
+"""CPU time after which a part's pairs are no longer kept, which limits their size."""
 
-SNAPSHOT_BYTES_MAX = 8 << 20
-"""Total size of the snapshots from which a run ends."""
+CLOCK_S = 0.002
+"""Interval at which the CPU time is read, because that is slow."""
+
+PICKLED_BYTES_MAX = 8 << 20
+"""Total size of the pickled pairs from which a run ends."""
 
 
-class RunWatch(HeldItemWatch):
-    """Watches each part of a run like a single part, and keeps a snapshot of its mutable items.
-
-    Attributes:
-        has_unwatched_items: whether the holder has items without a snapshot, so the run must end.
-    """
+class RunWatch:
+    """Keeps the pairs of the current part, and a snapshot of the earlier parts' mutable pairs."""
 
     def __init__(self) -> None:
-        super().__init__()
-        self.has_unwatched_items = False
         self._pickler = RecordPickler()
         self._snapshots: list[tuple[list[Any], bytes]] = []
-        self._snapshot_bytes = 0
-
-    def start_part(self) -> None:
-        super().start_part()
-        self._items: list[Any] = []
+        self._pickled_bytes = 0
+        # The current part's pairs, or None if they are too many.
+        self._pairs: list[Any] | None = []
         self._deadline_s = 0.0
 
-    def __call__(self, items: Iterable[Any]) -> Iterator[Any]:
-        for item in super().__call__(items):
-            if not self.has_unwatched_items:
-                self._keep(item)
-            yield item
+    def watch(self, pairs: Iterable[Any]) -> Iterator[Any]:
+        """Return the same pairs. Those of a part must be taken before the next part is opened."""
+        remaining = iter(pairs)
+        return remaining if self._pairs is None else chain(self._keep(remaining), remaining)
 
-    def finish_part(self) -> None:
-        """Take a snapshot of the items that the holder has received from the current part."""
-        if not has_mutable_values(self._items):
-            return
-        # The run must end before an item can change if that is likely, because the records share an
-        # object, or if it would not be retried, as in inline mode.
-        must_end = bool(self.constants) or is_in_script()
-        snapshot = None if must_end else self._pickler.dump(self._items)
-        self._snapshot_bytes += len(snapshot or b"")
-        if snapshot is None or self._snapshot_bytes > SNAPSHOT_BYTES_MAX:
-            self.has_unwatched_items = True
-        else:
-            self._snapshots.append((self._items, snapshot))
+    def finish_part(self, *, shares_objects: bool) -> bytes | None:
+        """Return the current part's pairs for the journal, or None if the run must end here.
 
-    def has_changed_items(self) -> bool:
-        """Return whether the items of any finished part differ from their snapshot."""
-        return any(self._pickler.dump(items) != snapshot for items, snapshot in self._snapshots)
+        Args:
+            shares_objects: whether the part's records have a mutable object in common.
+        """
+        pairs = self._pairs
+        self._pairs = []
+        self._deadline_s = 0.0
+        if pairs is None:
+            return None
+        is_mutable = has_mutable_values(pairs)
+        # Stop before a pair can change if that is likely, or if there would be no replay.
+        if is_mutable and (shares_objects or is_in_script()):
+            return None
+        if (snapshot := self._pickler.dump(pairs)) is None:
+            return None
+        self._pickled_bytes += len(snapshot)
+        if self._pickled_bytes > PICKLED_BYTES_MAX or (data := _dump_for_replay(pairs)) is None:
+            return None
+        if is_mutable:
+            self._snapshots.append((pairs, snapshot))
+        return data
 
-    def _keep(self, item: Any) -> None:
+    def has_changed_pairs(self) -> bool:
+        """Return whether the pairs of any finished part differ from their snapshot."""
+        return any(self._pickler.dump(pairs) != snapshot for pairs, snapshot in self._snapshots)
+
+    def _keep(self, pairs: Iterator[Any]) -> Iterator[Any]:
+        now = time.perf_counter
+        check_at_s = 0.0
+        for pair in pairs:
+            assert self._pairs is not None
+            self._pairs.append(pair)
+            if now() > check_at_s:
+                check_at_s = now() + CLOCK_S
+                if self._is_overdue():
+                    self._pairs = None
+                    yield pair
+                    return
+            yield pair
+
+    def _is_overdue(self) -> bool:
         now_s = time.process_time()
-        # The first item starts the clock, because the reader and the steps can import modules.
-        if not self._items:
-            self._deadline_s = now_s + PART_CPU_S_MAX
-        self._items.append(item)
-        if now_s > self._deadline_s:
-            self.has_unwatched_items = True
-            self._items.clear()
+        # A pair starts the clock, because the reader and the steps can import modules before it.
+        self._deadline_s = self._deadline_s or now_s + PART_CPU_S_MAX
+        return now_s > self._deadline_s
+
+
+def _dump_for_replay(pairs: list[Any]) -> bytes | None:
+    """Return a pickle that other processes can load, unlike a snapshot, or None if that fails."""
+    try:
+        return dump_lists(pairs)
+    except MemoryError:
+        raise
+    except Exception:  # noqa: BLE001  a class can refer to anything, such as a lock
+        return None

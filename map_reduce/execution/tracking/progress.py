@@ -98,12 +98,13 @@ class ProgressTracker:
         origin: returns the origin of the record that is being mapped, or None.
         locate: returns the location of the record that is being mapped.
         release_parts: ends a run of a ``Source``'s parts if it is slow, and returns its rest.
+        part_offset: in such a run, the number of records that precede the current part.
         on_restart: called before the attempt repeats calls of the user's functions.
         on_partial_output: called after a partial output was passed to the node, with the next
             record's number.
         on_entry: receives the name and the file of each finished cache entry.
-        open_journal: the file from which the node recovers the latest outcomes of calls if it kills
-            the process.
+        open_journal: the file from which the node recovers the latest outcomes of calls, or a run's
+            finished parts, if the process dies.
         allowance: the latest quota that the master has sent since the attempt's order, and the time
             at which it was received.
         call_status: returns the status of the attempt's calls, or None until they have started.
@@ -131,6 +132,7 @@ class ProgressTracker:
         self.origin: OriginSource = return_none
         self.locate: Callable[[], RecordSource] = lambda: ("", "", 0)
         self.release_parts: Callable[[float], Rest | None] = lambda now_s: None
+        self.part_offset = 0
         self.on_restart: Callable[[], None] = return_none
         self.on_partial_output: Callable[[int], None] = lambda first: None
         self.on_entry: Callable[[str, Path], None] = lambda name, path: delete_file(path)

@@ -8,8 +8,8 @@ whose own tasks are left out of the ledger's counts and queues::
     b is slow      │ a   b │ c │ d │ e   f   g   h │
 
 A part's cost is unknown in advance, so a run assumes that its parts are quick and succeed. If one
-is slow (``execution/sources/part_run.py``), the later parts get their own tasks back. If the
-attempt fails, all parts do, so that each part has its own retries. A run never grows again.
+is slow (``execution/sources/part_run.py``), the later parts get their own tasks back. If one fails,
+it does too, and its node keeps the earlier parts (``runner/failed_runs.py``). A run never grows.
 ``part_files.py`` hides these changes in saved files. See
 docs/decisions/0076-a-part-is-read-once.md.
 """
@@ -22,7 +22,7 @@ from map_reduce.messages import JobSpec
 from map_reduce.messages.splits import SourcePart, Split
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.states import TaskState
-from map_reduce.scheduling.jobs.tasks import MapTask, StageTasks, Task
+from map_reduce.scheduling.jobs.tasks import MapTask, StageTasks
 
 PARTS_MIN = 300
 """Number of parts in a stage up to which each part has its own task."""
@@ -31,11 +31,8 @@ RUNS_MIN = 32
 RUNS_PER_SLOT = 4
 """Minimum numbers of runs in a stage and for each slot, so that the slots finish together."""
 
-FAILED_ATTEMPTS_MAX = 2
-"""Number of failed attempts above which the queued runs are dissolved, to repeat fewer parts."""
-
 RUN_PARTS_MAX = 256
-"""Maximum number of parts in a run, which limits the work that a failure repeats."""
+"""Maximum number of parts in a run, which limits the work that is lost with a node."""
 
 RUN_BYTES_MAX = 256 << 10
 """Maximum total size of a run's pickled parts, and of the files that they name."""
@@ -46,7 +43,7 @@ def can_have_runs(spec: JobSpec, stage: StageTasks) -> bool:
     # Bad records are identified by their numbers in a part, and each part has its cache entries.
     if spec.rules.skips or stage.has_default or spec.cache is not None:
         return False
-    # Calls with limits are slow or paid, so a failure must not repeat those of other parts.
+    # Calls with limits are slow, and have their own journals.
     if stage.calls is not None:
         return False
     hides_boundaries = stage.begins_small or stage.groups_parts
@@ -65,15 +62,6 @@ def create_runs(ledger: Ledger, slots: int) -> None:
 def find_fixed_runs(ledger: Ledger) -> Iterator[range]:
     """Yield the split indices of runs that depend only on the parts, for ``part_files.py``."""
     return _find_runs(ledger, map(_measure, ledger.splits), RUN_PARTS_MAX)
-
-
-def dissolve_runs(ledger: Ledger, tasks: Iterable[Task]) -> Iterator[Task]:
-    """Yield some pending tasks, with one task for each part instead of each run."""
-    for task in tasks:
-        if isinstance(task, MapTask) and task.parts > 1 and not task.settled:
-            yield from (task, *ledger.shorten_run(task, 1))
-        else:
-            yield task
 
 
 def _find_free_runs(ledger: Ledger, slots: int) -> Iterable[range]:

@@ -490,22 +490,35 @@ class JobScheduler:
         # Imported lazily, because few jobs read a Source.
         from map_reduce.scheduling.jobs.part_runs import can_have_runs, create_runs
 
-        # A run that fails repeats the parts that have succeeded, so it needs retries.
-        if self.limits.attempts_max > 1 and can_have_runs(self.spec, self.ledger.stage):
+        # The backup of a slow part would repeat the earlier parts of its run.
+        if not self.backups.on and can_have_runs(self.spec, self.ledger.stage):
             create_runs(self.ledger, self.nodes.slots_total)
 
-    def _shorten_run(self, attempt: Attempt, parts: int) -> None:
-        """Queue the tasks of the parts after the first ``parts`` of an attempt's run, if any."""
+    def _shorten_run(self, attempt: Attempt, parts: int, next_failed: Failed | None = None) -> None:
+        """Queue the tasks of the parts after the first ``parts`` of an attempt's run, if any.
+
+        ``next_failed`` is the outcome of the first of those parts, if the attempt has failed in it.
+        """
         task = attempt.task
         if not (isinstance(task, MapTask) and 0 < parts < task.parts):
             return
         for other in task.attempts:
             if other is not attempt:
                 self._drop(other, stop=True)
-        # These parts are likely to be slow too, so they go to the front of the queue.
-        for rest in reversed(self.ledger.shorten_run(task, parts)):
-            self.map_queue.put_back(rest)
+        released = self.ledger.shorten_run(task, parts)
         attempt.size_bytes = task.size_bytes
+        # These parts are likely to be slow too, so they go to the front of the queue.
+        for rest in reversed(released if next_failed is None else released[1:]):
+            self.map_queue.put_back(rest)
+        if next_failed is not None:
+            self._on_part_failed(attempt, released[0], next_failed)
+
+    def _on_part_failed(self, run: Attempt, task: MapTask, failed: Failed) -> None:
+        """Handle a part's failure in a run as if the part had had its own attempt."""
+        id_ = replace(run.id, task=task.index, number=task.attempts_begun)
+        task.attempts_begun += 1
+        task.step(TaskStep.STARTED)
+        self._on_attempt_failed(replace(run, id=id_, task=task), failed)
 
     def _on_taken_over(self, event: TakenOver) -> None:
         """Resume a previous master's job (rule 9).
@@ -921,7 +934,12 @@ class JobScheduler:
         if self.ledger.reads_source(task):
             rest = None
             if isinstance(outcome, MapOutput):
-                self._shorten_run(attempt, outcome.parts)
+                self._shorten_run(attempt, outcome.parts, outcome.next_failed)
+            else:
+                # The node has found no finished part, so the failure counts against the first.
+                self._shorten_run(attempt, 1)
+            if self.ending is not None:
+                return
         if rest is not None and not self._divide(attempt, rest):
             return
         last = outcome.last_partition if isinstance(outcome, ReduceOutput) else 0
@@ -1070,8 +1088,6 @@ class JobScheduler:
         self.retry_policy.record_connection_errors(attempt, outcome, self._now_s)
         if outcome.cause is Cause.DISCONNECTED:
             self._requeue_moved_records(attempt)
-        elif isinstance(task, MapTask) and task.parts > 1 and outcome.retry:
-            self._on_run_failed(attempt)
         elif outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
         elif outcome.leaked_bytes and self._divide_after_leak(task):
@@ -1088,15 +1104,6 @@ class JobScheduler:
                 self._requeue(task)
         else:
             self._fail(failure)
-
-    def _on_run_failed(self, attempt: Attempt) -> None:
-        """Give each part of a failed run its own task. The failure counts against none of them."""
-        from map_reduce.scheduling.jobs.part_runs import FAILED_ATTEMPTS_MAX, dissolve_runs
-
-        self._shorten_run(attempt, 1)
-        self._requeue(attempt.task)
-        if self._progress.attempts_failed > FAILED_ATTEMPTS_MAX:
-            self.map_queue = TaskQueue(dissolve_runs(self.ledger, self.map_queue))
 
     def _requeue_moved_records(self, attempt: Attempt) -> None:
         """Requeue a task whose held records move. The records after them usually stay."""

@@ -40,6 +40,7 @@ class AttemptFiles:
         take_entry: receives journals and cache entries.
         bad_records: the file with the records that were skipped since the last partial output.
         spool: the file with the records of a ``Source`` that the attempt has left to other tasks.
+        run_journal: the file with the finished parts of a failed run.
     """
 
     def __init__(self) -> None:
@@ -47,7 +48,12 @@ class AttemptFiles:
         self.take_entry: Callable[[str, Path], None] = lambda name, path: discard_file(path)
         self.bad_records: Path | None = None
         self.spool: Path | None = None
+        self.run_journal: Path | None = None
         self._results: Path | None = None
+
+    def keep_run_journal(self, name: str, path: Path) -> None:
+        """Serve as ``take_entry`` for a run of a ``Source``'s parts, whose only entry this is."""
+        self.run_journal = path
 
     def add(self, name: str, path: Path) -> None:
         if name.startswith(BAD_RECORDS_FILE):

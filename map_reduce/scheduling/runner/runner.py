@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.runner.attempt_files import AttemptFiles, PartialOutputFiles
     from map_reduce.scheduling.runner.call_journals import CallJournals
     from map_reduce.scheduling.runner.entry_uploads import EntryUploads
+    from map_reduce.scheduling.runner.failed_runs import Replay
     from map_reduce.scheduling.runner.item_results import JobItemCaches
     from map_reduce.scheduling.runner.restart_state import RestoredJobs
     from map_reduce.scheduling.runner.stage_call_cache import StageCallResults
@@ -406,11 +407,20 @@ class TaskRunner:
             return self._answers.get(stage)
 
     def _submit(
-        self, order: StartAttempt, local: LocalInput, answers: StageCallResults | None = None
+        self,
+        order: StartAttempt,
+        local: LocalInput,
+        answers: StageCallResults | None = None,
+        replay: Replay | None = None,
     ) -> None:
         files: AttemptFiles | None = None
 
         def ended(outcome: Outcome, output: OutputData) -> None:
+            journal = None if files is None else files.run_journal
+            if journal is not None and self._replay(order, local, journal, outcome):
+                return
+            if replay is not None:
+                outcome = replay.conclude(outcome)
             bad_records = None if files is None else files.bad_records
             spool = None if files is None else files.spool
             is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
@@ -449,6 +459,8 @@ class TaskRunner:
 
                 files = attempt_files.AttemptFiles()
                 assignment.made_entry = files.add
+                if is_part_run(order.work):
+                    files.take_entry = files.keep_run_journal
             if put is not None and files is not None:
                 from map_reduce.scheduling.runner import entry_uploads
 
@@ -467,6 +479,16 @@ class TaskRunner:
             # Every error must be reported, because the master is waiting for an outcome.
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
+
+    def _replay(self, order: StartAttempt, local: LocalInput, path: Path, outcome: Outcome) -> bool:
+        """Start to replay the journal of a failed run. Return False if that is of no use."""
+        from map_reduce.scheduling.runner.failed_runs import plan_replay
+
+        replay = plan_replay(path, outcome)
+        if replay is None or not self._is_wanted(order):
+            return False
+        self._submit(order, local._replace(run_journal=replay.journal), replay=replay)
+        return True
 
     def _return_records(self, order: StartAttempt, rest: Rest) -> None:
         """Report an attempt's unprocessed records to the master, so that other tasks can map them.

@@ -245,8 +245,13 @@ class ProcessWorkerPool:
 
     def withdraw(self, attempt: AttemptId) -> bool:
         """Cancel an attempt if it is still queued, and return whether it was cancelled."""
+
+        def is_unstarted(task: Assignment) -> bool:
+            # The replay of a failed run is queued too, but its attempt has called user code.
+            return task.order.attempt == attempt and not task.local.run_journal
+
         with self._lock:
-            dropped = self._tasks.queue.drop(lambda task: task.order.attempt == attempt)
+            dropped = self._tasks.queue.drop(is_unstarted)
             self._unreported.difference_update(dropped)
         return bool(dropped)
 

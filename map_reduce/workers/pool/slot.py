@@ -39,6 +39,7 @@ from map_reduce.messages.work import (
     SecondTryEnded,
     WorkerChoice,
     WrittenLine,
+    is_part_run,
 )
 from map_reduce.system.files import discard_file, replace_file
 from map_reduce.system.machine import read_process_tree_memory
@@ -536,9 +537,9 @@ class Slot:
         self._terminate_worker()
 
     def _rescue_journals(self, task: Assignment) -> None:
-        """Collect the call journals from the folder of a worker that is being terminated."""
+        """Collect the journals from the folder of a worker that is being terminated."""
         assert self._worker is not None
-        if task.calls is None:
+        if task.calls is None and (task.stopped or not is_part_run(task.order.work)):
             return
         folder = self._worker.folder_for(task)
         prefix = entry_path(folder, task.number, "").name

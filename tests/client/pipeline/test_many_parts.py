@@ -3,13 +3,20 @@
 import os
 import random
 from collections import Counter
+from operator import itemgetter
 
 import pytest
 from expected_warnings import may_skip_records
-from waiting import eventually, take_time
+from waiting import eventually, hang, take_time
 
-from map_reduce import Options, ServerInterface, Source, counter, origin
-from map_reduce.errors import InputUnreadableError, MapError
+from map_reduce import Options, ServerInterface, Source, counter, origin, reducers
+from map_reduce.errors import (
+    BadKeyError,
+    InputUnreadableError,
+    MapError,
+    WorkerBrokenError,
+    WorkerDiedError,
+)
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 
@@ -113,8 +120,7 @@ def test_later_part_can_overwrite_a_buffer(server, calls, buffers, length):
 
     expected = [[part] for part in range(310) for _ in range(length)]
     assert server.read(Source(range(310), calls.wrap("read", read))).collect() == expected
-    # Only the first runs are repeated.
-    assert calls.count("read") <= 310 + 40
+    assert calls.count("read") == 310
 
 
 @pytest.mark.parametrize("is_inline", [False, True])
@@ -208,29 +214,122 @@ def test_each_part_has_its_own_retries(server, tmp_path, calls, fails_at):
             yield row
 
     source = Source(range(400), calls.wrap("read", read))
-    run = server.read(source, options=Options(divide_by_time=True)).start()
-    assert (run.result(), run.counters) == (ROWS[:1200], {"opened": 400})
-    # Besides the 80 retries, only the first runs repeat their earlier parts.
-    assert calls.count("read") <= 400 + 80 + 60
+    # Without a shuffle, start() would stream its results, and so have no runs.
+    run = server.read(source, options=Options(divide_by_time=True)).count_by("part").start()
+    assert dict(run.result()) == dict.fromkeys(range(400), 3)
+    assert run.counters == {"opened": 400}
+    assert calls.count("read") == 400 + 80
 
 
-def test_part_that_fails_to_open_repeats_no_other_part(server, tmp_path, calls):
+def crash():
+    os._exit(1)
+
+
+def disconnect():
+    raise ConnectionResetError
+
+
+def declare_broken():
+    raise WorkerBrokenError("the driver is gone")
+
+
+ACTIONS = {
+    "collect": (lambda rows: rows.collect(), ROWS),
+    "count": (lambda rows: rows.count(), len(ROWS)),
+    "sort": (lambda rows: rows.sort("number").collect(), sorted(ROWS, key=itemgetter("number"))),
+    "count_by": (lambda rows: rows.count_by("part").sort().take(1), [(0, 3)]),
+    "aggregate": (
+        lambda rows: rows.aggregate(total=("part", reducers.sum)).collect(),
+        [{"total": 3 * sum(PARTS)}],
+    ),
+}
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+@pytest.mark.parametrize(
+    ("fail", "is_in_step"),
+    [(disconnect, False), (disconnect, True), (crash, False), (declare_broken, True)],
+)
+def test_failure_repeats_no_other_part(server, tmp_path, calls, action, fail, is_in_step):
+    def check(row):
+        is_chosen = row["part"] in (0, 517, 999) and row["number"] == 1
+        if is_chosen and is_first_time(tmp_path, row["part"]):
+            fail()
+        return row
+
     def read(part):
-        if part % 100 == 7 and is_first_time(tmp_path, part):
-            raise ConnectionResetError
-        return read_three(part)
+        return read_three(part) if is_in_step else map(check, read_three(part))
 
-    assert server.read(Source(range(400), calls.wrap("read", read))).collect() == ROWS[:1200]
-    assert calls.count("read") == 400 + 4
+    rows = server.read(Source(PARTS, calls.wrap("read", read)))
+    run, expected = ACTIONS[action]
+    assert run(rows.map(check) if is_in_step else rows) == expected
+    assert calls.count("read") == len(PARTS) + 3
 
 
-def test_crash_in_a_run_loses_no_part(server, tmp_path):
+def test_invalid_key_repeats_no_part(server, tmp_path):
+    def read(part):
+        assert is_first_time(tmp_path, part)
+        return [[] if part == 517 else part]
+
+    with pytest.raises(BadKeyError, match="part 517"):
+        server.read(Source(PARTS, read)).group_by(lambda item: item).collect()
+
+
+def test_error_lists_the_attempts_of_the_failed_part(server):
+    source = Source(PARTS, lambda part: crash() if part == 517 else [part])
+    with pytest.raises(WorkerDiedError, match=r"(?s)attempt 1\b.*attempt 2\b.*attempt 3\b"):
+        server.read(source).count()
+
+
+def test_timeout_repeats_no_other_part(server, tmp_path, calls):
     def read(part):
         if part == 517 and is_first_time(tmp_path, part):
-            os._exit(1)
-        return read_three(part)
+            hang()
+        return [part]
 
-    assert server.read(Source(PARTS, read)).collect() == ROWS
+    parts = server.read(Source(PARTS, calls.wrap("read", read)), options=Options(timeout_s=2))
+    assert parts.collect() == [*PARTS]
+    assert calls.count("read") == len(PARTS) + 1
+
+
+@pytest.mark.parametrize(("error", "attempts"), [(ValueError, 2), (OSError, 3)])
+def test_failing_part_has_as_many_attempts_as_on_its_own(server, calls, error, attempts):
+    def fail(row):
+        raise error
+
+    fail = calls.wrap("fail", fail)
+    rows = server.read(Source(PARTS, read_three))
+    with pytest.raises(MapError):
+        rows.map(lambda row: row == {"part": 517, "number": 2} and fail(row)).count()
+    assert calls.count("fail") == attempts
+
+
+def test_finished_parts_keep_their_warnings_and_step_counts(server, tmp_path):
+    def read(part):
+        for number in range(3):
+            row = {"number": number}
+            yield row
+            if part == 516:
+                row["late"] = True
+        if part == 517 and is_first_time(tmp_path, part):
+            crash()
+
+    def repeat_number(row):
+        yield from [row["number"]] * row["number"]
+
+    rows = server.read(Source(PARTS, read), options=Options(divide_by_time=True))
+    numbers = rows.filter(bool).flat_map(repeat_number)
+    run = numbers.filter(lambda number: number == 2).map(str).count_by().start()
+    with pytest.warns(match="after yielding it"):
+        assert run.result() == [("2", 2000)]
+    assert [step.items_out for step in run.explain().steps[:5]] == [3000] * 3 + [2000] * 2
+
+
+def test_sum_of_ints_and_a_float_reads_each_part_once(server, calls):
+    source = Source(PARTS, calls.wrap("read", lambda part: [("all", 0.5 if part == 517 else 1)]))
+    totals = server.read(source).reduce_by_key(lambda key, values: sum(values))
+    assert totals.collect() == [("all", 999.5)]
+    assert calls.count("read") == len(PARTS)
 
 
 @may_skip_records

@@ -26,8 +26,8 @@ def _few_parts(monkeypatch):
 class RunCluster(FakeCluster):
     """Also simulates the attempts at runs, and records the parts that each output covers."""
 
-    def __init__(self, splits, stage=STAGE, **limits):
-        super().__init__(scheduler_of(job(*splits), stage=stage, backups=False, **limits))
+    def __init__(self, splits, stage=STAGE, backups=False, **limits):
+        super().__init__(scheduler_of(job(*splits), stage=stage, backups=backups, **limits))
         self.covered = {}
         self.kept_parts = {}
         self.join(member(0), member(1))
@@ -43,6 +43,13 @@ class RunCluster(FakeCluster):
         event = self.give_back(at, attempt, parts, parts)
         del self.nodes[at].rests[attempt]
         return event
+
+    def fail_after(self, at, attempt, parts):
+        if not parts:
+            return self.feed(self.end(at, attempt, died()))
+        self.kept_parts[attempt] = parts
+        output = self._made(at, attempt, self.nodes[at].running[attempt])
+        return self.feed(self.end(at, attempt, replace(output, next_failed=died())))
 
     def _made(self, at, attempt, work):
         outcome = super()._made(at, attempt, work)
@@ -70,18 +77,17 @@ def test_runs_end_at_large_parts_and_at_inputs():
 
 
 @pytest.mark.parametrize(
-    ("stage", "attempts_max"),
-    [
-        (STAGE._replace(begins_small=False), 3),
-        (STAGE._replace(records_at_a_time=0), 3),
-        (STAGE._replace(has_default=True), 3),
-        (STAGE, 1),
-    ],
-    ids=["visible boundaries", "limit", "bad records", "no retries"],
+    "change",
+    [{"begins_small": False}, {"records_at_a_time": 0}, {"has_default": True}],
+    ids=["visible boundaries", "limit", "bad records"],
 )
-def test_each_part_keeps_its_task(stage, attempts_max):
-    cluster = RunCluster(map(source_part, range(PARTS)), stage, attempts_max=attempts_max)
+def test_each_part_keeps_its_task(change):
+    cluster = RunCluster(map(source_part, range(PARTS)), STAGE._replace(**change))
     assert cluster.list_lengths() == [1] * PARTS
+
+
+def test_each_part_keeps_its_task_if_it_can_get_a_backup():
+    assert RunCluster(map(source_part, range(PARTS)), backups=True).list_lengths() == [1] * PARTS
 
 
 def test_runs_before_a_save_have_a_fixed_length(monkeypatch):
@@ -90,24 +96,15 @@ def test_runs_before_a_save_have_a_fixed_length(monkeypatch):
     assert RunCluster(map(source_part, range(PARTS)), stage).list_lengths() == [16, 16, 8]
 
 
-def test_failed_run_is_dissolved_and_counts_against_no_part():
+@pytest.mark.parametrize("finished", [0, 1, 9])
+def test_failure_counts_against_the_part_after_the_finished_ones(finished):
     cluster = RunCluster(map(source_part, range(PARTS)))
     cluster.take_all()
-    cluster.end_one("map", 10, died())
-    assert cluster.list_lengths() == [10, *[1] * 10, 10, 10]
-    assert not any(task.endings for task in cluster.scheduler.ledger.maps)
-
-
-def test_queued_runs_are_dissolved_after_repeated_failures(monkeypatch):
-    monkeypatch.setattr(part_runs, "RUN_PARTS_MAX", 2)
-    cluster = RunCluster(map(source_part, range(PARTS)))
-    cluster.take_all()
-    for task in (0, 2, 4):
-        assert cluster.list_lengths()[-1] == 2
-        cluster.end_one("map", task, died())
-    assert cluster.list_lengths()[-2:] == [1, 1]
-    cluster.settle("reduce")
-    assert cluster.list_covered_parts() == [*range(PARTS)]
+    at, attempt = next(pair for pair in cluster.running() if pair[1].task == 10)
+    cluster.fail_after(at, attempt, finished)
+    first = max(1, finished)
+    assert cluster.list_lengths() == [10, first, *[1] * (10 - first), 10, 10]
+    assert [task.index for task in cluster.scheduler.ledger.maps if task.endings] == [10 + finished]
 
 
 @pytest.mark.parametrize("seed", range(60))
@@ -128,6 +125,9 @@ def test_random_faults_lose_and_repeat_no_part(seed):
             cluster.events.append(event)
             if rng.random() < 0.5:
                 cluster.feed(event)
+        elif action == "fail" and is_part_run(work):
+            length = cluster.kept_parts.get(attempt, len(work.split.splits))
+            cluster.fail_after(at, attempt, rng.randrange(length))
         elif action in ("end", "fail"):
             cluster.feed(cluster.end(at, attempt, died() if action == "fail" else None))
         elif action == "crash":
