@@ -210,3 +210,21 @@ def test_empty_rows_are_kept_with_a_warning_that_says_how_to_skip_them(read, tmp
     for empty_rows, count in (("keep", 3), ("skip", 1), ("keep", 3)):
         rows = read(Csv(path, types={"a": int}, empty_rows=empty_rows), options=options)
         assert told(rows.count) == (count, [])
+
+
+def test_each_action_infers_the_types_of_the_current_file(inline_server, tmp_path):
+    pytest.importorskip("pyarrow")
+    path = tmp_path / "table.csv"
+    rows = inline_server.read(Csv(path, types="infer")).select("a")
+    for cell, kind in [("123", "int64"), ("1.5", "double"), ("abc", "string")]:
+        path.write_text(f"a,b\n{cell},x\n")
+        assert str(rows.to_arrow().schema.field("a").type) == kind
+
+
+def test_outlier_is_reported_although_the_schema_is_inferred_first(inline_server, tmp_path):
+    pytest.importorskip("pyarrow")
+    path = tmp_path / "table.csv"
+    path.write_text("a\n" + "1\n" * 20 + "unknown\n")
+    rows = inline_server.read(Csv(path, types="infer"))
+    _, [warning] = told(lambda: rows.save(tmp_path / "out.parquet"))
+    assert "as text and not as int" in warning

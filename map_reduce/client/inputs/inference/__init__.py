@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from map_reduce.client.inputs.inference.notices import KINDS_WITH_PARTS
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, find_cell_rules
@@ -23,7 +25,12 @@ from map_reduce.files import Files
 from map_reduce.maps import Fields
 from map_reduce.session.cluster import Session
 
+if TYPE_CHECKING:
+    from map_reduce.client.inputs.inference.column_types import Inferences
+
 SomeInput = TypeVar("SomeInput", bound=AnyInput)
+
+_inferences: ContextVar[Inferences | None] = ContextVar("inferences", default=None)
 
 
 def with_columns(data: Any, names: Sequence[str]) -> Any:
@@ -53,6 +60,16 @@ def with_binary_format(data: Any) -> Any:
     return as_binary_table(data, named)
 
 
+@contextmanager
+def shared_inference() -> Iterator[None]:
+    """Infer each input's types only once, for an action that needs them for its schema too."""
+    token = _inferences.set({})
+    try:
+        yield
+    finally:
+        _inferences.reset(token)
+
+
 def with_types(session: Session | None, source: SomeInput) -> SomeInput:
     """Resolve the column types of a typed CSV input. Return any other input unchanged."""
     cells = source.format.rows.cells if isinstance(source, FileInput) else None
@@ -61,7 +78,8 @@ def with_types(session: Session | None, source: SomeInput) -> SomeInput:
     # Imported lazily, because it loads the code that samples files.
     from map_reduce.client.inputs.inference.column_types import resolve_column_types
 
-    return cast("SomeInput", resolve_column_types(session, cast("FileInput", source)))
+    files = cast("FileInput", source)
+    return cast("SomeInput", resolve_column_types(session, files, _inferences.get()))
 
 
 def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:

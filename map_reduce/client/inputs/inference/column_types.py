@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 from operator import itemgetter
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,7 +26,7 @@ from map_reduce.client.inputs.inference.notices import report_findings
 from map_reduce.client.inputs.inference.samples import FileSample, describe_mark, sample_files
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputUnreadableError, shown
-from map_reduce.messages.splits import CellRules, ColumnType
+from map_reduce.messages.splits import CellRules, ColumnType, TextFormat
 from map_reduce.readers.csv.cell_types import (
     CellReader,
     TypeMismatch,
@@ -36,7 +37,7 @@ from map_reduce.readers.csv.cell_types import (
 from map_reduce.readers.csv.typed_rows import find_columns
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name
-from map_reduce.util.user_warnings import warn
+from map_reduce.util.user_warnings import Warnings, logged_warnings, warn
 from map_reduce.util.written_numbers import EITHER, NULL_STRINGS, UNKNOWN, UNKNOWN_VALUE
 
 _NUMBERS = ("int", "float", "Decimal")
@@ -154,7 +155,21 @@ def _count_other_cells(sample: FileSample, own: Counter[str]) -> Counter[str]:
     return Counter(cell for row in sample.records for cell in row.values()) - own
 
 
-def resolve_column_types(session: Session | None, files: FileInput) -> FileInput:
+class _Inference(NamedTuple):
+    """The samples of an input, the warnings about them, and each column's type and cells."""
+
+    samples: list[FileSample]
+    warnings: Warnings
+    columns: list[tuple[ColumnType, _SampledCells]]
+
+
+Inferences = dict[tuple[tuple[str, ...], int, TextFormat], _Inference]
+"""Earlier results, by the paths, the size and the format of their input."""
+
+
+def resolve_column_types(
+    session: Session | None, files: FileInput, known: Inferences | None = None
+) -> FileInput:
     """Return the input with its CSV column types resolved, and report the findings to the user.
 
     Raises:
@@ -163,40 +178,57 @@ def resolve_column_types(session: Session | None, files: FileInput) -> FileInput
     rules = files.format.rows.cells
     given = files.format.rows.decimal
     assert rules is not None
-    needs_marks = not given and any(column.type in _NUMBERS for column in rules.types)
-    sampled = sample_files(files, with_records=rules.is_inferred or needs_marks)
-    samples = [sample for sample in sampled if sample.format.rows.columns]
+    known = {} if known is None else known
+    # The samples have all columns, whichever of them the job reads.
+    key = files.paths, files.size_bytes, files.with_rows(unread=(), decodes_unread=False).format
+    if key not in known:
+        known[key] = _infer(files, rules)
+    samples, warnings, columns = known[key]
+    for subject, text in warnings:
+        warn(text, subject=subject)
     _check_names(rules, samples, needs_all=not files.skip_unreadable)
-    named = {column.name: column for column in rules.types}
-    names = [*named]
-    if rules.is_inferred:
-        names = [*(rules.columns or _list_names(samples))]
-        spellings = {find_name(name, names): name for name in named}
-        names = [*dict.fromkeys([*(spellings.get(name, name) for name in names), *named])]
-    types = []
+    named = {column.name for column in rules.types}
     findings = []
     unseen = []
-    for name in names:
-        cells = _SampledCells(name, names, samples)
-        column = named.get(name) or cells.infer(given, rules.missing)
-        if name in named and column.type in _NUMBERS:
-            column = replace(column, form=given or cells.infer_decimal_mark())
+    for column, cells in columns:
         if column.type in _NUMBERS and not given:
             findings += cells.describe(column.form)
-        if name not in named and column.type == "str":
+        if column.name not in named and column.type == "str":
             if cells.is_empty(rules.missing):
-                unseen.append(name)
-            elif session is not None and name not in files.format.rows.unread:
+                unseen.append(column.name)
+            elif session is not None and column.name not in files.format.rows.unread:
                 cells.warn_of_outliers(given, rules.missing)
-        types.append(column)
+    types = tuple(column for column, _ in columns)
     if rules.is_inferred:
         findings.append(format_types(types))
     if session is not None and samples:
         path = samples[0].name
         has_others = len(samples) > 1
         report_findings(session, path, dict.fromkeys(findings), has_others=has_others)
-    settled = replace(rules, types=tuple(types), is_settled=True, unseen=tuple(unseen))
+    settled = replace(rules, types=types, is_settled=True, unseen=tuple(unseen))
     return files.with_rows(cells=settled)
+
+
+def _infer(files: FileInput, rules: CellRules) -> _Inference:
+    given = files.format.rows.decimal
+    needs_marks = not given and any(column.type in _NUMBERS for column in rules.types)
+    with logged_warnings(raises=False) as log:
+        sampled = sample_files(files, with_records=rules.is_inferred or needs_marks)
+        samples = [sample for sample in sampled if sample.format.rows.columns]
+    named = {column.name: column for column in rules.types}
+    names = [*named]
+    if rules.is_inferred:
+        names = [*(rules.columns or _list_names(samples))]
+        spellings = {find_name(name, names): name for name in named}
+        names = [*dict.fromkeys([*(spellings.get(name, name) for name in names), *named])]
+    columns = []
+    for name in names:
+        cells = _SampledCells(name, names, samples)
+        column = named.get(name) or cells.infer(given, rules.missing)
+        if name in named and column.type in _NUMBERS:
+            column = replace(column, form=given or cells.infer_decimal_mark())
+        columns.append((column, cells))
+    return _Inference(samples, log.as_tuple(), columns)
 
 
 def _check_names(rules: CellRules, samples: Sequence[FileSample], *, needs_all: bool) -> None:
