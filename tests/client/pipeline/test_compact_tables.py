@@ -1,4 +1,4 @@
-"""A broadcast table that keeps its rows as bytes gives the same merged rows, in less memory."""
+"""A broadcast table that keeps its rows as bytes gives the same results, in less memory."""
 
 import pickle
 import random
@@ -48,7 +48,7 @@ def join_with_loop(lefts, rights, how):
 @pytest.mark.parametrize("is_stored_packed", [False, True])
 @pytest.mark.parametrize("how", ["inner", "left", "right", "outer"])
 @pytest.mark.parametrize("seed", range(3))
-def test_merged_rows_equal_those_of_a_loop(server, seed, how, is_stored_packed, monkeypatch):
+def test_results_equal_those_of_a_loop(server, seed, how, is_stored_packed, monkeypatch):
     if is_stored_packed:
         monkeypatch.setattr(join_planner, "PACKED_SIDE_BYTES_MIN", 0)
     rng = random.Random(seed)
@@ -58,6 +58,14 @@ def test_merged_rows_equal_those_of_a_loop(server, seed, how, is_stored_packed, 
     expected = [blank | (left or {}) | (right or {}) for left, right in pairs]
     rows = server.read(lefts).join(server.read(rights), on="id", how=how, merge=True).collect()
     assert sorted(map(repr, rows)) == sorted(map(repr, expected))
+    pairs = server.read(lefts).join(server.read(rights), on="id", how=how).collect()
+    assert sorted(map(repr, pairs)) == sorted(map(repr, join_with_loop(lefts, rights, how)))
+
+
+def test_items_that_are_bytes_are_decoded_once(server):
+    rights = server.read([b"\x80", b"ab", {"id": 1}])
+    pairs = server.read(["ab", "cd", "efg"]).join(rights, on=len, how="left")
+    assert pairs.collect() == [("ab", b"ab"), ("cd", b"ab"), ("efg", None)]
 
 
 @pytest.mark.parametrize(
@@ -118,6 +126,20 @@ def test_pairs_with_equal_keys_share_their_right_row(server):
     right = server.read([{"id": n} for n in range(100)])
     left.join(right, on="id", how="left").map(lambda pair: seen.append(pair[1])).collect()
     assert seen[0] is seen[10]
+
+
+def test_rows_without_a_match_stay_serialized(server):
+    def measure(**keywords):
+        left = server.read([{"id": 1}] * 100)
+        right = server.read([{"id": n, "price": n / 7, "name": str(n)} for n in range(20_000)])
+        pairs = left.join(right, on="id", how="left", **keywords)
+        tracemalloc.start()
+        try:
+            return pairs.map(lambda _: tracemalloc.get_traced_memory()[0]).collect()[0]
+        finally:
+            tracemalloc.stop()
+
+    assert measure() < 0.8 * measure(broadcast=True)
 
 
 @pytest.mark.parametrize(
