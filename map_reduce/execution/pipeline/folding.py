@@ -8,6 +8,7 @@ protect them either.
 The copy is made as the shuffle makes it, by pickling, so it shares only markers with the item. A
 function that compares markers needs their identity. If it changes one instead, that object was
 ordinary data: the marker is restored, and the fold continues with a copy that includes the change.
+An item with other objects that compare by identity is not copied (``restorable_item.py``).
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from map_reduce.execution.pipeline.pair_functions import copy_value
-from map_reduce.execution.shuffle.values_in_use import has_mutable_values
+from map_reduce.execution.pipeline.restorable_item import fold_until_changed, has_own_identity
+from map_reduce.execution.shuffle.values_in_use import find_mutable_objects, has_mutable_values
 from map_reduce.pickling import markers, objects
 from map_reduce.util.mutation import can_modify_arguments
 
@@ -40,10 +42,17 @@ def fold(function: FoldFunction, initial: tuple[Any, ...], key: str, values: Seq
     remaining = iter(values)
     total = next(remaining)
     if len(values) > 1 and has_mutable_values([total]) and can_modify_arguments(function):
-        total, shared = _copy_item(total)
-        if shared:
-            total = _fold_while_unchanged(function, total, remaining, shared)
+        total = _start_fold(function, total, remaining)
     return functools.reduce(function, remaining, total)
+
+
+def _start_fold(function: FoldFunction, item: Any, values: Iterator[Any]) -> Any:
+    """Return a total that the function can modify. It can include some of the values."""
+    parts = find_mutable_objects([item]).values()
+    if any(map(has_own_identity, parts)):
+        return fold_until_changed(function, item, values, parts)
+    total, shared = _copy_item(item)
+    return _fold_while_unchanged(function, total, values, shared) if shared else total
 
 
 class _SharedMarker:

@@ -1,7 +1,9 @@
 """``reduce`` folds the items in their order, and ``show`` prints the first ones."""
 
+import copy
+import functools
 import operator
-from collections import Counter
+from collections import Counter, deque
 from decimal import Decimal
 
 import pytest
@@ -10,6 +12,7 @@ from map_reduce import Options, reducers
 from map_reduce.client.pipeline import show
 from map_reduce.errors import FunctionError, InputError, JobError, MapReduceWarning
 from map_reduce.execution.pipeline import folding
+from map_reduce.execution.pipeline.folding import fold
 
 
 @pytest.mark.long
@@ -61,6 +64,43 @@ def test_reduce_keeps_the_identity_of_markers(read):
     ranks = {LOW: 0, HIGH: 1}
     levels = read(range(3000)).map(lambda number: HIGH if number == 0 else LOW)
     assert levels.reduce(lambda first, second: max(first, second, key=ranks.__getitem__)) is HIGH
+
+
+class Node:
+    def __init__(self, name, parent=None, **values):
+        vars(self).update(values, name=name, parent=parent)
+
+
+def test_reduce_keeps_the_identity_of_linked_objects(read):
+    tree = {}
+    for number in range(15):
+        tree[number] = Node(number, tree.get((number - 1) // 2))
+
+    def find_common_ancestor(first, second):
+        line = []
+        while first is not None:
+            line.append(first)
+            first = first.parent
+        while second not in line:
+            second = second.parent
+        return second
+
+    assert read([7, 8, 9]).map(tree.get).reduce(find_common_ancestor).name == 1
+
+
+@pytest.mark.parametrize("padding", [0, 5000])
+@pytest.mark.parametrize("value", [1, [1], Counter(a=1), deque([1]), "array"], ids=repr)
+def test_fold_does_not_change_shared_linked_objects(value, padding):
+    value = pytest.importorskip("numpy").ones(2) if value == "array" else value
+    shared = Node("leaf", Node("root", value=copy.copy(value)), padding=[0] * padding)
+
+    def add(first, second):
+        first.parent.value += second.parent.value
+        return first
+
+    total = fold(add, (), "key", [shared] * 5)
+    assert repr(total.parent.value) == repr(functools.reduce(operator.add, [value] * 5))
+    assert repr(shared.parent.value) == repr(value)
 
 
 def test_reduce_keeps_the_identity_of_a_sentinel_as_initial(read):
