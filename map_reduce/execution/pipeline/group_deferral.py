@@ -16,6 +16,7 @@ refers to. The steps before a ``rebalance()`` are known to have no side effects
 
 from __future__ import annotations
 
+import io
 import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -69,6 +70,19 @@ class _ExactPickler(pickler.Pickler):
         if hasattr(type(value), "__next__") or hasattr(type(value), "__del__"):
             raise pickle.PicklingError("an iterator or a resource cannot be copied")
         return super().reducer_override(value)
+
+
+class _BoundedBuffer(io.BytesIO):
+    """Rejects data beyond a size, so that a large group is not pickled in vain."""
+
+    def __init__(self, bytes_max: float) -> None:
+        super().__init__()
+        self._bytes_max = bytes_max
+
+    def write(self, data: Any, /) -> int:
+        if self.tell() + memoryview(data).nbytes > self._bytes_max:
+            raise pickle.PicklingError("the item is too large")
+        return super().write(data)
 
 
 class GroupDeferrer:
@@ -191,11 +205,13 @@ class GroupDeferrer:
         if not can_copy:
             return None
         try:
-            data = pickler.dump_bytes((self.key, holder[0]), _ExactPickler)
+            with _BoundedBuffer(self._bytes_max) as buffer:
+                pickler.dump((self.key, holder[0]), _ExactPickler, buffer)
+                data = buffer.getvalue()
             pickle.loads(data)
         except Exception:  # noqa: BLE001  user classes can raise anything
             return None
-        return DeferredItem(data) if len(data) <= self._bytes_max else None
+        return DeferredItem(data)
 
     def _is_independent(self, holder: list[Any]) -> bool:
         """Return whether the list's item is plain data that shares nothing with other items."""
