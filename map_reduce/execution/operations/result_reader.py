@@ -169,7 +169,7 @@ class ResultReader:
         self._checks_tuples = skips
         self._count = count
         self._steps = None if steps is None else steps.run
-        self._runner = StepRunner(count, steps or LaterSteps(iter), is_held=is_held)
+        self._runner = StepRunner(count, steps or LaterSteps(iter), is_held=is_held, skips=skips)
         self._is_held = is_held
         self._gate = gate
         self._pull = with_step_label(count.label, _pull)

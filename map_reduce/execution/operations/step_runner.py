@@ -119,13 +119,15 @@ class StepRunner:
 
     Args:
         is_held: whether the holder keeps the steps' results.
+        skips: whether a bad record ends only its call, so that reading ahead would waste work.
 
     Attributes:
         calls_to_skip: the number of calls before the next sample. The caller can count them down
             and run the steps itself, which is faster for short generators.
     """
 
-    def __init__(self, count: StepCount, steps: LaterSteps, *, is_held: bool) -> None:
+    def __init__(self, count: StepCount, steps: LaterSteps, *, is_held: bool, skips: bool) -> None:
+        self._skips = skips
         self._count = count
         self._steps = steps
         self._is_held = is_held
@@ -177,10 +179,11 @@ class StepRunner:
             self._calls_to_sample = 0
         remaining = chain(_drain(following), items) if following else items
         if holds_back:
-            if is_sampled and not is_exact:
+            reads_ahead = not (is_exact or self._skips)
+            if is_sampled and reads_ahead:
                 sample = read_and_watch(remaining, ITEMS_PER_SAMPLE, self._count.label.text)
                 remaining = chain(_drain(sample), remaining)
-            remaining = _hold_back(remaining, self._count, is_exact)
+            remaining = _hold_back(remaining, self._count, is_exact, reads_ahead)
         elif retained.parts and (self._facts.accumulates or self._verdict is not Verdict.UNCHANGED):
             remaining = chain(forget_if_reused(remaining, retained.parts), remaining)
         yield self._steps.run(remaining)
@@ -435,7 +438,9 @@ def _drain(items: list[Any]) -> Iterator[Any]:
         yield items.pop()
 
 
-def _hold_back(items: Iterator[Any], count: StepCount, is_exact: bool) -> Iterator[Any]:
+def _hold_back(
+    items: Iterator[Any], count: StepCount, is_exact: bool, reads_ahead: bool
+) -> Iterator[Any]:
     """Yield each item when its generator has released it."""
     held: list[Any] = []
     length = 2
@@ -452,7 +457,7 @@ def _hold_back(items: Iterator[Any], count: StepCount, is_exact: bool) -> Iterat
             raise
         if len(held) < wanted:
             break
-        length = 2 if is_exact else choose_length(held, start_s)
+        length = choose_length(held, start_s) if reads_ahead else 2
         finished = held[: _count_released(held)]
         del held[: len(finished)]
         yield from _drain(finished)

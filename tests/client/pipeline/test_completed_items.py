@@ -338,7 +338,7 @@ def test_generator_that_only_passes_its_items_to_a_function_is_not_watched_for_l
 
     opened = []
     monkeypatch.setattr(ItemWindow, "open_item", lambda _, item: opened.append(item))
-    runner = StepRunner(StepCount(None), LaterSteps(iter), is_held=True)
+    runner = StepRunner(StepCount(None), LaterSteps(iter), is_held=True, skips=False)
     assert len([*runner.run(generate())]) == 50_000
     assert len(opened) < 5 * WATCHED_ITEMS_MAX
 
@@ -387,3 +387,18 @@ def test_function_that_starts_to_complete_items_late_warns(read, length):
     entries = read_calls(read, [*range(0, 3000, length)]).flat_map(generate)
     with pytest.warns(MapReduceWarning, match="adds to an item"):
         assert entries.map(look).collect() == ["[]"] * 3000
+
+
+def test_bad_item_ends_its_generator_once_the_item_is_complete(read, calls):
+    fetch = calls.wrap("fetch", lambda number: {"number": number})
+
+    def paginate(query):
+        for number in range(50):
+            page = fetch(number)
+            yield page
+            page["done"] = True
+
+    pages = read(["query"], options=Options(on_bad_record="skip:5")).flat_map(paginate)
+    with pytest.warns(match="1 bad record was skipped"):
+        assert pages.map(lambda page: 1 / (page["number"] - 2)).collect() == []
+    assert calls.count("fetch") == 4
