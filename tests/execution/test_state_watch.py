@@ -243,8 +243,9 @@ def test_only_change_in_shared_task_causes_warning(is_shared, has_shared, item, 
 @pytest.mark.parametrize(
     ("make", "is_state"), [(set, True), (random.Random, True), (dict, False), (frozenset, False)]
 )
-def test_cached_set_or_generator_counts_as_state(memoize, make, is_state):
-    load = memoize(lambda: make())
+@pytest.mark.parametrize("arguments", [(), ("words",)])
+def test_cached_set_or_generator_counts_as_state(memoize, make, is_state, arguments):
+    load = functools.partial(memoize(lambda *_: make()), *arguments)
     steps = watch(lambda item: load() if item else remember(item, load()))
     load()
     assert steps.has_state() is is_state

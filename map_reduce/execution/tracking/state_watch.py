@@ -49,6 +49,9 @@ CONTAINER_VALUES_MAX = 4096
 NAMED_VALUES_MAX = 1 << 22
 """Number of a named container's first values that a checksum covers."""
 
+CACHED_VALUES_MAX = 64
+"""Number of the first values in a cache of :mod:`functools` that are inspected."""
+
 BUFFER_BYTES = 1 << 16
 """Number of an array's bytes that are copied at a time, and that a checksum covers in any case."""
 
@@ -227,8 +230,8 @@ class _Snapshot:
             self._named += (value.func, *value.args, *value.keywords.values())
         elif module == "functools":
             self._named.append(wrapped := _read_attributes(value).get("__wrapped__"))
-            if type(wrapped) is FunctionType and not wrapped.__code__.co_argcount:
-                self._inspect_cached_value(value)
+            if type(wrapped) is FunctionType:
+                self._inspect_cached_values(value)
         elif module == "builtins" and kind in _DELEGATES:
             self._named += (getattr(value, name) for name in _DELEGATES[kind])
         elif module in ("builtins", "itertools") and "__next__" in _get_class_variables(kind):
@@ -240,11 +243,11 @@ class _Snapshot:
         else:
             self._inspect_data(value, is_named)
 
-    def _inspect_cached_value(self, function: object) -> None:
-        """Look for a set or a random generator in the cache of a function without arguments."""
-        held = gc.get_referents(function)
-        for cache_dict in [one for one in held if type(one) is dict and () in one]:
-            held.append(cache_dict[()])
+    def _inspect_cached_values(self, function: object) -> None:
+        """Look for a set or a random generator among the first values in a function's cache."""
+        held = gc.get_referents(function)[:CACHED_VALUES_MAX]
+        for cache_dict in [one for one in held if type(one) is dict]:
+            held += islice(cache_dict.values(), CACHED_VALUES_MAX)
         kinds = [*map(type, held)]
         self._has_open_set |= any(kind is set for kind in kinds)
         self.is_suspect |= any(map(_is_random_generator, kinds))
