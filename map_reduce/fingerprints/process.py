@@ -6,11 +6,13 @@ import functools
 import os
 import sys
 import time
+from types import ModuleType
 from typing import Any
 
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.fingerprints.walk import Walk
+from map_reduce.pickling.ownership import is_user_module
 from map_reduce.pickling.process_settings import capture_settings
 from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.used_names import MISSING
@@ -69,6 +71,8 @@ def add_patches(walk: Walk, *, is_inline: bool = False) -> None:
     patches.update(_find_django_changes(walk))
     # The default socket timeout does not affect results.
     patches.pop(("socket", "setdefaulttimeout"), None)
+    # An assigned module of the user counts only where code reads it, which keeps 0.10.0's keys.
+    patches = {path: value for path, value in patches.items() if not _is_users_module(value)}
     for path in sorted(patches):
         walk.add_patch(path, ("deleted",) if patches[path] is MISSING else patches[path])
 
@@ -196,3 +200,7 @@ def _digest_option(value: Any) -> bytes:
     walk = Walk()
     walk.add_part("an option", value)
     return digest_literal(sorted(walk.finish().items()))
+
+
+def _is_users_module(value: object) -> bool:
+    return type(value) is ModuleType and is_user_module(value)

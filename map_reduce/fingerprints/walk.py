@@ -374,9 +374,12 @@ class Walk(ValueDigester):
             inner = value
             # The submodules of an installed package can be monkeypatched too.
             for name in path[1:]:
+                owner = inner.__name__
                 inner = vars(inner).get(name)  # type: ignore[assignment]
                 if type(inner) is not types.ModuleType:
                     break
+                if is_user_module(inner) and inner.__name__ != f"{owner}.{name}":
+                    self.add_patch((owner, name), inner)
                 self._record_use(inner, code)
         return self._refer_to_variable(namespace, path[0])
 

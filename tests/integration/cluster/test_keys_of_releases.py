@@ -174,3 +174,29 @@ def test_steps_after_dataframe_batches_are_not_recomputed_after_upgrade(
     items, paid = run(versions, release, FRAMES)
     assert paid == set(items)
     assert run(versions, None, FRAMES) == (items, set())
+
+
+ASSIGNED_MODULE = """
+import string, sys
+with open("settings.py", "w") as file:
+    file.write(f"FACTOR = {factor}")
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.getcwd())
+import settings
+string.settings = settings
+report("unrelated", server.read([1], options=CACHE).map(paid("unrelated"), retry=1).collect())
+if uses_module:
+    scaled = server.read([1], options=CACHE).map(lambda n: n * string.settings.FACTOR, retry=1)
+    report(f"times {scaled.collect()}", [])
+"""
+
+
+def test_module_that_is_assigned_to_an_attribute_counts_only_if_it_is_used(
+    versions: Versions,
+) -> None:
+    def run_with(release, factor, uses_module):
+        return run(versions, release, f"{factor=}\n{uses_module=}{ASSIGNED_MODULE}")
+
+    assert run_with("0.10.0", 2, False)[1] == {"unrelated"}
+    assert run_with(None, 2, True) == ({"unrelated": ["1"], "times [2]": []}, set())
+    assert run_with(None, 30, True) == ({"unrelated": ["1"], "times [30]": []}, set())
