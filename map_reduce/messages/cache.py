@@ -119,6 +119,7 @@ class StoredStage(msgspec.Struct, frozen=True, array_like=True):
         has_sample: whether a sample of the stage's keys is stored.
         records, input_bytes: the amount of input that the stage read from sources.
         batched_items: as in ``StageEnd``.
+        release: the version that has stored the stage, or "" for 0.10.0 and earlier.
     """
 
     edition: CacheKey
@@ -131,6 +132,7 @@ class StoredStage(msgspec.Struct, frozen=True, array_like=True):
     input_bytes: Count
     tokens: ObjectTokens
     batched_items: Count = 0
+    release: str = ""
 
 
 class CachedStage(msgspec.Struct, frozen=True, array_like=True):

@@ -23,6 +23,9 @@ _RESULT_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3|\.i)
 _JOURNAL = re.compile(r"\d+-\d+-[0-9a-f]+")
 _MEMBER = re.compile(r"[0-9a-f]{32,}")
 
+NEW_RESULTS_MARK = "0b0b0b"
+"""Starts ``ResultFileName.unique`` if release 0.11.0 or later has computed all of the results."""
+
 LAST_RUN_NOTE = "last-run"
 MADE_BY_NOTE = "made-by"
 
@@ -91,7 +94,7 @@ class ResultFileName(NamedTuple):
         stored_at_us: when the file's oldest result was stored, or the :func:`call_results_age` of
             the journal that this result came from.
         index_bytes: the size of the index at the start of the file.
-        unique: 16 hexadecimal digits.
+        unique: 16 hexadecimal digits, which can start with ``NEW_RESULTS_MARK``.
         is_of_0_3: whether some of the results were stored by version 0.3.
         is_automatic: whether ``Cache(per_item=True)`` stored the results. The other results, those
             of steps with call limits, are called *paid*. Earlier releases ignore automatic files.
@@ -152,6 +155,13 @@ def has_v0_3_call_results(name: str) -> bool:
     if parsed := ResultFileName.parse(name):
         return parsed.is_of_0_3
     return holds_call_results(name) and len(name.rpartition("-")[2]) == 12
+
+
+def has_old_call_results(name: str) -> bool:
+    """Return whether an entry contains call results that a release up to 0.10.0 stored."""
+    if parsed := ResultFileName.parse(name):
+        return not parsed.unique.startswith(NEW_RESULTS_MARK)
+    return holds_call_results(name)
 
 
 def entry_kind(name: str) -> EntryKind:

@@ -11,7 +11,7 @@ import gc
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping
-from functools import partial
+from functools import partial, reduce
 from inspect import getattr_static
 from types import CodeType, FunctionType, MethodType
 from typing import Any
@@ -51,6 +51,39 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
         else:
             waiting += _list_wrapped(value)
     return False
+
+
+def list_user_code(work: object) -> tuple[list[CodeType], list[Any]]:
+    """Return the code of the user's functions that ``work`` can call, and the values they name."""
+    codes = []
+    named = []
+    reached: list[Any] = [work]
+    seen = set()
+    # This is a breadth-first search: the loop appends to the list that it iterates over.
+    for value in reached:
+        is_method = type(value) is MethodType
+        function, owner = (value.__func__, value.__self__) if is_method else (value, None)
+        if (key := (id(function), id(owner))) in seen:
+            continue
+        seen.add(key)
+        if type(function) is FunctionType and _is_user_defined(function):
+            codes.append(function.__code__)
+            values = [*_iter_named_values(function, _list_variables(function, owner))]
+            named += values
+            reached += filter(callable, values)
+        else:
+            reached += _list_wrapped(value)
+    return codes, named
+
+
+def _iter_named_values(function: FunctionType, variables: dict[str, Any]) -> Iterator[Any]:
+    """Yield the value of each dotted name, such as ``a.b.c``, that starts outside a function."""
+    globals_ = function.__globals__
+    for scope, outer in iter_scopes([({**globals_, **variables}, function.__code__)]):
+        shared = frozenset({*variables, *scope.keys() - globals_.keys()})
+        for part in inner_code(outer):
+            for (first, *names), _ in find_dotted_names(part, shared):
+                yield reduce(_look_up, names, scope.get(first))
 
 
 def _may_call_per_worker_function(value: Any) -> bool:

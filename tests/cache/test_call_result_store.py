@@ -28,7 +28,12 @@ from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_result_id
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.call_cache import CallResultKey
-from map_reduce.messages.entry_names import ResultFileName, has_v0_3_call_results
+from map_reduce.messages.entry_names import (
+    NEW_RESULTS_MARK,
+    ResultFileName,
+    has_old_call_results,
+    has_v0_3_call_results,
+)
 from map_reduce.messages.identifiers import digest_of
 
 KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
@@ -281,6 +286,17 @@ class TestMerging:
         assert merge_all(store, tmp_path)
         assert [*map(has_v0_3_call_results, os.listdir(folder))] == [True]
         assert found(store, 2) == [0, 1]
+
+    @pytest.mark.parametrize("has_old_part", [False, True])
+    def test_merged_file_is_old_if_any_part_is_old(
+        self, store, add, folder, tmp_path, has_old_part
+    ):
+        add(store, *singles(2))
+        if has_old_part:
+            part = max(folder.iterdir())
+            part.rename(folder / part.name.replace(f".{NEW_RESULTS_MARK}", ".123456"))
+        assert merge_all(store, tmp_path)
+        assert [*map(has_old_call_results, os.listdir(folder))] == [has_old_part]
 
     def test_merge_interrupted_at_any_point_loses_no_results(
         self, store, add, folder, tmp_path, monkeypatch

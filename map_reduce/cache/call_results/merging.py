@@ -17,8 +17,10 @@ from map_reduce.cache.call_results.files import FileBuilder, max_result_file_siz
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.entry_names import (
+    NEW_RESULTS_MARK,
     ResultFileName,
     call_results_age,
+    has_old_call_results,
     has_v0_3_call_results,
     holds_automatic_results,
 )
@@ -98,12 +100,13 @@ class Merger:
             log.info("cannot merge cached call results: %s", error)
             return False
         names = [part.name for part in parts]
+        mark = "" if any(map(has_old_call_results, names)) else NEW_RESULTS_MARK
         name = ResultFileName(
             min(map(call_results_age, names)),
             len(builder),
             index_bytes,
             # The names are in row order, so equal file names imply equal contents.
-            derive_key(*names)[:16],
+            (mark + derive_key(*names))[:16],
             any(map(has_v0_3_call_results, names)),
             all(map(holds_automatic_results, names)),
         )

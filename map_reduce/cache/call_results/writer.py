@@ -29,7 +29,11 @@ from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 from map_reduce.messages.cache import CacheEntry
-from map_reduce.messages.entry_names import ResultFileName, holds_automatic_results
+from map_reduce.messages.entry_names import (
+    NEW_RESULTS_MARK,
+    ResultFileName,
+    holds_automatic_results,
+)
 
 log = logging.getLogger("map_reduce.cache.answers.writer")
 
@@ -130,8 +134,9 @@ class CallResultWriter:
             self._store.last_failure.record(f"cannot write to {self._scratch}: {error.strerror}")
             return False
         now_us = time.time_ns() // 1000
+        unique = NEW_RESULTS_MARK + os.urandom(5).hex()
         name = ResultFileName(
-            now_us, len(builder), index_bytes, os.urandom(8).hex(), is_automatic=self._is_automatic
+            now_us, len(builder), index_bytes, unique, is_automatic=self._is_automatic
         )
         is_stored = self._store.put(self._key, str(name), path, self._owner)
         if is_stored:

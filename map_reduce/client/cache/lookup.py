@@ -129,6 +129,7 @@ class CacheLookup:
         assert options.caching is not None
         store = session.cache
         self.is_inline = session.inline is not None
+        self.is_embedded = session.is_embedded
         self.cache = options.caching
         self.names = NameResolver(store, options.caching)
         self.store = store

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -21,6 +21,7 @@ from map_reduce.client.cache.last_run import STEPS_PART, warn_of_changed_limits
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
 from map_reduce.client.cache.moved_files import follow_moves
+from map_reduce.client.cache.old_results import PipelineReuse, warn_about_old_pipeline
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
@@ -97,6 +98,7 @@ class PipelineCache:
         self._plan = pipeline
         self._inputs = inputs
         self._names = names
+        self._options = options
         self._skip = options.skip
         self._lookup = CacheLookup(session, job_name, options)
         self._store = StageStore(session.cache)
@@ -175,7 +177,12 @@ class PipelineCache:
             return found is not None
 
         lineage = self._choose_stages(sources, restore)
-        feeds = self._look_up(lineage, sources)
+        all_feeds = [*self._look_up_all(lineage, sources)]
+        reuse = PipelineReuse(lineage.stages, [feed.found for feed in all_feeds], self._calls)
+        warn_about_old_pipeline(
+            self._lookup, self._plan, self._inputs, self._codes, reuse, self._options
+        )
+        feeds = _without_reused_stages(all_feeds, lineage)
         use = JobLookupResult(tuple(feed.found for feed in feeds))
         owner = EntryOwner(job_id, self._job_name)
         for feed in self._list_uncached_feeds(use):
@@ -355,9 +362,7 @@ class PipelineCache:
         The feeds of reused stages are looked up too. That keeps their entries from being evicted,
         so that they are still available when an input file is added.
         """
-        reused = lineage.reused
-        feeds = self._look_up_all(lineage, sources)
-        return [lookup for lookup in feeds if lookup.found.feed.stage not in reused]
+        return _without_reused_stages(self._look_up_all(lineage, sources), lineage)
 
     def _look_up_all(
         self, lineage: Lineage, sources: Sequence[SourceSplits]
@@ -409,6 +414,11 @@ class PipelineCache:
             name=f"output of stage {lineage.label(read.stage)}",
             salt=feed.derive_keys([content.digest])[0],
         )
+
+
+def _without_reused_stages(feeds: Iterable[_FeedLookup], lineage: Lineage) -> list[_FeedLookup]:
+    reused = lineage.reused
+    return [lookup for lookup in feeds if lookup.found.feed.stage not in reused]
 
 
 def _with_derived_seed_path(content: SplitContent, code: FeedCode) -> SplitContent:

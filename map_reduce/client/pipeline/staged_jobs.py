@@ -58,9 +58,11 @@ def submit_in_stages(
     if job.options.caching is not None:
         from map_reduce.client.cache import call_keys as cached_calls
         from map_reduce.client.cache.jobs import open_lookup
+        from map_reduce.client.cache.old_results import warn_about_old_calls
 
         lookup = open_lookup(session, job)
         calls = cached_calls.describe_calls(CALL_STAGE, job.map, lookup)
+        warn_about_old_calls(lookup, calls, job.map)
         limits = replace(limits, cache_key=calls.key)
         plan_cache = partial(_plan_cache, lookup, calls)
         code = "" if policy.calls_max == 0 else calls.key

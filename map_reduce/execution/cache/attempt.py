@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from map_reduce._version import VERSION
 from map_reduce.execution.cache.output_file import (
     OutputSummary,
     append_summary,
@@ -325,6 +326,7 @@ class CachedAttempt:
             self._cache.tokens,
             bad_bytes,
             "" if boundary is None else boundary.rule,
+            VERSION,
         )
         append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)

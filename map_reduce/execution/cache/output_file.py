@@ -29,7 +29,7 @@ from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import MARK, conceal_file, reveal
 
-_LENGTH_BYTES = 4
+LENGTH_BYTES = 4
 
 
 class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
@@ -40,6 +40,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
         tokens: the tokens by which the output's pickles refer to the script's classes and markers.
         bad_bytes: the size of the skipped records.
         border_rule: the rule of the skip boundary (``BorderLabel``) among the steps, if any.
+        release: the version that has stored the entry, or "" for 0.10.0 and earlier.
     """
 
     size_bytes: int
@@ -50,13 +51,14 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
     tokens: ObjectTokens
     bad_bytes: int = 0
     border_rule: str = ""
+    release: str = ""
 
 
 def append_summary(path: Path, summary: OutputSummary) -> None:
     """Turn an output file into a cache entry by appending its summary. Raises OSError."""
     data = msgspec.msgpack.encode(summary)
     with open(path, "ab") as file:
-        file.write(data + len(data).to_bytes(_LENGTH_BYTES, "big"))
+        file.write(data + len(data).to_bytes(LENGTH_BYTES, "big"))
     conceal_file(path, known_secrets())
 
 
@@ -74,15 +76,25 @@ def restore_entry_secrets(entry: LocalEntry) -> LocalEntry | None:
         return None
 
 
+def decode_summary(data: bytes) -> OutputSummary | None:
+    """Decode the summary of an entry, or return None if it is damaged or has another format."""
+    try:
+        return msgpack_decoder(OutputSummary).decode(data)
+    except NOT_DECODABLE:
+        return None
+
+
 def read_summary(entry: LocalEntry) -> OutputSummary | None:
     """Return an entry's summary, or None if the entry is unreadable or has another format."""
     try:
         with entry.open() as file:
-            file.seek(-_LENGTH_BYTES, os.SEEK_END)
+            file.seek(-LENGTH_BYTES, os.SEEK_END)
             length = int.from_bytes(file.read(), "big")
-            start = file.seek(-_LENGTH_BYTES - length, os.SEEK_END)
-            summary = msgpack_decoder(OutputSummary).decode(file.read(length))
-    except (OSError, *NOT_DECODABLE):
+            start = file.seek(-LENGTH_BYTES - length, os.SEEK_END)
+            summary = decode_summary(file.read(length))
+    except (OSError, ValueError):
+        return None
+    if summary is None:
         return None
     is_missing_records = summary.tally.records_skipped and not summary.bad_bytes
     is_complete = summary.size_bytes + summary.bad_bytes == start and not is_missing_records
