@@ -57,6 +57,7 @@ class PartRunReader:
         counters: dict[str, int],
     ) -> None:
         assert functions.held_items is not None
+        assert functions.converters is not None
         self.split = split
         self._parts = cast("tuple[SourcePart, ...]", split.splits)
         self._tracker = tracker
@@ -66,7 +67,9 @@ class PartRunReader:
         self._held_items = functions.held_items
         self._held_items.get_record = lambda: self._stream.current
         self._held_items.copy = RecordPickler().copy
-        self._watch = RunWatch()
+        self._watch = RunWatch(
+            (*functions.converters.values(),), self._held_items.is_known_to_steps
+        )
         self._journal = RunJournalWriter(tracker)
         self._counters = counters
         self._known_warnings = 0
@@ -146,18 +149,24 @@ class PartRunReader:
             yield from self._open_part(part)
             pairs = self._watch.finish_part(shares_objects=bool(self._held_items.constants))
             # Spooled records come after this output, and so must all later parts.
-            if pairs is None or self._tracker.window.rest is not None:
+            is_spooled = self._tracker.window.rest is not None
+            if pairs is None or is_spooled:
                 break
             self._add_to_journal(pairs)
             ends_file = self._part_size is not None and self._part_size.is_large
-            # Check after 2, 4, 8, … parts too, because a replay omits a part that has no entry.
+            # Check after 2, 4, 8, … parts too, so that a run that must be replayed stays short.
             has_changed = count.bit_count() == 1 and self._watch.has_changed_pairs()
             if ends_file or has_changed or not self._start_part(count):
                 break
         with self._lock:
             self._end = count
+        has_changed = self._watch.has_changed_pairs()
+        if has_changed and pairs is None and not is_spooled:
+            pairs = self._watch.dump_last_part()
+            if pairs is not None:
+                self._add_to_journal(pairs)
         self._journal.add(None)
-        if self._watch.has_changed_pairs():
+        if has_changed:
             problem = f"the items of an earlier part have changed by the end of {self._name}"
             raise RuntimeError(problem)
 

@@ -1,7 +1,9 @@
 """A Source with many small parts is read in runs, with the results of one task for each part."""
 
+import logging
 import os
 import random
+import time
 from collections import Counter
 from operator import itemgetter
 
@@ -108,11 +110,21 @@ def test_random_parts_give_the_items_and_origins_of_a_loop(server, seed):
     assert dict(rows.count_by(lambda row: row["value"][1]).collect()) == keys
 
 
+def get_library_buffer(name, make):
+    """Return a buffer that, like one inside an installed package, no variable of ours refers to."""
+    return vars(logging.getLogger("buffers")).setdefault(name, make())
+
+
 @pytest.mark.parametrize(("buffers", "length"), [(1, 20), (2, 20), (1, 130)])
-def test_later_part_can_overwrite_a_buffer(server, calls, buffers, length):
-    pool = [[[0] for _ in range(length)] for _ in range(buffers)]
+@pytest.mark.parametrize("is_in_library", [False, True])
+def test_later_part_can_overwrite_a_buffer(server, calls, buffers, length, is_in_library):
+    def make_pool():
+        return [[[0] for _ in range(length)] for _ in range(buffers)]
+
+    own = make_pool()
 
     def read(part):
+        pool = get_library_buffer(f"{buffers} {length}", make_pool) if is_in_library else own
         buffer = pool[part % buffers]
         for cell in buffer:
             cell[0] = part
@@ -121,6 +133,46 @@ def test_later_part_can_overwrite_a_buffer(server, calls, buffers, length):
     expected = [[part] for part in range(310) for _ in range(length)]
     assert server.read(Source(range(310), calls.wrap("read", read))).collect() == expected
     assert calls.count("read") == 310
+
+
+def use_cpu(seconds):
+    end_s = time.process_time() + seconds
+    while time.process_time() < end_s:
+        pass
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("holder", ["reader", "step", "library"])
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_unusual_part_that_overwrites_a_buffer_is_read_once(server, calls, holder, is_slow):
+    own = {}
+
+    def fill(buffer, part):
+        buffer["part"] = part
+        return buffer
+
+    def make_item(part):
+        if holder == "library":
+            return fill(get_library_buffer("header", dict), part)
+        return fill(own, part) if holder == "reader" else part
+
+    def read(part):
+        # Only a buffer in a library has to be filled before the part turns out to be slow.
+        item = make_item(part) if holder == "library" else None
+        # The first records of a part can be copied.
+        yield from ["line"] * 130
+        if part == 1:
+            use_cpu(0.06 * is_slow)
+        yield "x" * (9 << 20) if part == 1 and not is_slow else "line"
+        yield item or make_item(part)
+
+    source = Source(range(400), calls.wrap("read", read))
+    rows = server.read(source, options=Options(divide_by_time=True))
+    header = {}
+    if holder == "step":
+        rows = rows.map(lambda item: item if type(item) is str else fill(header, item))
+    assert rows.collect()[131::132] == [{"part": part} for part in range(400)]
+    assert calls.count("read") == 400
 
 
 @pytest.mark.parametrize("is_inline", [False, True])
