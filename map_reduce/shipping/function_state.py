@@ -13,16 +13,19 @@ from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping
 from functools import partial, reduce
 from inspect import getattr_static
-from types import CodeType, FunctionType, MethodType
+from types import CodeType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
 from map_reduce.shipping.monkeypatches import MUTATING_METHODS
 from map_reduce.shipping.used_names import iter_scopes
 from map_reduce.util.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
+from map_reduce.util.data_flow import DottedName, find_data_flow
 
 PER_WORKER_MODULE = "map_reduce.workers.per_worker"
 """Name of the module that defines ``per_worker``. Most scripts never need to import it."""
+
+_SEEDING_FUNCTIONS = ("seed", "manual_seed")
 
 
 def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
@@ -51,6 +54,66 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
         else:
             waiting += _list_wrapped(value)
     return False
+
+
+def can_change_data(work: object) -> bool:
+    """Return whether the functions seed a generator, or can change data that their calls share.
+
+    Unlike :func:`keeps_state`, this follows the data through local variables and into the arguments
+    of helper functions. The answer is only a guess, so no cache key may depend on it.
+    """
+    reached: list[tuple[Any, dict[int | str, Any]]] = [(work, {})]
+    seen = set()
+    # This is a breadth-first search: the loop appends to the list that it iterates over.
+    for value, arguments in reached:
+        is_method = type(value) is MethodType
+        function, owner = (value.__func__, value.__self__) if is_method else (value, None)
+        key = (id(function), id(owner), *arguments, *map(id, arguments.values()))
+        if key in seen:
+            continue
+        seen.add(key)
+        if type(value) is partial:
+            reached.append((value.func, {**dict(enumerate(value.args)), **value.keywords}))
+        if type(function) is not FunctionType or not _is_user_defined(function):
+            reached += ((wrapped, {}) for wrapped in _list_wrapped(value))
+            continue
+        variables = _bind(function, owner, arguments)
+        reached += ((one, {}) for one in _iter_named_values(function, variables) if callable(one))
+        flow = find_data_flow(function.__code__, MUTATING_METHODS)
+        resolve = partial(_resolve, function, variables)
+        if any(_is_data(resolve(name)) for name in flow.changed):
+            return True
+        for call in flow.calls:
+            if call.function.parts[-1] in _SEEDING_FUNCTIONS:
+                return True
+            values = [(parameter, resolve(name)) for parameter, name in call.arguments]
+            passed = {parameter: one for parameter, one in values if _is_data(one)}
+            reached.append((resolve(call.function), passed))
+    return False
+
+
+def _bind(function: FunctionType, owner: object, arguments: dict[int | str, Any]) -> dict[str, Any]:
+    """Return a call's known local variables, given its arguments by position or keyword."""
+    code = function.__code__
+    names = dict(enumerate(code.co_varnames[owner is not None : code.co_argcount]))
+    variables = {**_list_variables(function, owner), **(function.__kwdefaults__ or {})}
+    for parameter, value in arguments.items():
+        variables[names.get(parameter, "") if isinstance(parameter, int) else parameter] = value
+    return variables
+
+
+def _resolve(function: FunctionType, variables: dict[str, Any], name: DottedName) -> Any:
+    """Return the value of a name in a function, or None if it is unknown."""
+    first, *attributes = name.parts
+    scope = function.__globals__ if name.is_global else variables
+    return reduce(_look_up, attributes, scope.get(first))
+
+
+def _is_data(value: object) -> bool:
+    """Return whether a value is a mutable container, or an instance of a user-defined class."""
+    kind = type(value)
+    is_container = issubclass(kind, set) or getattr_static(kind, "__setitem__", None) is not None
+    return is_container or kind is SimpleNamespace or _is_user_defined(kind)
 
 
 def list_user_code(work: object) -> tuple[list[CodeType], list[Any]]:

@@ -1,6 +1,6 @@
 """Bytecode analysis: finds the globals, imports and arguments that code uses, and what it assigns.
 
-Instructions change with every Python version, so this is the only module that reads them. It relies
+Instructions change with every Python version, so only this package reads them. This module relies
 on :mod:`dis` for decoding and for argument values. Raw bytes are used only to check quickly which
 opcodes are present.
 

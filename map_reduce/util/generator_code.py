@@ -17,15 +17,24 @@ from types import CellType, CodeType, FrameType, FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.statements import (
+    LOOKUPS,
+    STORES,
+    count_pushed,
+    decode,
+    is_accumulation,
+    is_in_place,
+    is_subscript,
+    list_statement,
+    list_variables,
+)
 
 OBJECTS_MAX = 64
 """Maximum number of iterators and their wrappers that are searched for generators."""
 
-_STORES = ("STORE_SUBSCR", "STORE_ATTR", "STORE_SLICE", "DELETE_SUBSCR", "DELETE_ATTR")
 _COPYING_FUNCTIONS = ("dict", "join", "len", "list", "set", "sorted", "sum", "tuple")
 _PATH_ENDS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "RETURN_V", "RAISE_", "RERAISE")
 _CREATIONS = ("BUILD_", "LIST_", "DICT_", "SET_", "MAP_ADD", "END_FOR", "LOAD_CONST")
-_LOOKUPS = ("choice", "get", "heappop", "next", "pop", "popleft", "setdefault")
 _ADDING_METHODS = ("add", "append", "appendleft", "extend", "insert", "setdefault", "update")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 
@@ -75,7 +84,7 @@ def can_add_to_yielded_item(code: CodeType) -> bool:
     This is narrower than ``can_change``. Other calls do not count, and neither do the changes of a
     buffer that every ``yield`` repeats.
     """
-    steps = [*_decode(code)]
+    steps = [*decode(code)]
     pauses = [at for at, step in enumerate(steps) if step.opname == "YIELD_VALUE"]
     yielded = {name for at in pauses for name in _find_members(steps, at)}
     # This finds ``lines`` in ``entry = {"lines": lines}``, and ``current`` in ``current = entry``.
@@ -94,8 +103,8 @@ def can_change_borrowed_object(code: CodeType) -> bool:
 
     Such an object is an argument other than ``self``, the item of a loop, or a lookup's result.
     """
-    steps = [*_decode(code)]
-    assigned = {name for step in steps for name in _list_variables(step, "STORE")}
+    steps = [*decode(code)]
+    assigned = {name for step in steps for name in list_variables(step, "STORE")}
     borrowed = {*code.co_varnames[: code.co_argcount]} - assigned - {"self"}
     borrowed |= {name for name in assigned if not _are_always_new(steps, {name})}
     return any(_find_targets(steps, at) & borrowed for at in _iter_additions(steps))
@@ -104,12 +113,12 @@ def can_change_borrowed_object(code: CodeType) -> bool:
 def _iter_additions(steps: list[dis.Instruction]) -> Iterator[int]:
     """Yield the end of each assignment to an entry or attribute, and of calls like ``append``."""
     for at in range(1, len(steps)):
-        if not _is_effect(steps, at) or _is_in_place(steps[at]):
+        if not _is_effect(steps, at) or is_in_place(steps[at]):
             continue
         # The end of a ``with`` block is a call whose statement seems to include the whole block.
         is_exit = steps[at].opname == "POP_TOP" and any(
             one.opname.startswith(("BEFORE_WITH", "SETUP_WITH", "STORE_"))
-            for one in _list_statement(steps, at)
+            for one in list_statement(steps, at)
         )
         if not is_exit and _can_only_add(steps, at):
             yield at
@@ -157,7 +166,7 @@ def _can_wrap_generator(value: Any) -> bool:
 
 @lru_cache(maxsize=256)
 def _analyze(code: CodeType) -> GeneratorFacts:
-    steps = [*_decode(code)]
+    steps = [*decode(code)]
     # Only a sub-generator's own code shows what ``yield from`` produces.
     pauses = [at for at, step in enumerate(steps) if step.opname in ("YIELD_VALUE", "YIELD_FROM")]
     yields = {at: _find_operands(steps, at) for at in pauses if not _is_delegation(steps, at)}
@@ -183,7 +192,7 @@ def _analyze(code: CodeType) -> GeneratorFacts:
     )
     return GeneratorFacts(
         can_change=bool(changed),
-        accumulates=any(_is_accumulation(steps, at) for at in effects),
+        accumulates=any(is_accumulation(steps, at) for at in effects),
         can_reuse=is_read or not _are_always_new(steps, (changed & yielded) or changed),
         can_abandon=not changed <= repeated,
         is_opaque=any(_repeats_item(steps, at, reached) for at in yields),
@@ -195,19 +204,19 @@ def _analyze(code: CodeType) -> GeneratorFacts:
 def _yields_result(steps: list[dis.Instruction], at: int) -> bool:
     """Return whether a ``yield`` takes a call's result, directly or through a variable."""
     source = steps[at - 1]
-    names = {*_list_variables(source, "LOAD")}
+    names = {*list_variables(source, "LOAD")}
     assigned = (
         value
         for value, step in pairwise(steps)
-        if not names.isdisjoint(_list_variables(step, "STORE"))
+        if not names.isdisjoint(list_variables(step, "STORE"))
     )
     return any(value.opname.startswith("CALL") for value in (source, *assigned))
 
 
 def _repeats_item(steps: list[dis.Instruction], at: int, reached: dict[str, set[int]]) -> bool:
     """Return whether a ``yield`` takes a variable, or its attribute, that needs no assignment."""
-    first, *others = _list_statement(steps, at)
-    is_kept = any(at in reached[name] for name in _list_variables(first, "LOAD"))
+    first, *others = list_statement(steps, at)
+    is_kept = any(at in reached[name] for name in list_variables(first, "LOAD"))
     is_attribute = all(step.opname == "LOAD_ATTR" for step in others)
     return is_attribute and (is_kept or first.opname == "LOAD_GLOBAL")
 
@@ -218,9 +227,9 @@ def _find_scalars(steps: list[dis.Instruction]) -> set[str]:
     others: set[str] = set()
     for source, step in pairwise(steps):
         if source.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and source.argval is not None:
-            scalars.update(_list_variables(step, "STORE"))
-        elif not _is_in_place(source):
-            others.update(_list_variables(step, "STORE"))
+            scalars.update(list_variables(step, "STORE"))
+        elif not is_in_place(source):
+            others.update(list_variables(step, "STORE"))
     return scalars - others
 
 
@@ -230,7 +239,7 @@ def _find_aliases(
     """Return the variables through which a generator can reach the objects that it changes."""
     aliases = {*changed}
     for at, step in enumerate(steps):
-        if assigned := {*_list_variables(step, "STORE")} or effects.get(at):
+        if assigned := {*list_variables(step, "STORE")} or effects.get(at):
             operands = _find_operands(steps, at)
             # This finds ``previous`` in ``previous = entry`` and ``previous.append(entry)``.
             if operands & changed:
@@ -248,7 +257,7 @@ def _find_new_containers(
     containers: set[str] = set()
     operands: set[str] = set()
     for at, step in enumerate(steps):
-        assigned = _list_variables(step, "STORE")
+        assigned = list_variables(step, "STORE")
         if steps[at - 1].opname.startswith(("BUILD_", "LIST_")):
             containers.update(assigned)
         if not changed.isdisjoint(assigned):
@@ -258,12 +267,12 @@ def _find_new_containers(
 
 def _find_reads(steps: list[dis.Instruction], effects: dict[int, set[str]], name: str) -> set[int]:
     """Return the loads of a variable, except in conditions and in additions to its own object."""
-    reads = {at for at, step in enumerate(steps) if name in _list_variables(step, "LOAD")}
+    reads = {at for at, step in enumerate(steps) if name in list_variables(step, "LOAD")}
     for at, step in enumerate(steps):
         is_addition = effects.get(at) == {name} and _can_only_add(steps, at)
         if is_addition or step.opname.startswith("POP_JUMP"):
-            statement = _list_statement(steps, at)
-            if not any(_list_variables(one, "STORE") for one in statement):
+            statement = list_statement(steps, at)
+            if not any(list_variables(one, "STORE") for one in statement):
                 reads -= {*range(at - len(statement), at)}
     return reads
 
@@ -272,21 +281,9 @@ def _can_only_add(steps: list[dis.Instruction], end: int) -> bool:
     """Return whether an effect is an assignment, or a call of a method such as ``append``."""
     if steps[end].opname != "POP_TOP":
         return True
-    statement = _list_statement(steps, end)
-    is_method = bool(_list_variables(statement[0], "LOAD"))
+    statement = list_statement(steps, end)
+    is_method = bool(list_variables(statement[0], "LOAD"))
     return is_method and any(one.argval in _ADDING_METHODS for one in statement)
-
-
-def _decode(code: CodeType) -> Iterator[dis.Instruction]:
-    for step in dis.get_instructions(code):
-        if "_FAST" not in step.opname or type(step.argval) is not tuple:
-            yield step
-            continue
-        # Since Python 3.13, one instruction can access two variables.
-        accesses = [word for word in step.opname.split("_") if word in ("LOAD", "STORE")]
-        for access, name in zip(accesses, step.argval, strict=True):
-            opname = f"{access}_FAST"
-            yield step._replace(opname=opname, opcode=dis.opmap[opname], argval=name)
 
 
 def _find_connected(
@@ -295,10 +292,10 @@ def _find_connected(
     """Return the yielded variables, and those that share a statement's object with one of them."""
     connected = {*yielded}
     for at, step in enumerate(steps):
-        if assigned := {*_list_variables(step, "STORE")}:
+        if assigned := {*list_variables(step, "STORE")}:
             # This finds ``current = entry`` and ``lines = entry["lines"]``.
             connected |= assigned if yielded & _find_operands(steps, at) else set()
-        elif at in effects and all(one.argval != "add" for one in _list_statement(steps, at)):
+        elif at in effects and all(one.argval != "add" for one in list_statement(steps, at)):
             # This finds ``sessions[user] = session``. A set cannot contain a mutable item.
             assigned = effects[at]
             connected |= assigned if yielded & _find_whole_operands(steps, at) else set()
@@ -315,13 +312,13 @@ def _is_delegation(steps: list[dis.Instruction], at: int) -> bool:
 def _are_always_new(steps: list[dis.Instruction], names: set[str]) -> bool:
     """Return whether the variables get only literals, and results of calls other than lookups."""
     for at, step in enumerate(steps):
-        if names.isdisjoint(_list_variables(step, "STORE")):
+        if names.isdisjoint(list_variables(step, "STORE")):
             continue
         # The operator ``:=`` duplicates its value before it stores it.
         end = at - 1 if steps[at - 1].opname in ("COPY", "DUP_TOP") else at
         source = steps[end - 1].opname
-        statement = _list_statement([*steps[:end], step], end)
-        is_lookup = any(one.argval in _LOOKUPS for one in statement)
+        statement = list_statement([*steps[:end], step], end)
+        is_lookup = any(one.argval in LOOKUPS for one in statement)
         if not (source.startswith(_CREATIONS) or (source.startswith("CALL") and not is_lookup)):
             return False
     return True
@@ -352,72 +349,48 @@ def _find_reached(
     pending = [following for at in yields for following in successors[at]]
     while pending:
         at = pending.pop()
-        if at not in reached and name not in _list_variables(steps[at], "STORE"):
+        if at not in reached and name not in list_variables(steps[at], "STORE"):
             reached.add(at)
             pending += successors[at]
     return reached
 
 
-def _list_variables(step: dis.Instruction, access: str) -> list[str]:
-    """Return the local variable, if any, that an instruction accesses by LOAD or STORE."""
-    is_local = step.opname.startswith((f"{access}_FAST", f"{access}_DEREF"))
-    return [step.argval] if is_local else []
-
-
-def _list_statement(steps: list[dis.Instruction], end: int) -> list[dis.Instruction]:
-    """Return the instructions that compute the values which the instruction at ``end`` takes."""
-    missing = 1 if "YIELD" in steps[end].opname else -_count_pushed(steps[end])
-    missing += _is_in_place(steps[end])
-    start = end
-    while start and missing > 0:
-        start -= 1
-        missing -= _count_pushed(steps[start])
-    return steps[start:end]
-
-
-def _count_pushed(step: dis.Instruction) -> int:
-    # A conditional expression has two branches, but only one of them pushes its value.
-    if step.opname == "JUMP_FORWARD":
-        return -1
-    return dis.stack_effect(step.opcode, step.arg, jump=False)
-
-
 def _find_operands(steps: list[dis.Instruction], end: int) -> set[str]:
     """Return the variables that a statement uses, unless it only copies or measures them."""
-    statement = _list_statement(steps, end)
+    statement = list_statement(steps, end)
     return {
         name
         for earlier, step in pairwise([steps[end], *statement])
         if earlier.argval not in _COPYING_FUNCTIONS
-        for name in _list_variables(step, "LOAD") + _list_variables(step, "STORE")
+        for name in list_variables(step, "LOAD") + list_variables(step, "STORE")
     }
 
 
 def _find_whole_operands(steps: list[dis.Instruction], end: int) -> set[str]:
     """Return the variables that a statement uses, other than for an entry or an attribute."""
-    statement = [*_list_statement(steps, end), steps[end], steps[end]]
+    statement = [*list_statement(steps, end), steps[end], steps[end]]
     return {
         name
         for step, second, third in zip(statement, statement[1:], statement[2:], strict=False)
-        if second.opname not in ("LOAD_ATTR", "LOAD_METHOD") and not _is_subscript(third)
-        for name in _list_variables(step, "LOAD")
+        if second.opname not in ("LOAD_ATTR", "LOAD_METHOD") and not is_subscript(third)
+        for name in list_variables(step, "LOAD")
     }
 
 
 def _find_members(steps: list[dis.Instruction], end: int) -> set[str]:
     """Return the variables that a ``yield`` passes on, either alone or inside a literal."""
-    start = end - len(_list_statement(steps, end))
+    start = end - len(list_statement(steps, end))
     return {
         name
         for at in range(start, end)
-        for name in _list_variables(steps[at], "LOAD")
+        for name in list_variables(steps[at], "LOAD")
         if _find_consumer(steps, at, end).startswith(("BUILD_", "YIELD_"))
     }
 
 
 def _is_called(steps: list[dis.Instruction], at: int, name: str) -> bool:
     """Return whether an instruction loads a variable for a call, or for one of its attributes."""
-    if name not in _list_variables(steps[at], "LOAD"):
+    if name not in list_variables(steps[at], "LOAD"):
         return False
     if steps[at + 1].opname in ("LOAD_ATTR", "LOAD_METHOD"):
         return True
@@ -428,7 +401,7 @@ def _find_consumer(steps: list[dis.Instruction], load: int, end: int) -> str:
     """Return the name of the instruction that takes a loaded value. The search stops at ``end``."""
     depth = 0
     for step in steps[load + 1 : end]:
-        depth += _count_pushed(step)
+        depth += count_pushed(step)
         # These instructions leave the depth unchanged, but do not touch the stack.
         if depth <= 0 and step.opname not in ("KW_NAMES", "EXTENDED_ARG", "NOP"):
             return step.opname
@@ -437,11 +410,11 @@ def _find_consumer(steps: list[dis.Instruction], load: int, end: int) -> str:
 
 def _find_targets(steps: list[dis.Instruction], end: int) -> set[str]:
     """Return the variables whose objects a statement can change."""
-    statement = _list_statement(steps, end)
-    loads = [_list_variables(step, "LOAD") for step in statement]
-    if steps[end].opname in _STORES and not _is_accumulation(steps, end):
+    statement = list_statement(steps, end)
+    loads = [list_variables(step, "LOAD") for step in statement]
+    if steps[end].opname in STORES and not is_accumulation(steps, end):
         # The value is computed first, and the container's variable is the next one on the stack.
-        depths = accumulate(map(_count_pushed, statement))
+        depths = accumulate(map(count_pushed, statement))
         start = max((at for at, depth in enumerate(depths) if depth == 1), default=-1)
         loads = loads[start + 1 :]
     # A method changes its own object, but a function can change any of its arguments.
@@ -450,28 +423,12 @@ def _find_targets(steps: list[dis.Instruction], end: int) -> set[str]:
     return {name for names in loads for name in names}
 
 
-def _is_subscript(step: dis.Instruction) -> bool:
-    return step.opname == "BINARY_SUBSCR" or step.argrepr == "[]"
-
-
 def _is_effect(steps: list[dis.Instruction], at: int) -> bool:
     """Return whether an instruction ends a statement whose purpose can be to change an object."""
     step = steps[at]
     if step.opname == "POP_TOP":
         return steps[at - 1].opname.startswith("CALL")
     # Adding a constant to a variable changes a number or a string, and so no shared object.
-    if _is_in_place(step):
+    if is_in_place(step):
         return steps[at - 1].opname not in ("LOAD_CONST", "LOAD_SMALL_INT")
-    return step.opname in _STORES
-
-
-def _is_accumulation(steps: list[dis.Instruction], at: int) -> bool:
-    # At most two instructions reorder the stack between the operator and the store.
-    earlier = steps[max(0, at - 3) : at]
-    is_reordered = earlier[-1].opname.startswith(("SWAP", "ROT_"))
-    return steps[at].opname in _STORES and is_reordered and any(map(_is_in_place, earlier))
-
-
-def _is_in_place(step: dis.Instruction) -> bool:
-    is_augmented = step.opname == "BINARY_OP" and step.argrepr.endswith("=")
-    return is_augmented or step.opname.startswith("INPLACE_")
+    return step.opname in STORES

@@ -158,6 +158,8 @@ STATEFUL = {
 @pytest.mark.parametrize("name", STATEFUL)
 def test_changed_data_counts_as_state(name, monkeypatch):
     monkeypatch.setattr(state_watch, "PAUSE_FACTOR", 0)
+    # Test the comparison, although the code of most cases already shows their state.
+    monkeypatch.setattr(state_watch, "can_change_data", lambda steps: False)
     function = STATEFUL[name]()
     steps = watch(function)
     assert not steps.has_state()
@@ -170,6 +172,7 @@ def test_changed_data_counts_as_state(name, monkeypatch):
     [
         defaultdict(int).__getitem__,
         with_default(set()),
+        with_default({"old"}),
         itertools.count().__next__,
         defaultdict(itertools.count(1).__next__, old=0).__getitem__,
     ],

@@ -8,7 +8,6 @@ misses some of the cases in the changelog. No condition runs the user's code.
 from __future__ import annotations
 
 import inspect
-from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
@@ -151,7 +150,7 @@ def _iter_step_risks(operation: plan.ItemOperation, code: _Code, chain: Chain) -
                 "can change its item, but passes on the unchanged item because it has call limits. "
                 "To keep the change, use map and return the changed item"
             )
-    elif chain.pipeline is not None and _has_hidden_state(operation, code, chain.pipeline):
+    elif chain.pipeline is not None and _has_hidden_state(operation, chain.pipeline):
         yield (
             "can change a variable that its later calls see. Idle workers can have shared the "
             "step, each with its own copy of that variable"
@@ -169,12 +168,9 @@ def _searches_failed_batches(operation: plan.ItemOperation, chain: Chain) -> boo
     return operation.has_batches and is_by_item and (chain.can_skip or plan.has_default(operation))
 
 
-def _has_hidden_state(
-    operation: plan.ItemOperation, code: _Code, pipeline: plan.PipelinePlan
-) -> bool:
+def _has_hidden_state(operation: plan.ItemOperation, pipeline: plan.PipelinePlan) -> bool:
     """Return whether a step seems to keep state, which the earlier releases did not notice."""
-    has_empty = any(type(one) in (deque, dict, list, set) and not one for one in code.values)
-    has_state = (has_empty and code.changes_arguments()) or StateWatch((operation,)).has_state()
+    has_state = StateWatch((operation,)).has_state()
     return has_state and not keeps_state(list_item_steps(pipeline), counts_per_worker=True)
 
 

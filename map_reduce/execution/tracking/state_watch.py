@@ -3,7 +3,8 @@
 The script finds direct changes in the bytecode (``shipping/function_state.py``). This module finds
 the others, such as those through a helper function, an alias or a lookup in a ``defaultdict``. It
 takes a snapshot of the steps' data before the worker's first call, and another before it shares.
-If the data first changes after that, the task is already divided, so the worker can only warn.
+It also follows the data through the code, because the first change can come later. If that misses
+a late change, the task is already divided, so the worker can only warn.
 
 A snapshot starts at the steps, and follows the variables and attributes that the user's code names.
 It also follows the contents of containers, as far as the limits below allow. The objects of
@@ -40,6 +41,7 @@ from types import (
 from typing import Any
 
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
+from map_reduce.shipping.function_state import can_change_data
 from map_reduce.util.bytecode import find_imports, inner_code
 from map_reduce.util.user_warnings import warn
 
@@ -129,12 +131,18 @@ class StateWatch:
         """
         if self._has_state or (time.monotonic() < self._next_check_s and not is_exact):
             return self._has_state
+        if self._is_cautious and self._can_change_data:
+            return True
         start_s = time.thread_time()
         current = _Snapshot(self._steps)
         if current.differs_from(self._first) or (self._is_cautious and current.is_suspect):
             self._has_state = True
         self._next_check_s = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start_s)
         return self._has_state
+
+    @cached_property
+    def _can_change_data(self) -> bool:
+        return can_change_data(self._steps)
 
     def can_reach(self, value: object) -> bool:
         """Return whether an object is part of the steps' data."""

@@ -1,5 +1,6 @@
 """A running task hands fast records over to slots that become idle."""
 
+import heapq
 import os
 import warnings
 from decimal import Decimal
@@ -41,9 +42,6 @@ def test_state_that_changes_after_sharing_causes_one_warning(divide_by_time, tmp
     pids = tmp_path / "pids"
     pids.mkdir()
 
-    def remember(number, numbers):
-        numbers.append(number)
-
     def work(number):
         """Be slow until a second process takes some items, and only then change the list."""
         if number % 100 == 99:
@@ -51,7 +49,8 @@ def test_state_that_changes_after_sharing_causes_one_warning(divide_by_time, tmp
             if len(os.listdir(pids)) == 1:
                 take_time(0.012)
             else:
-                remember(number, seen)
+                # The code of an installed function is not analyzed.
+                heapq.heappush(seen, number)
         return number
 
     source = tmp_path / "numbers.txt"
