@@ -43,7 +43,7 @@ _STEP_FILES = {
 }
 _FOLDING_FILES = {
     os.path.join(_EXECUTION_FOLDER, "pipeline", name)
-    for name in ("folding.py", "pair_functions.py")
+    for name in ("folding.py", "pair_functions.py", "restorable_item.py")
 }
 _RELAY_MODULES = (
     "pickle",

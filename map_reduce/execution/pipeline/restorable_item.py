@@ -1,13 +1,15 @@
-"""Lets a fold start from an item itself, and undoes what the fold's function changes in it.
+"""Lets a fold start from an item itself, and undoes what its function changes in shared objects.
 
 ``folding.py`` uses this instead of a copy if the item has objects that compare by identity, such as
-the nodes of a tree. A copy of such an object would fail ``is`` and ``in``.
+the nodes of a tree. A copy of such an object would fail ``is`` and ``in``. So it is copied only if
+it has changed, or contains an object that has changed.
 """
 
 from __future__ import annotations
 
 import copy
 import sys
+from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
@@ -15,17 +17,18 @@ from operator import is_
 from typing import Any
 
 from map_reduce.execution.operations.outlines import has_identity
+from map_reduce.execution.shuffle.values_in_use import (
+    find_containers,
+    find_mutable_objects,
+    list_members,
+)
 from map_reduce.pickling import markers, objects
 
 VALUES_PER_CALL = 200
 """Number of values that are compared for each call, on average."""
 
 _CONTAINERS = (dict, list, set, deque)
-
-
-def has_own_identity(value: Any) -> bool:
-    """Return whether an object compares by identity, and a pickle would not preserve that."""
-    return has_identity(type(value)) and markers.get_token(value) is None
+_BUFFERS = (array, bytearray)
 
 
 class _Snapshot:
@@ -36,19 +39,19 @@ class _Snapshot:
         self._base: Any = next((one for one in _CONTAINERS if isinstance(target, one)), None)
         kind: Any = type(target)
         self._has_attributes = markers.is_marker_class(kind)
-        self._array = target.copy() if _is_writable_array(target) else None
+        self._array = copy.copy(target) if _is_writable_array(target) else None
         self.values = self._list_values()
 
     def has_changed(self) -> bool:
         if self._array is not None:
-            return bool(self._array.tobytes() != self.target.tobytes())
+            return _read_bytes(self._array) != _read_bytes(self.target)
         values = self._list_values()
         return len(values) != len(self.values) or not all(map(is_, values, self.values))
 
     def restore(self) -> None:
         target = self.target
         if self._array is not None:
-            target[...] = self._array
+            target[slice(None) if type(target) in _BUFFERS else ...] = self._array
         elif self._has_attributes:
             for name in chain(*objects.attributes_and_slots(target)):
                 object.__delattr__(target, name)
@@ -64,7 +67,7 @@ class _Snapshot:
             (set.update if self._base is set else self._base.extend)(target, self.values)
 
     def count_values(self) -> int:
-        return len(self.values) if self._array is None else int(self._array.nbytes) // 64
+        return len(self.values) if self._array is None else sys.getsizeof(self._array) // 64
 
     def _list_values(self) -> list[Any]:
         if self._has_attributes:
@@ -75,41 +78,51 @@ class _Snapshot:
         return [] if self._base is None else [*self._base.__iter__(self.target)]
 
 
-def fold_until_changed(
-    function: Callable[[Any, Any], Any], item: Any, values: Iterator[Any], parts: Iterable[Any]
+def fold_and_restore(
+    function: Callable[[Any, Any], Any], item: Any, values: Iterator[Any], shared: Iterable[Any]
 ) -> Any:
-    """Fold values into an item until one of its ``parts`` changes, and return the total so far.
-
-    After a change, the item is restored, and the total is a copy.
-    """
-    snapshots = [*map(_Snapshot, parts)]
+    """Fold values into an item. If one of its ``shared`` objects changes, continue with a copy."""
+    snapshots = [*map(_Snapshot, shared)]
     interval = 1 + sum(snapshot.count_values() for snapshot in snapshots) // VALUES_PER_CALL
     total = item
     for number, value in enumerate(values):
         total = function(total, value)
-        if not number % interval and any(snapshot.has_changed() for snapshot in snapshots):
-            break
-    changed = [snapshot for snapshot in snapshots if snapshot.has_changed()]
+        if not number % interval:
+            total = _detach_changes(total, snapshots)
+    return _detach_changes(total, snapshots)
+
+
+def _detach_changes(total: Any, snapshots: list[_Snapshot]) -> Any:
+    """Return a total with its own copies of the changed objects, and restore the originals.
+
+    The snapshots that are no longer needed are removed from the list.
+    """
+    changed = {id(snapshot.target): snapshot for snapshot in snapshots if snapshot.has_changed()}
     if not changed:
         return total
-    # Markers keep their identity, unless they have changed.
-    memo = {id(value): value for one in snapshots for value in one.values if _is_marker(value)}
-    for snapshot in changed:
-        memo.pop(id(snapshot.target), None)
+    before = find_mutable_objects([total])
+    affected = find_containers(changed.keys(), total)
+    members = filter(_compares_by_identity, list_members(total))
+    kept = {id(member): member for member in members if id(member) not in affected}
     try:
-        total = copy.deepcopy(total, memo)
+        total = copy.deepcopy(total, kept)
     except MemoryError:
         raise
     except Exception:  # noqa: BLE001  a user's class can raise anything
         # The total needs the changes, so the item keeps them, as with functools.reduce.
+        snapshots.clear()
         return total
-    for snapshot in changed:
-        snapshot.restore()
+    after = find_mutable_objects([total])
+    # An object keeps a change that was not made through the total, or that the copy still needs.
+    for key in (changed.keys() & before.keys()) - after.keys():
+        changed[key].restore()
+    still_shared = after.keys() - changed.keys()
+    snapshots[:] = [snapshot for snapshot in snapshots if id(snapshot.target) in still_shared]
     return total
 
 
-def _is_marker(value: Any) -> bool:
-    return type(value) is object or markers.get_token(value) is not None
+def _compares_by_identity(value: Any) -> bool:
+    return type(value) is object or has_identity(type(value))
 
 
 def _pair_up(values: list[Any]) -> Iterator[tuple[Any, Any]]:
@@ -118,4 +131,8 @@ def _pair_up(values: list[Any]) -> Iterator[tuple[Any, Any]]:
 
 def _is_writable_array(value: Any) -> bool:
     is_array = type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
-    return is_array and value.flags.writeable
+    return type(value) in _BUFFERS or (is_array and value.flags.writeable)
+
+
+def _read_bytes(values: Any) -> bytes:
+    return bytes(values) if type(values) in _BUFFERS else values.tobytes()

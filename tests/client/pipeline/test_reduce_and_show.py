@@ -3,6 +3,7 @@
 import copy
 import functools
 import operator
+from array import array
 from collections import Counter, deque
 from decimal import Decimal
 
@@ -89,7 +90,9 @@ def test_reduce_keeps_the_identity_of_linked_objects(read):
 
 
 @pytest.mark.parametrize("padding", [0, 5000])
-@pytest.mark.parametrize("value", [1, [1], Counter(a=1), deque([1]), "array"], ids=repr)
+@pytest.mark.parametrize(
+    "value", [1, [1], Counter(a=1), deque([1]), array("i", [1]), "array"], ids=repr
+)
 def test_fold_does_not_change_shared_linked_objects(value, padding):
     value = pytest.importorskip("numpy").ones(2) if value == "array" else value
     shared = Node("leaf", Node("root", value=copy.copy(value)), padding=[0] * padding)
@@ -101,6 +104,44 @@ def test_fold_does_not_change_shared_linked_objects(value, padding):
     total = fold(add, (), "key", [shared] * 5)
     assert repr(total.parent.value) == repr(functools.reduce(operator.add, [value] * 5))
     assert repr(shared.parent.value) == repr(value)
+
+
+@pytest.mark.parametrize("is_first_shared", [False, True])
+def test_fold_in_place_keeps_the_identity_of_unchanged_objects(is_first_shared):
+    levels = [Node("info"), Node("error"), NOTHING]
+
+    def merge(first, second):
+        first.counts.update(second.counts)
+        return first
+
+    items = [Node("tally", counts=Counter([levels[number % 3]])) for number in range(30)]
+    shared = items[:is_first_shared]
+    assert fold(merge, (), "key", items).counts == dict.fromkeys(levels, 10)
+    assert [item.counts for item in shared] == [{levels[0]: 1}] * is_first_shared
+
+
+def test_fold_restores_shared_objects_that_change_at_different_times():
+    def add(first, second):
+        first[second] += Tally(1)
+        return first
+
+    early, late = Tally(0), Tally(0)
+    total = fold(add, (), "key", [[early, late], 0, 0, 1, 1, 1])
+    assert [tally.total for tally in (*total, early, late)] == [2, 3, 0, 0]
+
+
+def test_fold_does_not_copy_an_item_that_shares_nothing():
+    items = [[0], [1], [2]]
+    assert fold(operator.iadd, (), "key", items) is items[0]
+
+
+def test_fold_keeps_its_total_if_deepcopy_returns_the_original():
+    class Model(Tally):
+        def __deepcopy__(self, memo):
+            return self
+
+    first = Model(1)
+    assert fold(operator.iadd, (), "key", [first, Model(2), Model(3)]).total == 6
 
 
 def test_reduce_keeps_the_identity_of_a_sentinel_as_initial(read):
