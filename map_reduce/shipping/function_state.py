@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections import deque
+from array import array
+from collections import Counter, UserDict, deque
 from collections.abc import Iterator, Mapping, MutableMapping
 from functools import partial, reduce
 from inspect import getattr_static
@@ -25,7 +26,11 @@ from map_reduce.util.data_flow import DottedName, find_data_flow
 PER_WORKER_MODULE = "map_reduce.workers.per_worker"
 """Name of the module that defines ``per_worker``. Most scripts never need to import it."""
 
+VISITS_MAX = 32
+"""Number of argument lists for which a function is analyzed. Recursion can reach millions."""
+
 _SEEDING_FUNCTIONS = ("seed", "manual_seed")
+_DATA_TYPES = (array, bytearray, deque, dict, list, set, SimpleNamespace, UserDict)
 
 
 def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
@@ -56,24 +61,29 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
     return False
 
 
-def can_change_data(work: object) -> bool:
+def can_change_data(work: object, *, counts_seeds: bool = True) -> bool:
     """Return whether the functions seed a generator, or can change data that their calls share.
 
     Unlike :func:`keeps_state`, this follows the data through local variables and into the arguments
     of helper functions. The answer is only a guess, so no cache key may depend on it.
+
+    Args:
+        counts_seeds: whether seeding counts, although a seed for each item leaves no state.
     """
     reached: list[tuple[Any, dict[int | str, Any]]] = [(work, {})]
     seen = set()
+    visits: Counter[int] = Counter()
     # This is a breadth-first search: the loop appends to the list that it iterates over.
     for value, arguments in reached:
         is_method = type(value) is MethodType
         function, owner = (value.__func__, value.__self__) if is_method else (value, None)
         key = (id(function), id(owner), *arguments, *map(id, arguments.values()))
-        if key in seen:
+        if key in seen or visits[id(function)] >= VISITS_MAX:
             continue
         seen.add(key)
+        visits[id(function)] += 1
         if type(value) is partial:
-            reached.append((value.func, {**dict(enumerate(value.args)), **value.keywords}))
+            reached.append((value.func, dict([*enumerate(value.args), *value.keywords.items()])))
         if type(function) is not FunctionType or not _is_user_defined(function):
             reached += ((wrapped, {}) for wrapped in _list_wrapped(value))
             continue
@@ -84,12 +94,18 @@ def can_change_data(work: object) -> bool:
         if any(_is_data(resolve(name)) for name in flow.changed):
             return True
         for call in flow.calls:
-            if call.function.parts[-1] in _SEEDING_FUNCTIONS:
+            if counts_seeds and _seeds_shared_generator(call.function, variables):
                 return True
             values = [(parameter, resolve(name)) for parameter, name in call.arguments]
             passed = {parameter: one for parameter, one in values if _is_data(one)}
             reached.append((resolve(call.function), passed))
     return False
+
+
+def _seeds_shared_generator(called: DottedName, variables: dict[str, Any]) -> bool:
+    # The module can also be a local variable, if the function imports it.
+    is_shared = called.is_global or called.parts[0] in variables or "random" in called.parts
+    return is_shared and called.parts[-1] in _SEEDING_FUNCTIONS
 
 
 def _bind(function: FunctionType, owner: object, arguments: dict[int | str, Any]) -> dict[str, Any]:
@@ -112,8 +128,8 @@ def _resolve(function: FunctionType, variables: dict[str, Any], name: DottedName
 def _is_data(value: object) -> bool:
     """Return whether a value is a mutable container, or an instance of a user-defined class."""
     kind = type(value)
-    is_container = issubclass(kind, set) or getattr_static(kind, "__setitem__", None) is not None
-    return is_container or kind is SimpleNamespace or _is_user_defined(kind)
+    is_array = kind is getattr(sys.modules.get("numpy"), "ndarray", None)
+    return is_array or issubclass(kind, _DATA_TYPES) or _is_user_defined(kind)
 
 
 def list_user_code(work: object) -> tuple[list[CodeType], list[Any]]:

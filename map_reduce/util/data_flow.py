@@ -1,13 +1,13 @@
 """Reads from a function's bytecode which named objects it changes, and which it passes to calls.
 
 An object's members count as the object: ``table[key].append(1)`` changes ``table``. A local
-variable stands for every name that is assigned to it anywhere, so the results can be too broad.
+variable stands for every name that was assigned to it on any earlier line, until it gets a copy of
+itself. So the results can be too broad.
 """
 
 from __future__ import annotations
 
 import dis
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import takewhile
@@ -61,18 +61,15 @@ class DataFlow(NamedTuple):
 @lru_cache(maxsize=256)
 def find_data_flow(code: CodeType, mutating_methods: frozenset[str]) -> DataFlow:
     """Analyze a function, including its nested code."""
-    bodies = [
-        (part, [step for step in decode(part) if step.opname not in ("EXTENDED_ARG", "NOP")])
-        for part in inner_code(code)
-    ]
     aliases = _Aliases()
-    for _, steps in bodies:
-        aliases.add_assignments(steps)
     changed = set()
-    calls = []
-    for part, steps in bodies:
+    calls: list[Call] = []
+    for part in inner_code(code):
+        steps = [step for step in decode(part) if step.opname not in ("EXTENDED_ARG", "NOP")]
         for at, step in enumerate(steps):
-            if step.opname in _ATTRIBUTE_LOADS and step.argval in mutating_methods:
+            if list_variables(step, "STORE"):
+                aliases.assign(steps, at)
+            elif step.opname in _ATTRIBUTE_LOADS and step.argval in mutating_methods:
                 changed.update(aliases.expand(_find_name(steps, at)))
             elif step.opname in STORES:
                 changed.update(aliases.expand(_find_container(steps, at)))
@@ -85,21 +82,30 @@ class _Aliases:
     """The names that are assigned to each local variable."""
 
     def __init__(self) -> None:
-        self._sources: defaultdict[str, list[DottedName]] = defaultdict(list)
+        self._sources: dict[str, list[DottedName]] = {}
 
-    def add_assignments(self, steps: list[dis.Instruction]) -> None:
-        for at, step in enumerate(steps):
-            for variable in list_variables(step, "STORE"):
-                sources = [*self._sources[variable], *self.expand(_find_name(steps, at))]
-                self._sources[variable] = [*dict.fromkeys(sources)][:SOURCES_MAX]
+    def assign(self, steps: list[dis.Instruction], store: int) -> None:
+        """Record an assignment to a local variable."""
+        variable = steps[store].argval
+        name = _find_name(steps, store)
+        operands = (list_variables(step, "LOAD") for step in list_statement(steps, store))
+        if name is None and [variable] in operands:
+            self._sources[variable] = []
+            return
+        sources = [*self._get_sources(variable), *self.expand(name)]
+        self._sources[variable] = [*dict.fromkeys(sources)][:SOURCES_MAX]
 
     def expand(self, name: DottedName | None) -> list[DottedName]:
-        """Return a name, and the names that it can stand for."""
+        """Return the names that a name can stand for."""
         if name is None:
             return []
         first, *attributes = name.parts
-        sources = [] if name.is_global else self._sources[first]
-        return [name, *(one._replace(parts=(*one.parts, *attributes)) for one in sources)]
+        if name.is_global:
+            return [name]
+        return [one._replace(parts=(*one.parts, *attributes)) for one in self._get_sources(first)]
+
+    def _get_sources(self, variable: str) -> list[DottedName]:
+        return self._sources.get(variable, [DottedName(is_global=False, parts=(variable,))])
 
 
 def _find_name(steps: list[dis.Instruction], end: int) -> DottedName | None:
@@ -111,8 +117,11 @@ def _find_name(steps: list[dis.Instruction], end: int) -> DottedName | None:
     last = expression[-1]
     if last.opname in _CALLS and len(name.parts) > 1 and name.parts[-1] in LOOKUPS:
         return name._replace(parts=name.parts[:-1])
-    is_member = last.opname in _ATTRIBUTE_LOADS or is_subscript(last)
-    return name if is_member or len(expression) == 1 else None
+    if len(expression) == 1 or last.opname in _ATTRIBUTE_LOADS:
+        return name
+    index = expression[-2]
+    is_slice = index.opname == "BUILD_SLICE" or type(index.argval) is slice
+    return name if is_subscript(last) and not is_slice else None
 
 
 def _find_container(steps: list[dis.Instruction], store: int) -> DottedName | None:

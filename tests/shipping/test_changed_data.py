@@ -1,5 +1,7 @@
 """The code of a step shows whether it can change shared data, even through helper functions."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from map_reduce.shipping.function_state import can_change_data
@@ -14,6 +16,8 @@ def remember(table, key=None): table[key] = True
 def forward(key, table): return remember(table, key)
 def increment(totals): totals.count += 1
 def enrich(row, table): row["value"] = table[row["key"]]
+def merge(base, extra): base = dict(base); base.update(extra); return base
+def compare(a, b): return compare(a.next, b) or compare(a, b.next)
 def call(function, *arguments): return function(*arguments)
 def logged(function): return lambda *arguments: function(*arguments)
 def descend(node): return descend(node.next)
@@ -52,6 +56,8 @@ def make_step(body):
         "return call(TRACKER.check, row)",
         "TRACKER.store(SEEN, row)",
         "if not row: random.seed(1)",
+        "import random\nif not row: random.seed(1)",
+        "seen = SEEN\nseen = seen or {}\nremember(seen)",
     ],
 )
 def test_indirect_change_is_found(body):
@@ -86,6 +92,10 @@ def test_change_behind_a_wrapper_is_found(wrapper):
         "TRACKER.store(row, SEEN)",
         "return Tracker().check(row)",
         "os.remove(row)",
+        "merge(SEEN, row)",
+        "group = GROUPS[row]\ngroup = [*group]\ngroup.append(1)",
+        "group = GROUPS[row][:]\ngroup.append(1)",
+        "generator = random.Random()\ngenerator.seed(row)",
         "return descend(TOTALS)",
         "return random.Random(TOTALS.seed).random()",
         "node = TOTALS\n" + "node = node.next\n" * 40,
@@ -93,3 +103,11 @@ def test_change_behind_a_wrapper_is_found(wrapper):
 )
 def test_change_of_other_objects_is_ignored(body):
     assert not can_change_data(make_step(body)["step"])
+
+
+def test_recursion_through_large_structures_ends():
+    namespace = make_step("return compare(CHAIN, CHAIN)")
+    node = None
+    for _ in range(5000):
+        node = namespace["CHAIN"] = SimpleNamespace(next=node)
+    assert not can_change_data(namespace["step"])

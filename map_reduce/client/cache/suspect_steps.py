@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Sequence
+from enum import Enum
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -20,7 +21,7 @@ from map_reduce.execution.pipeline.result_rules import keeps_items
 from map_reduce.execution.tracking.state_watch import StateWatch
 from map_reduce.fingerprints import Fingerprint
 from map_reduce.pickling.installed_constants import find_family
-from map_reduce.shipping.function_state import keeps_state, list_user_code
+from map_reduce.shipping.function_state import can_change_data, keeps_state, list_user_code
 from map_reduce.util.bytecode import find_equality_tests, inner_code
 from map_reduce.util.generator_code import can_add_to_yielded_item, can_change_borrowed_object
 
@@ -32,7 +33,7 @@ _DATABASE_PACKAGES = ("asyncpg", "django", "duckdb", "pg8000", "psycopg", "psyco
 
 _FILE_WRITERS = frozenset(
     (
-        *("write", "write_bytes", "write_text", "writelines", "copyfile", "copyfileobj"),
+        *("write_bytes", "write_text", "copyfile", "copyfileobj"),
         *("download_file", "urlretrieve", "extract", "extractall", "imwrite", "save"),
         *("NamedTemporaryFile", "TemporaryDirectory", "mkdtemp", "mkstemp"),
     )
@@ -112,7 +113,7 @@ def _iter_reader_risks(
     reader = _Code(readers)
     if reader.completes_items():
         yield f"{_READER} can change a record after yielding it, and the change can be missing"
-    writes_files = any(_FILE_WRITERS.intersection(part.co_names) for part in reader.parts)
+    writes_files = any(_writes_files({*part.co_names}) for part in reader.parts)
     for operation, code in steps:
         name = operation.label.text
         if writes_files:
@@ -120,12 +121,23 @@ def _iter_reader_risks(
                 f"{_READER} writes files. If it overwrites or deletes a file that {name} reads, "
                 "that step can have got the content of a later record"
             )
-        compared = [one for one in code.iter_objects() if code.tests and has_identity(type(one))]
+        compared = [one for one in code.iter_objects() if code.tests and _loses_identity(one)]
         if compared and any(map(StateWatch(readers).can_reach, compared)):
             yield (
                 f"{name} can compare records with an object that {_READER} uses too. The first "
                 "records of each part contained copies, so `is` and == were false"
             )
+
+
+def _writes_files(names: set[str]) -> bool:
+    """Return whether a function with these names writes a file, other than an open stream."""
+    writes_own_file = "open" in names and not names.isdisjoint(("write", "writelines"))
+    return writes_own_file or not names.isdisjoint(_FILE_WRITERS)
+
+
+def _loses_identity(value: object) -> bool:
+    """Return whether a copy of a value would differ from it under ``==``."""
+    return has_identity(type(value)) and not issubclass(type(value), Enum)
 
 
 def _iter_step_risks(operation: plan.ItemOperation, code: _Code, chain: Chain) -> Iterator[str]:
@@ -170,7 +182,8 @@ def _searches_failed_batches(operation: plan.ItemOperation, chain: Chain) -> boo
 
 def _has_hidden_state(operation: plan.ItemOperation, pipeline: plan.PipelinePlan) -> bool:
     """Return whether a step seems to keep state, which the earlier releases did not notice."""
-    has_state = StateWatch((operation,)).has_state()
+    expects_state = StateWatch((operation,), is_cautious=False).has_state()
+    has_state = expects_state or can_change_data(operation, counts_seeds=False)
     return has_state and not keeps_state(list_item_steps(pipeline), counts_per_worker=True)
 
 

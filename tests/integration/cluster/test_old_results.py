@@ -159,6 +159,11 @@ RISKS = {
 }
 
 ORDINARY = """
+import enum, random
+
+class Color(enum.Enum):
+    RED = 1
+
 class Settings:
     limit = 2
 
@@ -206,6 +211,15 @@ def label(batch):
         results.append({**row, "label": 1 / row["id"]})
     return results
 
+def simulate(row):
+    random.seed(called(row)["id"])
+    row.update(is_stop_word=row["id"] in STOP_WORDS)
+    return random.random()
+
+def read_and_log(part):
+    sys.stderr.write("")
+    yield called(Color.RED)
+
 def add_to_total(row):
     TOTALS["sum"] = TOTALS.get("sum", 0) + called(row)["id"]
     return TOTALS["sum"]
@@ -222,6 +236,8 @@ CASES = {
     "generator without steps": lambda: read(["a\\n b"]).flat_map(entries).collect(),
     "source": lambda: source(read_lines).filter(lambda r: r["number"] == SETTINGS.limit).count(),
     "source of lists": lambda: source(read_pages).map(lambda page: sum(page)).collect(),
+    "source that logs": lambda: source(read_and_log).filter(lambda c: c is Color.RED).count(),
+    "seed for each item": lambda: rows().map(simulate).collect(),
     "visible state": lambda: rows().map(add_to_total).collect(),
     "bad records": lambda: rows(SKIPPING).map(lambda row: 1 / called(row)["id"]).count(),
     "equal constant": lambda: read([1]).map(lambda n: called(n) == KEYWORD, retry=1).collect(),
