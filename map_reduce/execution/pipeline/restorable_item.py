@@ -1,8 +1,8 @@
-"""Lets a fold start from an item itself, and undoes what its function changes in shared objects.
+"""Lets a fold start from an item itself, and undoes what its function changes in the item.
 
-``folding.py`` uses this instead of a copy if the item has objects that compare by identity, such as
-the nodes of a tree. A copy of such an object would fail ``is`` and ``in``. So it is copied only if
-it has changed, or contains an object that has changed.
+A copy of the whole item would fail ``is``, and ``in`` for objects that compare by identity. So the
+total gets a copy of an object only after the function has changed it. The original is then
+restored.
 """
 
 from __future__ import annotations
@@ -10,119 +10,143 @@ from __future__ import annotations
 import copy
 import sys
 from array import array
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from functools import cached_property, lru_cache, reduce
+from inspect import getattr_static
 from itertools import chain
 from operator import is_
 from typing import Any
 
-from map_reduce.execution.operations.outlines import has_identity
-from map_reduce.execution.shuffle.values_in_use import (
-    find_containers,
-    find_mutable_objects,
-    list_members,
-)
-from map_reduce.pickling import markers, objects
+from map_reduce.execution.operations.outlines import has_plain_attributes
+from map_reduce.execution.pipeline.item_parts import ItemParts
+from map_reduce.pickling import objects
 
 VALUES_PER_CALL = 200
 """Number of values that are compared for each call, on average."""
+
+OBJECT_COST = 20
+"""Cost of comparing an object, in addition to its values."""
 
 _CONTAINERS = (dict, list, set, deque)
 _BUFFERS = (array, bytearray)
 
 
 class _Snapshot:
-    """The direct contents of an object: a container's values, an array's or the attributes."""
+    """The direct contents of an object: its attributes, and a container's or an array's values."""
 
     def __init__(self, target: Any) -> None:
         self.target = target
-        self._base: Any = next((one for one in _CONTAINERS if isinstance(target, one)), None)
+        self._base: Any = next((one for one in _CONTAINERS if issubclass(type(target), one)), None)
         kind: Any = type(target)
-        self._has_attributes = markers.is_marker_class(kind)
+        self._has_attributes = has_plain_attributes(kind)
         self._array = copy.copy(target) if _is_writable_array(target) else None
-        self.values = self._list_values()
+        self._attributes = self._list_attributes()
+        self._values = self._list_values()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the snapshot can show changes. It cannot for a data frame, for example."""
+        is_known = self._base is not None or isinstance(self.target, tuple)
+        return is_known or self._has_attributes or self._array is not None
 
     def has_changed(self) -> bool:
         if self._array is not None:
             return _read_bytes(self._array) != _read_bytes(self.target)
-        values = self._list_values()
-        return len(values) != len(self.values) or not all(map(is_, values, self.values))
+        has_same_values = _are_same(self._list_values(), self._values)
+        return not (has_same_values and _are_same(self._list_attributes(), self._attributes))
 
     def restore(self) -> None:
         target = self.target
+        if self._has_attributes:
+            for name in [*chain(*objects.attributes_and_slots(target))]:
+                object.__delattr__(target, name)
+            for name, value in _pair_up(self._attributes):
+                object.__setattr__(target, name, value)
         if self._array is not None:
             target[slice(None) if type(target) in _BUFFERS else ...] = self._array
-        elif self._has_attributes:
-            for name in chain(*objects.attributes_and_slots(target)):
-                object.__delattr__(target, name)
-            for name, value in _pair_up(self.values):
-                object.__setattr__(target, name, value)
         elif self._base is dict:
-            # A subclass such as OrderedDict must update its own structures.
-            target.clear()
-            for key, value in _pair_up(self.values):
-                target[key] = value
-        else:
+            # An OrderedDict must update its own structures. A user's methods are bypassed.
+            base: Any = OrderedDict if isinstance(target, OrderedDict) else dict
+            base.clear(target)
+            for key, value in _pair_up(self._values):
+                base.__setitem__(target, key, value)
+        elif self._base is not None:
             self._base.clear(target)
-            (set.update if self._base is set else self._base.extend)(target, self.values)
+            (set.update if self._base is set else self._base.extend)(target, self._values)
 
-    def count_values(self) -> int:
-        return len(self.values) if self._array is None else sys.getsizeof(self._array) // 64
+    def estimate_cost(self) -> int:
+        """Return the cost of a comparison, in values."""
+        array_cost = 0 if self._array is None else sys.getsizeof(self._array) // 64
+        return OBJECT_COST + array_cost + len(self._attributes) + len(self._values)
+
+    def _list_attributes(self) -> list[Any]:
+        if not self._has_attributes:
+            return []
+        attributes, slots = objects.attributes_and_slots(self.target)
+        kind: Any = type(self.target)
+        entries = (entry for entry in (attributes | slots).items() if not _is_memo(kind, entry[0]))
+        return [*chain.from_iterable(entries)]
 
     def _list_values(self) -> list[Any]:
-        if self._has_attributes:
-            attributes, slots = objects.attributes_and_slots(self.target)
-            return [*chain(*attributes.items(), *slots.items())]
         if self._base is dict:
-            return [*chain.from_iterable(dict.items(self.target))]
+            kind: Any = OrderedDict if isinstance(self.target, OrderedDict) else dict
+            return [*chain.from_iterable(kind.items(self.target))]
         return [] if self._base is None else [*self._base.__iter__(self.target)]
 
 
-def fold_and_restore(
-    function: Callable[[Any, Any], Any], item: Any, values: Iterator[Any], shared: Iterable[Any]
-) -> Any:
-    """Fold values into an item. If one of its ``shared`` objects changes, continue with a copy."""
-    snapshots = [*map(_Snapshot, shared)]
-    interval = 1 + sum(snapshot.count_values() for snapshot in snapshots) // VALUES_PER_CALL
+def fold_and_restore(function: Callable[[Any, Any], Any], item: Any, values: Iterator[Any]) -> Any:
+    """Fold values into an item. If one of its parts changes, continue with a copy of that part."""
+    parts = ItemParts(item)
+    snapshots = [*map(_Snapshot, parts.copyable.values())]
     total = item
+    # An object whose changes cannot be seen is copied in advance.
+    if hidden := [id(snapshot.target) for snapshot in snapshots if not snapshot.is_complete]:
+        total = parts.copy(hidden)
+    interval = 1 + sum(snapshot.estimate_cost() for snapshot in snapshots) // VALUES_PER_CALL
     for number, value in enumerate(values):
         total = function(total, value)
-        if not number % interval:
-            total = _detach_changes(total, snapshots)
-    return _detach_changes(total, snapshots)
+        if number % interval:
+            continue
+        changed = _find_changed(snapshots)
+        # Most functions that change nothing return a new total, which needs no further checks.
+        if changed or not number:
+            total = _detach(total, changed, snapshots)
+        if not snapshots:
+            return reduce(function, values, total)
+    changed = _find_changed(snapshots)
+    return _detach(total, changed, snapshots) if changed else total
 
 
-def _detach_changes(total: Any, snapshots: list[_Snapshot]) -> Any:
+def _find_changed(snapshots: list[_Snapshot]) -> dict[int, _Snapshot]:
+    return {id(snapshot.target): snapshot for snapshot in snapshots if snapshot.has_changed()}
+
+
+def _detach(total: Any, changed: dict[int, _Snapshot], snapshots: list[_Snapshot]) -> Any:
     """Return a total with its own copies of the changed objects, and restore the originals.
 
     The snapshots that are no longer needed are removed from the list.
     """
-    changed = {id(snapshot.target): snapshot for snapshot in snapshots if snapshot.has_changed()}
-    if not changed:
-        return total
-    before = find_mutable_objects([total])
-    affected = find_containers(changed.keys(), total)
-    members = filter(_compares_by_identity, list_members(total))
-    kept = {id(member): member for member in members if id(member) not in affected}
-    try:
-        total = copy.deepcopy(total, kept)
-    except MemoryError:
-        raise
-    except Exception:  # noqa: BLE001  a user's class can raise anything
-        # The total needs the changes, so the item keeps them, as with functools.reduce.
-        snapshots.clear()
-        return total
-    after = find_mutable_objects([total])
-    # An object keeps a change that was not made through the total, or that the copy still needs.
-    for key in (changed.keys() & before.keys()) - after.keys():
-        changed[key].restore()
-    still_shared = after.keys() - changed.keys()
-    snapshots[:] = [snapshot for snapshot in snapshots if id(snapshot.target) in still_shared]
+    parts = ItemParts(total)
+    # An object keeps a change that was not made through the total, as with functools.reduce.
+    if in_total := changed.keys() & parts.copyable.keys():
+        total = parts.copy(in_total)
+        parts = ItemParts(total)
+    for key in in_total:
+        if not parts.contains(key):
+            changed[key].restore()
+    unchanged = parts.copyable.keys() - changed.keys()
+    snapshots[:] = [snapshot for snapshot in snapshots if id(snapshot.target) in unchanged]
     return total
 
 
-def _compares_by_identity(value: Any) -> bool:
-    return type(value) is object or has_identity(type(value))
+@lru_cache(maxsize=1024)
+def _is_memo(kind: type, name: str) -> bool:
+    return type(getattr_static(kind, name, None)) is cached_property
+
+
+def _are_same(values: list[Any], others: list[Any]) -> bool:
+    return len(values) == len(others) and all(map(is_, values, others))
 
 
 def _pair_up(values: list[Any]) -> Iterator[tuple[Any, Any]]:

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from datetime import tzinfo
 from enum import Enum
@@ -73,26 +73,6 @@ def find_mutable_objects(roots: list[Any]) -> Objects:
         for item in level
         if not _is_immutable_container(type(item))  # type: ignore[arg-type]  # it is hashable
     }
-
-
-def list_members(root: Any) -> list[Any]:
-    """Return a value and everything within it, including constants. Objects can be repeated."""
-    containers = [item for level in _iter_graph_levels([root]) for item in level]
-    return [root, *gc.get_referents(*containers)]
-
-
-def find_containers(ids: Iterable[int], root: Any) -> set[int]:
-    """Return the ids of some objects, and of all objects within ``root`` that contain one."""
-    parents: defaultdict[int, list[int]] = defaultdict(list)
-    for level in _iter_graph_levels([root]):
-        for item in level:
-            for member in gc.get_referents(item):
-                parents[id(member)].append(id(item))
-    found = [*ids]
-    # This is a breadth-first search: the loop appends to the list that it iterates over.
-    for key in found:
-        found += parents.pop(key, ())
-    return {*found}
 
 
 def find_externally_referenced(values: Iterable[Any]) -> list[Any]:

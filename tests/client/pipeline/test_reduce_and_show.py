@@ -4,8 +4,10 @@ import copy
 import functools
 import operator
 from array import array
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
+from dataclasses import dataclass
 from decimal import Decimal
+from xml.etree import ElementTree
 
 import pytest
 
@@ -130,9 +132,80 @@ def test_fold_restores_shared_objects_that_change_at_different_times():
     assert [tally.total for tally in (*total, early, late)] == [2, 3, 0, 0]
 
 
-def test_fold_does_not_copy_an_item_that_shares_nothing():
-    items = [[0], [1], [2]]
-    assert fold(operator.iadd, (), "key", items) is items[0]
+@dataclass(frozen=True)
+class Unit:
+    name: str
+
+
+@dataclass
+class Length:
+    value: int
+    unit: object
+
+
+@pytest.mark.parametrize("unit", [Unit("m"), Length(1, None), {"name": "m"}], ids=repr)
+def test_fold_keeps_the_identity_of_an_unchanged_object_that_has_equality(unit):
+    def add(first, second):
+        assert first.unit is second.unit
+        first.value += second.value
+        return first
+
+    length = Length(1, unit)
+    assert (fold(add, (), "key", [length] * 4).value, length.value) == (4, 1)
+
+
+def test_fold_does_not_change_a_shared_series():
+    ones = pytest.importorskip("pandas").Series([1, 1])
+    assert fold(operator.iadd, (), "key", [ones] * 4).tolist() == [4, 4]
+    assert ones.tolist() == [1, 1]
+
+
+class Label:
+    def __init__(self, name):
+        self.name = name
+        self.synonyms = defaultdict(list)
+
+    @functools.cached_property
+    def title(self):
+        return self.name.title()
+
+
+@pytest.mark.parametrize("make_key", [Label, ElementTree.Element, lambda _: float("nan")])
+@pytest.mark.parametrize("make_item", [lambda counts: [counts], lambda counts: [counts, Node("")]])
+def test_fold_keeps_the_identity_of_keys(make_key, make_item):
+    keys = [make_key("a"), make_key("b")]
+
+    def merge(first, second):
+        for key in first[0]:
+            if type(key) is Label:
+                assert not key.synonyms[len(key.synonyms)]
+        first[0].update(second[0])
+        return first
+
+    items = [make_item(Counter([keys[number % 2]])) for number in range(10)]
+    assert fold(merge, (), "key", items)[0] == dict.fromkeys(keys, 5)
+
+
+def test_fold_keeps_the_identity_of_an_object_that_caches_a_property():
+    def choose(first, second):
+        return first if first.title.startswith("A") else second
+
+    best = Label("a")
+    assert fold(choose, (), "key", [best, Label("b")]) is best
+
+
+@pytest.mark.parametrize("wrap", [lambda table: table, lambda table: Node("", table=table)])
+def test_fold_does_not_copy_a_large_table_in_its_item(wrap):
+    lookup = wrap({number: [] for number in range(20_000)})
+
+    def add(first, second):
+        first["count"] += second.get("count")
+        return first
+
+    item = {"count": 1, "lookup": lookup}
+    total = fold(add, (), "key", [item] * 3)
+    assert (total["count"], item["count"]) == (3, 1)
+    assert total["lookup"] is lookup
 
 
 def test_fold_keeps_its_total_if_deepcopy_returns_the_original():
