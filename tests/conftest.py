@@ -397,6 +397,17 @@ def _moved_aside(path: Path) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def remove_collection_timer() -> None:
+    """Remove the callback that Hypothesis leaves in the garbage collector, for its deadlines.
+
+    Python ignores exceptions in such a callback, so it can swallow a test's KeyboardInterrupt.
+    """
+    for callback in [*gc.callbacks]:
+        if getattr(callback, "__module__", "").startswith("hypothesis."):
+            gc.callbacks.remove(callback)
+
+
+@pytest.fixture(autouse=True)
 def check_test_leaks(request: pytest.FixtureRequest, isolated_environment: Path) -> Iterator[None]:
     """Hide any existing cluster file and settings from the test, and check for leaks afterwards."""
     cluster_file = isolated_environment / "cluster.json"
