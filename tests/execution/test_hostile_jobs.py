@@ -374,7 +374,7 @@ FORMS = [
 ]
 COMPILED_FORMS = [
     (deferred.DeferringCollector, "finish"),
-    (deferred.DeferringCollector, "_to_groups"),
+    (deferred.DeferringCollector, "to_groups"),
     (tables.SumTable, "encode"),
     (tables.GroupTable, "encode"),
     (tables.GroupTable, "packed"),

@@ -54,7 +54,7 @@ def embedded(monkeypatch: pytest.MonkeyPatch) -> Iterator[ServerInterface]:
 def test_job_succeeds_while_script_holds_gil_longer_than_request_timeout(
     embedded: ServerInterface,
 ) -> None:
-    over, holds = threading.Event(), []
+    over, is_long_enough, holds = threading.Event(), threading.Event(), []
 
     def hold() -> None:
         length = 1_000_000
@@ -66,15 +66,17 @@ def test_job_succeeds_while_script_holds_gil_longer_than_request_timeout(
             # The length needed to exceed the timeout depends on the CPU's speed.
             if max(holds) <= TIMEOUT_S:
                 length += length // 4
+            else:
+                is_long_enough.set()
 
     thread = threading.Thread(target=hold)
     thread.start()
     try:
+        assert is_long_enough.wait(WAIT_S)
         assert embedded.startup(ITEMS, rests, total).result(WAIT_S) == expected(100)
     finally:
         over.set()
         thread.join()
-    assert max(holds) > TIMEOUT_S
 
 
 @pytest.mark.slow
