@@ -203,6 +203,31 @@ def test_reading_and_memoizing_are_not_state(make_function):
     assert not steps.has_state()
 
 
+def hide_change(data):
+    def apply(change, *arguments):
+        return change(*arguments)
+
+    return lambda item: apply(heapq.heappush, data, item)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [[], {}, deque(), Counter(), [0], {"calls": 0, "last": None}, {"a": []}, random.Random(1)],
+    ids=lambda data: type(data).__name__,
+)
+def test_unused_data_might_be_state_although_the_code_hides_the_change(data):
+    steps = watch(hide_change(data))
+    assert not steps.has_state()
+    assert steps.might_have_state()
+
+
+@pytest.mark.parametrize(
+    "data", [(), frozenset(), [0, 1], {"a": 0, "b": 2}, {"the"}, {"a": ["b"]}, re.compile("a")]
+)
+def test_lookup_table_is_not_unused_state(data):
+    assert not watch(closure(data, lambda table, item: item in table)).might_have_state()
+
+
 @pytest.mark.parametrize(
     ("source", "expected"),
     [("LIMITS = 1, 2\ndef run(): return LIMITS", False), ("A = [0]\ndef run(): A.pop()", True)],

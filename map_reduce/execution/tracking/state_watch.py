@@ -140,6 +140,14 @@ class StateWatch:
         self._next_check_s = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start_s)
         return self._has_state
 
+    def might_have_state(self, *, is_exact: bool = False) -> bool:
+        """Like :meth:`has_state`, but data that looks like unused state counts too.
+
+        This does not depend on the analysis of the code, so it also covers a late change that the
+        code hides. It is for the work whose steps programs expect to run in one worker.
+        """
+        return self._first.has_unused_state or self.has_state(is_exact=is_exact)
+
     @cached_property
     def _can_change_data(self) -> bool:
         return can_change_data(self._steps)
@@ -175,10 +183,12 @@ class _Snapshot:
             That is an iterator, or a named empty ``defaultdict``, which any lookup fills.
         is_suspect: whether the steps probably have state that a comparison would miss. They have an
             empty or a cached set and call ``add`` or ``update``, or have a cached random generator.
+        has_unused_state: whether they reach a random generator, or a mutable container that is
+            empty or holds only values such as 0 and None. A lookup table rarely looks like that.
     """
 
     def __init__(self, steps: tuple[object, ...]) -> None:
-        self.implies_state = self.is_suspect = False
+        self.implies_state = self.is_suspect = self.has_unused_state = False
         # The summaries of containers and instances, and of functions, classes and modules, by id.
         self._data: dict[int, object] = {}
         self._definitions: dict[int, object] = {}
@@ -317,6 +327,10 @@ class _Snapshot:
         if is_named and length > CONTAINER_VALUES_MAX and base is not tuple:
             checksum = _sum_ids(value, base)
         self._has_open_set |= is_named and base is set and not length
+        if base is None:
+            self.has_unused_state |= is_named and _is_random_generator(kind)
+        elif base is not tuple:
+            self.has_unused_state |= _are_blank(values[:length])
         if kind is defaultdict:
             self.implies_state |= is_named and not length
             self._named.append(value.default_factory)
@@ -356,6 +370,11 @@ class _Snapshot:
 def _is_random_generator(kind: type) -> bool:
     names = ((_get_module_name(base), base.__name__) for base in _get_mro(kind))
     return any(name in _RANDOM_GENERATORS for name in names)
+
+
+def _are_blank(values: list[Any]) -> bool:
+    """Return whether all values are scalars that are false, such as 0 and None."""
+    return not any(id(type(value)) not in _SCALAR_IDS or value for value in values)
 
 
 def _summarize(values: list[Any]) -> list[Any]:

@@ -154,3 +154,25 @@ def test_shared_steps_give_the_result_of_a_single_worker(run, tmp_path):
                 break
     assert result == expected
     assert len(os.listdir(pids)) > 1
+
+
+@pytest.mark.parametrize("run", [save_totals, run_job, fold_all])
+def test_late_change_that_the_code_hides_gives_the_result_of_a_single_worker(run, tmp_path):
+    heap = []
+
+    def score(line):
+        """Be slow enough for sharing, and change the heap only in the second half."""
+        if int(line) % 100 == 99:
+            take_time(0.004)
+        if int(line) >= ITEMS // 8:
+            heapq.heappush(heap, 0)
+        return 0, len(heap)
+
+    def score_without_state(line):
+        return 0, max(0, int(line) - ITEMS // 8 + 1)
+
+    source = tmp_path / "numbers.txt"
+    source.write_text("".join(f"{number}\n" for number in range(ITEMS // 4)))
+    with ServerInterface(slots=2, quiet=True) as server:
+        expected = run(server, source, score_without_state, tmp_path / "expected")
+        assert run(server, source, score, tmp_path / "actual") == expected
