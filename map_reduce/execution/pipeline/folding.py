@@ -18,6 +18,9 @@ from map_reduce.util.mutation import can_modify_arguments
 
 KEY = "all items"
 
+SAMPLE_VALUES = 64
+"""Number of later values in which a fold looks for the objects of its first item."""
+
 FoldFunction = Callable[[Any, Any], Any]
 
 
@@ -32,5 +35,7 @@ def fold(function: FoldFunction, initial: tuple[Any, ...], key: str, values: Seq
     remaining = iter(values)
     first = next(remaining)
     if len(values) > 1 and has_mutable_values([first]) and can_modify_arguments(function):
-        return fold_and_restore(function, first, remaining)
+        # Values that are read from disk are not sampled, because they can be large.
+        sample = values[1 : 1 + SAMPLE_VALUES] if type(values) is list else []
+        return fold_and_restore(function, first, remaining, sample)
     return functools.reduce(function, remaining, first)

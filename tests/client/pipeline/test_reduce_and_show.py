@@ -3,10 +3,12 @@
 import copy
 import functools
 import operator
+import weakref
 from array import array
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
 from decimal import Decimal
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import pytest
@@ -52,13 +54,8 @@ def test_reduce_that_adds_in_place_does_not_change_shared_items(read, initial):
 @pytest.mark.long
 @pytest.mark.workers
 def test_reduce_that_adds_in_place_does_not_change_global_instances(read):
-    def add(first, second):
-        first[0] += second[0]
-        return first
-
     tallies = read(range(3000)).map(lambda number: TALLIES[number % 3])
     assert tallies.reduce(operator.iadd).total == 111_000
-    assert tallies.map(lambda tally: [tally]).reduce(add)[0].total == 111_000
 
 
 @pytest.mark.long
@@ -97,7 +94,7 @@ def test_reduce_keeps_the_identity_of_linked_objects(read):
 )
 def test_fold_does_not_change_shared_linked_objects(value, padding):
     value = pytest.importorskip("numpy").ones(2) if value == "array" else value
-    shared = Node("leaf", Node("root", value=copy.copy(value)), padding=[0] * padding)
+    shared = Node("leaf", SimpleNamespace(value=copy.copy(value)), padding=[0] * padding)
 
     def add(first, second):
         first.parent.value += second.parent.value
@@ -124,12 +121,118 @@ def test_fold_in_place_keeps_the_identity_of_unchanged_objects(is_first_shared):
 
 def test_fold_restores_shared_objects_that_change_at_different_times():
     def add(first, second):
-        first[second] += Tally(1)
+        first[second]["calls"] += 1
         return first
 
-    early, late = Tally(0), Tally(0)
+    early, late = Counter(), Counter()
     total = fold(add, (), "key", [[early, late], 0, 0, 1, 1, 1])
-    assert [tally.total for tally in (*total, early, late)] == [2, 3, 0, 0]
+    assert [counts["calls"] for counts in (*total, early, late)] == [2, 3, 0, 0]
+
+
+def test_fold_warns_if_it_changes_a_shared_object_that_it_cannot_copy():
+    def add(first, second):
+        first[0] += second[0]
+        return first
+
+    shared = Tally(1)
+    with pytest.warns(MapReduceWarning, match="type Tally that several items share"):
+        fold(add, (), "key", [[shared], [shared], [shared]])
+    assert fold(add, (), "key", [[Tally(1)], [shared], [Tally(1)]])[0].total == 2 + shared.total
+
+
+class WithMethod(Tally):
+    def __init__(self):
+        super().__init__(0)
+        self.handlers = [self.count]
+
+    def count(self):
+        self.total += 1
+
+
+class WithClosure:
+    def __init__(self):
+        calls = self.calls = []
+        self.count = lambda: calls.append(1)
+
+
+class WithFinalizer(Tally):
+    def __init__(self):
+        super().__init__(0)
+        self.parts = [1]
+
+    def __del__(self):
+        self.parts.clear()
+
+
+class Words(Counter):
+    documents = 0
+
+
+def with_weak_reference():
+    node = Node("", total=0)
+    node.itself = weakref.ref(node)
+    return node
+
+
+def with_records(count):
+    records = [{"calls": 0} for _ in range(count)]
+    return {"by_id": dict(enumerate(records)), "first": records[0]}
+
+
+def with_view():
+    values = pytest.importorskip("numpy").zeros(4)
+    return [values, values[:2]]
+
+
+def increment(owner, name):
+    setattr(owner, name, getattr(owner, name) + 1)
+
+
+@pytest.mark.parametrize(
+    ("make", "change", "describe"),
+    [
+        (WithMethod, lambda item: item.handlers[0](), lambda item: item.total),
+        (WithClosure, lambda item: item.count(), lambda item: item.calls),
+        (WithFinalizer, lambda item: increment(item, "total"), lambda item: [*item.parts]),
+        (Words, lambda item: increment(item, "documents"), lambda item: item.documents),
+        (
+            with_weak_reference,
+            lambda item: increment(item.itself(), "total"),
+            lambda item: item.total,
+        ),
+        (with_view, lambda item: item[0].__iadd__(1), lambda item: item[1].tolist()),
+        *(
+            (
+                functools.partial(with_records, count),
+                lambda item: item["by_id"][0].update(calls=item["by_id"][0]["calls"] + 1),
+                lambda item: item["first"],
+            )
+            for count in (10, 9000, 20_000)
+        ),
+    ],
+)
+def test_fold_keeps_the_references_within_an_item_that_shares_nothing(make, change, describe):
+    def merge(first, second):
+        change(first)
+        return first
+
+    expected = describe(functools.reduce(merge, [make(), 1, 2, 3]))
+    items = [make(), 1, 2, 3]
+    total = fold(merge, (), "key", items)
+    items.clear()
+    assert describe(total) == expected
+
+
+def test_fold_keeps_the_identity_of_a_marker_that_fills_a_memo():
+    unit = Node("kg", factors={})
+
+    def add(first, second):
+        assert first.unit is second.unit
+        first.value += second.value * first.unit.factors.setdefault("kg", 1)
+        return first
+
+    with pytest.warns(MapReduceWarning, match="type dict"):
+        assert fold(add, (), "key", [Length(1, unit) for _ in range(4)]).value == 4
 
 
 @dataclass(frozen=True)
@@ -196,7 +299,7 @@ def test_fold_keeps_the_identity_of_an_object_that_caches_a_property():
 
 @pytest.mark.parametrize("wrap", [lambda table: table, lambda table: Node("", table=table)])
 def test_fold_does_not_copy_a_large_table_in_its_item(wrap):
-    lookup = wrap({number: [] for number in range(20_000)})
+    lookup = wrap(dict.fromkeys(range(20_000), 0))
 
     def add(first, second):
         first["count"] += second.get("count")
