@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from map_reduce import reducers
 from map_reduce.reducers.figures import Figure, FiguresReducer
+from map_reduce.reducers.ready_made import MultiValueResult
 from map_reduce.util.native import compiled
 
 DECIMALS = [*map(Decimal, ["1.004", "-1.004", "-0", "1E+3", "9" * 28, "9" * 30, "NaN"])]
@@ -68,3 +69,28 @@ def test_single_reducer_in_bulk_matches_per_group_calls(reducer):
         groups = [[first], others]
         if (results := reducer.reduce_at_once("ab", groups)) is not None:
             assert repr(results) == repr([*map(reducer, "ab", groups)])
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("kind", [int, bool, float, Decimal])
+@pytest.mark.parametrize(
+    "own",
+    [
+        (reducers.mean,),
+        (reducers.mean, reducers.sum),
+        (reducers.mean, reducers.median),
+        (reducers.mean, reducers.sum, reducers.median),
+    ],
+    ids=repr,
+)
+def test_aggregates_that_share_a_partial_result_keep_their_values(own, kind, order):
+    reducer = FiguresReducer(tuple(Figure(repr(one), one, 0, True, "a") for one in own[::order]))
+    cells = [kind(number % 5) for number in range(400)]
+    rows = [*zip(cells)]
+
+    def combine(values):
+        combined = reducer.combine("key", values)
+        return [*combined] if type(combined) is MultiValueResult else [combined]
+
+    parts = combine([*combine(rows[:100]), *rows[100:200]]) + combine(rows[200:])
+    assert reducer("key", parts) == {repr(one): one("key", cells) for one in own}
