@@ -7,6 +7,7 @@ installed packages is not detected.
 
 from __future__ import annotations
 
+import builtins
 import gc
 import sys
 from array import array
@@ -30,6 +31,14 @@ VISITS_MAX = 32
 """Number of argument lists for which a function is analyzed. Recursion can reach millions."""
 
 _SEEDING_FUNCTIONS = ("seed", "manual_seed")
+_READING_BUILTINS = frozenset(dir(builtins)) - {
+    "delattr",
+    "eval",
+    "exec",
+    "getattr",
+    "setattr",
+    "vars",
+}
 _DATA_TYPES = (array, bytearray, deque, dict, list, set, SimpleNamespace, UserDict)
 
 
@@ -61,7 +70,7 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
     return False
 
 
-def can_change_data(work: object, *, counts_seeds: bool = True) -> bool:
+def can_change_data(work: object, *, counts_seeds: bool = True, is_strict: bool = False) -> bool:
     """Return whether the functions seed a generator, or can change data that their calls share.
 
     Unlike :func:`keeps_state`, this follows the data through local variables and into the arguments
@@ -69,6 +78,7 @@ def can_change_data(work: object, *, counts_seeds: bool = True) -> bool:
 
     Args:
         counts_seeds: whether seeding counts, although a seed for each item leaves no state.
+        is_strict: whether data also counts as changed if it goes where this analysis cannot follow.
     """
     reached: list[tuple[Any, dict[int | str, Any]]] = [(work, {})]
     seen = set()
@@ -77,6 +87,8 @@ def can_change_data(work: object, *, counts_seeds: bool = True) -> bool:
     for value, arguments in reached:
         is_method = type(value) is MethodType
         function, owner = (value.__func__, value.__self__) if is_method else (value, None)
+        if is_strict and _loses_track(function, owner, arguments):
+            return True
         key = (id(function), id(owner), *arguments, *map(id, arguments.values()))
         if key in seen or visits[id(function)] >= VISITS_MAX:
             continue
@@ -96,10 +108,31 @@ def can_change_data(work: object, *, counts_seeds: bool = True) -> bool:
         for call in flow.calls:
             if counts_seeds and _seeds_shared_generator(call.function, variables):
                 return True
+            if _is_reading_builtin(call.function, function):
+                continue
             values = [(parameter, resolve(name)) for parameter, name in call.arguments]
             passed = {parameter: one for parameter, one in values if _is_data(one)}
             reached.append((resolve(call.function), passed))
     return False
+
+
+def _loses_track(function: Any, owner: object, arguments: dict[int | str, Any]) -> bool:
+    """Return whether a call passes data to unknown or installed code, or into ``*args``."""
+    passed = [name for name, value in arguments.items() if _is_data(value) and not callable(value)]
+    if type(function) is not FunctionType:
+        return bool(passed)
+    if not _is_user_defined(function):
+        return bool(passed) and str(function.__module__).partition(".")[0] != THIS_LIBRARY
+    code = function.__code__
+    positions = range(code.co_argcount - (owner is not None))
+    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    return not {*positions, *names}.issuperset(passed)
+
+
+def _is_reading_builtin(called: DottedName, caller: FunctionType) -> bool:
+    name, *attributes = called.parts
+    is_builtin = called.is_global and not attributes and name not in caller.__globals__
+    return is_builtin and name in _READING_BUILTINS
 
 
 def _seeds_shared_generator(called: DottedName, variables: dict[str, Any]) -> bool:

@@ -203,20 +203,40 @@ def test_reading_and_memoizing_are_not_state(make_function):
     assert not steps.has_state()
 
 
-def hide_change(data):
-    def apply(change, *arguments):
-        return change(*arguments)
-
-    return lambda item: apply(heapq.heappush, data, item)
-
-
 @pytest.mark.parametrize(
     "data",
     [[], {}, deque(), Counter(), [0], {"calls": 0, "last": None}, {"a": []}, random.Random(1)],
     ids=lambda data: type(data).__name__,
 )
-def test_unused_data_might_be_state_although_the_code_hides_the_change(data):
-    steps = watch(hide_change(data))
+def test_unused_data_might_be_state_wherever_it_goes(data):
+    steps = watch(lambda item: (item, data))
+    assert not steps.has_state()
+    assert steps.might_have_state()
+
+
+def apply(change, *arguments):
+    return change(*arguments)
+
+
+def push_with_import(data, item):
+    from heapq import heappush
+
+    heappush(data, item)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        closure([-1], heapq.heappushpop),
+        closure([-1], push_with_import),
+        closure([-1], lambda data, item: apply(increment, data, item)),
+        closure(np.ones(3), lambda data, item: np.maximum(data, item, out=data)),
+        closure(types.SimpleNamespace(n=1), lambda data, item: setattr(data, "n", item)),
+        functools.partial(heapq.heappush, [-1]),
+    ],
+)
+def test_data_that_the_analysis_cannot_follow_might_be_state(function):
+    steps = watch(function)
     assert not steps.has_state()
     assert steps.might_have_state()
 
@@ -225,7 +245,9 @@ def test_unused_data_might_be_state_although_the_code_hides_the_change(data):
     "data", [(), frozenset(), [0, 1], {"a": 0, "b": 2}, {"the"}, {"a": ["b"]}, re.compile("a")]
 )
 def test_lookup_table_is_not_unused_state(data):
-    assert not watch(closure(data, lambda table, item: item in table)).might_have_state()
+    assert not watch(
+        closure(data, lambda table, item: item in table or len(table))
+    ).might_have_state()
 
 
 @pytest.mark.parametrize(

@@ -141,12 +141,17 @@ class StateWatch:
         return self._has_state
 
     def might_have_state(self, *, is_exact: bool = False) -> bool:
-        """Like :meth:`has_state`, but data that looks like unused state counts too.
+        """Like :meth:`has_state`, but also suspect a late change that the code hides.
 
-        This does not depend on the analysis of the code, so it also covers a late change that the
-        code hides. It is for the work whose steps programs expect to run in one worker.
+        That is the case if the data looks like unused state, or is passed to code that cannot be
+        analyzed. This check is for work that programs can expect to run in one worker.
         """
-        return self._first.has_unused_state or self.has_state(is_exact=is_exact)
+        is_suspect = self._first.has_unused_state or self._might_change_data
+        return is_suspect or self.has_state(is_exact=is_exact)
+
+    @cached_property
+    def _might_change_data(self) -> bool:
+        return can_change_data(self._steps, is_strict=True)
 
     @cached_property
     def _can_change_data(self) -> bool:
