@@ -8,11 +8,11 @@ its own items, which other items or the script can share, so it undoes the chang
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from map_reduce.execution.pipeline.pair_functions import copy_value
-from map_reduce.execution.pipeline.restorable_item import fold_and_restore
+from map_reduce.execution.pipeline.restorable_item import FoldFunction, fold_and_restore
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.util.mutation import can_modify_arguments
 
@@ -20,8 +20,6 @@ KEY = "all items"
 
 SAMPLE_VALUES = 64
 """Number of later values in which a fold looks for the objects of its first item."""
-
-FoldFunction = Callable[[Any, Any], Any]
 
 
 def with_one_key(item: Any) -> tuple[str, Any]:

@@ -5,8 +5,8 @@ those for which the result cannot differ from the original. All others are *pinn
 everything that they refer to:
 
 - the keys of dicts and the members of sets, which later items can have too;
-- instances that compare by identity, other than the item itself;
-- subclasses of containers, and instances with a finalizer or their own way of copying;
+- instances other than the item itself, which can be markers or load their data lazily;
+- subclasses of containers, and instances with a finalizer or a hook that affects copying;
 - objects of installed packages, bound methods and closures, which would keep the originals;
 - arrays that share their memory with another part of the item;
 - large objects, which are usually lookup tables that all items refer to.
@@ -22,19 +22,21 @@ from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable
 from enum import Enum
+from itertools import chain, islice
 from types import FunctionType, ModuleType, NoneType, SimpleNamespace
 from typing import Any
 
-from map_reduce.execution.operations.outlines import has_identity, has_plain_attributes
+from map_reduce.execution.operations.outlines import has_plain_attributes
 from map_reduce.pickling.objects import attributes_and_slots, has_default_pickling
 
-PARTS_MAX = 10_000
-"""Number of objects in an item above which all of them are pinned. Scalars do not count."""
+REFERENCES_MAX = 10_000
+"""Number of references within an item above which all its objects are pinned. Scalars are free."""
 
 PART_BYTES_MAX = 256 << 10
 """Size from which an object within an item is pinned. The item itself can have any size."""
 
 _SCALARS = frozenset((NoneType, bool, int, float, str, bytes))
+_HOOKS = ("__deepcopy__", "__del__", "__getattr__", "__getattribute__", "__new__")
 _SEQUENCES = (list, tuple, deque)
 _BUFFERS = (array, bytearray)
 _PLAIN_CONTAINERS = (Counter, OrderedDict, defaultdict, dict, set, *_SEQUENCES, *_BUFFERS)
@@ -50,6 +52,7 @@ class ItemParts:
 
     def __init__(self, item: Any) -> None:
         self._item = item
+        self._references = 0
         self.watched: dict[int, Any] = {}
         self._pinned: dict[int, Any] = {}
         self._parents: defaultdict[int, list[int]] = defaultdict(list)
@@ -68,7 +71,7 @@ class ItemParts:
 
     @property
     def _is_too_large(self) -> bool:
-        return len(self.watched) + len(self._pinned) > PARTS_MAX
+        return self._references > REFERENCES_MAX
 
     def _find_watched(self) -> list[Any]:
         """Record the watched objects, and return those objects that are pinned in themselves."""
@@ -83,14 +86,12 @@ class ItemParts:
                 pinned.append(part)
                 continue
             self.watched[id(part)] = part
-            if not _has_exact_copy(part) or (has_identity(type(part)) and not is_item):
+            if not _has_exact_copy(part) or (_is_instance(type(part)) and not is_item):
                 pinned.append(part)
-            pinned += _without_scalars(_list_keys(part))
-            members = _without_scalars(_list_values(part))
-            for member in members[:PARTS_MAX]:
+            pinned += self._follow(_list_keys(part))
+            for member in self._follow(_list_values(part)):
                 self._parents[id(member)].append(id(part))
                 reached.append(member)
-            pinned += members[PARTS_MAX:]
         return pinned
 
     def _pin(self, reached: list[Any]) -> None:
@@ -99,7 +100,14 @@ class ItemParts:
         for part in reached:
             if id(part) not in self._pinned and not self._is_too_large:
                 self._pinned[id(part)] = part
-                reached += _without_scalars(_list_references(part))
+                reached += self._follow(_list_references(part))
+
+    def _follow(self, values: Iterable[Any]) -> list[Any]:
+        """Return the values other than scalars, and count them towards the limit."""
+        objects = (value for value in values if type(value) not in _SCALARS)
+        followed = [*islice(objects, REFERENCES_MAX + 1)]
+        self._references += len(followed)
+        return followed
 
     def _pin_overlapping_arrays(self) -> None:
         by_owner = defaultdict(list)
@@ -134,8 +142,11 @@ def is_numpy_array(kind: type) -> bool:
 
 
 def _is_data(kind: Any) -> bool:
-    is_instance = has_plain_attributes(kind) and not issubclass(kind, Enum)
-    return is_instance or issubclass(kind, _PLAIN_CONTAINERS) or is_numpy_array(kind)
+    return _is_instance(kind) or issubclass(kind, _PLAIN_CONTAINERS) or is_numpy_array(kind)
+
+
+def _is_instance(kind: Any) -> bool:
+    return has_plain_attributes(kind) and not issubclass(kind, (Enum, *_PLAIN_CONTAINERS))
 
 
 def _has_exact_copy(part: Any) -> bool:
@@ -150,7 +161,7 @@ def _has_exact_copy(part: Any) -> bool:
         return (kind in _PLAIN_CONTAINERS or is_named_tuple) and not any(attributes_and_slots(part))
     if kind is SimpleNamespace:
         return True
-    has_hook = hasattr(kind, "__del__") or hasattr(kind, "__deepcopy__")
+    has_hook = any(getattr(kind, name, None) is not getattr(object, name, None) for name in _HOOKS)
     is_plain = all(map(has_plain_attributes, (one for one in kind.__mro__ if one.__dictoffset__)))
     return is_plain and has_default_pickling(kind) and not has_hook
 
@@ -179,17 +190,16 @@ def _list_values(part: Any) -> list[Any]:
     return values
 
 
-def _list_references(part: Any) -> list[Any]:
+def _list_references(part: Any) -> Iterable[Any]:
     """Return the objects that an object refers to, except through classes and globals."""
     if issubclass(type(part), type | ModuleType | Enum):
         return []
     if type(part) is FunctionType:
         return [part.__closure__, part.__defaults__, part.__kwdefaults__]
+    # The garbage collector does not see the objects in an array, or in a data frame's arrays.
+    if is_numpy_array(type(part)) and part.dtype.kind == "O":
+        return chain([part.base], part.flat)
     return gc.get_referents(part)
-
-
-def _without_scalars(values: Iterable[Any]) -> list[Any]:
-    return [value for value in values if type(value) not in _SCALARS]
 
 
 def _measure(part: Any) -> int:

@@ -3,12 +3,12 @@
 import copy
 import functools
 import operator
+import warnings
 import weakref
 from array import array
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
 from decimal import Decimal
-from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import pytest
@@ -94,15 +94,15 @@ def test_reduce_keeps_the_identity_of_linked_objects(read):
 )
 def test_fold_does_not_change_shared_linked_objects(value, padding):
     value = pytest.importorskip("numpy").ones(2) if value == "array" else value
-    shared = Node("leaf", SimpleNamespace(value=copy.copy(value)), padding=[0] * padding)
+    shared = Node("leaf", {"value": copy.copy(value)}, padding=[0] * padding)
 
     def add(first, second):
-        first.parent.value += second.parent.value
+        first.parent["value"] += second.parent["value"]
         return first
 
     total = fold(add, (), "key", [shared] * 5)
-    assert repr(total.parent.value) == repr(functools.reduce(operator.add, [value] * 5))
-    assert repr(shared.parent.value) == repr(value)
+    assert repr(total.parent["value"]) == repr(functools.reduce(operator.add, [value] * 5))
+    assert repr(shared.parent["value"]) == repr(value)
 
 
 @pytest.mark.parametrize("is_first_shared", [False, True])
@@ -124,7 +124,7 @@ def test_fold_restores_shared_objects_that_change_at_different_times():
         first[second]["calls"] += 1
         return first
 
-    early, late = Counter(), Counter()
+    early, late = Counter(calls=0), Counter(calls=0)
     total = fold(add, (), "key", [[early, late], 0, 0, 1, 1, 1])
     assert [counts["calls"] for counts in (*total, early, late)] == [2, 3, 0, 0]
 
@@ -168,6 +168,30 @@ class Words(Counter):
     documents = 0
 
 
+class WithProperty(Tally):
+    @property
+    def total(self):
+        return vars(self)["total"]
+
+    @total.setter
+    def total(self, value):
+        vars(self)["total"] = value
+
+
+class Wrapper:
+    def __init__(self):
+        self.counts = defaultdict(int, calls=0)
+
+    def __getattr__(self, name):
+        return vars(self)["counts"][name]
+
+
+def with_object_array():
+    cells = pytest.importorskip("numpy").empty(1, object)
+    cells[0] = [0]
+    return [cells[0], cells]
+
+
 def with_weak_reference():
     node = Node("", total=0)
     node.itself = weakref.ref(node)
@@ -200,6 +224,9 @@ def increment(owner, name):
             lambda item: increment(item.itself(), "total"),
             lambda item: item.total,
         ),
+        (lambda: WithProperty(0), lambda item: increment(item, "total"), lambda item: item.total),
+        (Wrapper, lambda item: item.counts.update(calls=item.calls + 1), lambda item: item.counts),
+        (with_object_array, lambda item: item[0].append(1), lambda item: item[1][0]),
         (with_view, lambda item: item[0].__iadd__(1), lambda item: item[1].tolist()),
         *(
             (
@@ -231,8 +258,22 @@ def test_fold_keeps_the_identity_of_a_marker_that_fills_a_memo():
         first.value += second.value * first.unit.factors.setdefault("kg", 1)
         return first
 
-    with pytest.warns(MapReduceWarning, match="type dict"):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
         assert fold(add, (), "key", [Length(1, unit) for _ in range(4)]).value == 4
+
+
+def test_fold_does_not_undo_a_lazy_load():
+    rates = {}
+    load = functools.cache(lambda: rates.update(euro=2))
+
+    def add(first, second):
+        load()
+        first["total"] += second["total"] * second["rates"]["euro"]
+        return first
+
+    items = [{"total": 1, "rates": rates} for _ in range(4)]
+    assert fold(add, (), "key", items)["total"] == 7
 
 
 @dataclass(frozen=True)
