@@ -8,6 +8,7 @@ from execution_runs import items_split
 from worker_fakes import START_S, Clock, assert_fields
 
 from map_reduce.execution.batches import Batch
+from map_reduce.execution.cache.by_item.channel import ItemChannel, encode_reply
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.tracking.partition_window import SPLIT_REDUCE_S_MIN
 from map_reduce.execution.tracking.progress import BatchProgress, ProgressTracker
@@ -21,6 +22,7 @@ from map_reduce.execution.tracking.work_stealing import (
     should_release,
 )
 from map_reduce.messages.calls import Allowance
+from map_reduce.messages.item_cache import ItemReply
 from map_reduce.messages.tally import BadRecord, Failures
 from map_reduce.messages.work import SHARED_S_MIN, Rest
 
@@ -295,3 +297,17 @@ def test_slow_reduce_task_proposes_a_split_once_if_most_work_remains(clock):
     assert propose(9, started=0) is propose(9, is_divisible=True) is None
     assert propose(9999, spent_s=FIRST_CHECK_S / 2) is None
     assert propose(5, spent_s=SPLIT_REDUCE_S_MIN / 3) is None
+
+
+def test_wait_for_a_cached_result_does_not_make_records_slow(clock):
+    def reply_slowly(request):
+        clock.elapsed_s += 1
+        task.tracker.reply_parts.put(*encode_reply(ItemReply()))
+
+    task = Task(clock)
+    task.tracker.request_cached_results = reply_slowly
+    task.map(1)
+    assert ItemChannel(task.tracker).find("key", b"digest") is None
+    assert task.release() is None
+    task.map(1, record_s=1)
+    assert task.release() is not None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
+from contextlib import nullcontext
 
 import msgspec
 
@@ -73,6 +74,18 @@ class ItemChannel:
         if offers is not None and (result := offers.take(digest)) is not None:
             return result
         count = 0 if offers is None else offers.choose_next_count()
+        # A task's first lookups wait for the node. If they counted as slow records, the task would
+        # be divided into tiny ones, which consist of nothing but such lookups.
+        window = self._tracker.window
+        with window.paused() if window.is_mapping else nullcontext():
+            return self._claim(key, digest, count)
+
+    def settle(self) -> None:
+        """Report the offers that have been taken, and decline all others."""
+        if self._offers:
+            self._request("", b"", 0, [*self._offers])
+
+    def _claim(self, key: str, digest: bytes, count: int) -> CachedCallResult | None:
         reply = self._request(key, digest, count, [key])
         if reply.result is None:
             # A wait or a slow call follows, during which no offer can stay reserved.
@@ -82,11 +95,6 @@ class ItemChannel:
         if reply.result is not None:
             self._offers[key] = _Offers(reply.offers)
         return reply.result
-
-    def settle(self) -> None:
-        """Report the offers that have been taken, and decline all others."""
-        if self._offers:
-            self._request("", b"", 0, [*self._offers])
 
     def _await_release(self, key: str, digest: bytes) -> ItemReply:
         deadline_s = time.monotonic() + WAIT_S_MAX
