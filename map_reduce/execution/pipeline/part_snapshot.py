@@ -22,15 +22,22 @@ _BUFFERS = (array, bytearray)
 
 
 class PartSnapshot:
-    """The direct contents of an object: its attributes, and a container's or an array's values."""
+    """The direct contents of an object: its attributes, and a container's or an array's values.
 
-    def __init__(self, target: Any) -> None:
+    Args:
+        is_item: whether the object is the first item itself.
+        is_in_next_item: whether the second item has the same object.
+    """
+
+    def __init__(self, target: Any, *, is_item: bool, is_in_next_item: bool) -> None:
         self.target = target
+        self._is_item = is_item
+        self._is_in_next_item = is_in_next_item
         kind: Any = type(target)
         self._base: Any = next((one for one in _CONTAINERS if issubclass(kind, one)), None)
         self._state = objects.attributes_and_slots(target) if has_plain_attributes(kind) else None
         self._attributes = self._read_attributes()
-        self._array = copy.copy(target) if _is_writable_array(target) else None
+        self._array: Any = copy.copy(target) if _is_writable_array(target) else None
         self._values = self._list_values()
 
     def has_changed(self) -> bool:
@@ -41,28 +48,26 @@ class PartSnapshot:
         return not _are_same([*self._read_attributes().values()], [*self._attributes.values()])
 
     def has_accumulated(self) -> bool:
-        """Return whether the object has changed, except by gaining entries as a cache does."""
+        """Return whether the object has changed, except by sorting or by gaining keys."""
         if self._base is dict:
             if not _are_same(self._list_values()[: len(self._values)], self._values):
                 return True
+        elif self._base is list:
+            return sorted(map(id, self._list_values())) != sorted(map(id, self._values))
         elif self._base is not None or self._array is not None:
             return self.has_changed()
         current = self._read_attributes()
         earlier = self._attributes.items()
         return any(value is not None and current.get(name) is not value for name, value in earlier)
 
-    def is_first_filled(self, *, is_item: bool) -> bool:
-        """Return whether a change looks like a lazy load.
-
-        That is a change of an empty container within an item, or of a missing or None attribute.
-        """
-        if self._base is not None:
-            return not (is_item or self._values)
-        current = self._read_attributes()
-        filled = (name for name, value in current.items() if value is not None)
-        return len(current) > len(self._attributes) or any(
-            self._attributes.get(name) is None for name in filled
-        )
+    def can_undo_change(self) -> bool:
+        """Return whether the change can be undone without affecting a correct result."""
+        if is_numpy_array(type(before := self._array)):
+            return bool(before.shape == self.target.shape and before.dtype == self.target.dtype)
+        # The function can expect both of its arguments to show a lookup's new key, or a sort.
+        if self._is_in_next_item and not self.has_accumulated():
+            return False
+        return not self._is_first_filled()
 
     def restore(self) -> None:
         """Undo the changes. No attribute may have been added."""
@@ -83,6 +88,19 @@ class PartSnapshot:
         """Return the cost of a comparison, in values."""
         array_cost = 0 if self._array is None else sys.getsizeof(self._array) // 64
         return OBJECT_COST + array_cost + len(self._attributes) + len(self._values)
+
+    def _is_first_filled(self) -> bool:
+        """Return whether a change looks like a lazy load.
+
+        That is a change of an empty container within an item, or of a missing or None attribute.
+        """
+        if self._base is not None:
+            return not (self._is_item or self._values)
+        current = self._read_attributes()
+        filled = (name for name, value in current.items() if value is not None)
+        return len(current) > len(self._attributes) or any(
+            self._attributes.get(name) is None for name in filled
+        )
 
     def _read_attributes(self) -> dict[str, Any]:
         if self._state is None:

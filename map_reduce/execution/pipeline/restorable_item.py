@@ -22,7 +22,8 @@ VALUES_PER_CALL = 200
 
 _SHARED_OBJECT = (
     "the function of reduce changed an object of type {} that several items share, so the result "
-    "can be too large. Let the function return a new value, or give each item its own copy"
+    "can be too large. Let the function return a new value, or give each item its own copy. "
+    "If the object is only a cache, ignore this warning"
 )
 
 FoldFunction = Callable[[Any, Any], Any]
@@ -41,7 +42,12 @@ def fold_and_restore(
     parts = ItemParts(item)
     shared = parts.watched.keys() & ItemParts(sample).watched.keys()
     guarded = parts.copyable | shared
-    snapshots = {key: PartSnapshot(part) for key, part in parts.watched.items() if key in guarded}
+    in_next_item = ItemParts(sample[:1]).watched if shared else {}
+    snapshots = {
+        key: PartSnapshot(part, is_item=part is item, is_in_next_item=key in in_next_item)
+        for key, part in parts.watched.items()
+        if key in guarded
+    }
     copyable = [snapshot for key, snapshot in snapshots.items() if key in parts.copyable]
     total = _fold_with_checks(function, item, values, copyable)
     for key, snapshot in snapshots.items():
@@ -64,11 +70,11 @@ def _fold_with_checks(
         # is slower than a check, so it happens at doubling intervals.
         is_due = (number // interval).bit_count() <= 1
         if (changed := _find_changed(snapshots)) or is_due:
-            total, snapshots = _detach(total, item, changed, snapshots)
+            total, snapshots = _detach(total, changed, snapshots)
         if not snapshots:
             return reduce(function, values, total)
     changed = _find_changed(snapshots)
-    return _detach(total, item, changed, snapshots)[0] if changed else total
+    return _detach(total, changed, snapshots)[0] if changed else total
 
 
 def _find_changed(snapshots: list[PartSnapshot]) -> dict[int, PartSnapshot]:
@@ -76,16 +82,15 @@ def _find_changed(snapshots: list[PartSnapshot]) -> dict[int, PartSnapshot]:
 
 
 def _detach(
-    total: Any, item: Any, changed: dict[int, PartSnapshot], snapshots: list[PartSnapshot]
+    total: Any, changed: dict[int, PartSnapshot], snapshots: list[PartSnapshot]
 ) -> tuple[Any, list[PartSnapshot]]:
     """Give a total its own copies of the changed objects, and restore the originals.
 
     Return the new total, and the snapshots that are still needed.
     """
     parts = ItemParts(total)
-    # Undoing a lazy load, or only some of the changes, could leave the item inconsistent.
-    is_loaded = any(one.is_first_filled(is_item=one.target is item) for one in changed.values())
-    if is_loaded or not changed.keys() <= parts.copyable:
+    # Undoing only some of the changes could leave the item inconsistent.
+    if not all(key in parts.copyable and one.can_undo_change() for key, one in changed.items()):
         return total, []
     if changed:
         detached = parts.copy(changed)

@@ -263,6 +263,31 @@ def test_fold_keeps_the_identity_of_a_marker_that_fills_a_memo():
         assert fold(add, (), "key", [Length(1, unit) for _ in range(4)]).value == 4
 
 
+@pytest.mark.parametrize(
+    ("make", "use"),
+    [(lambda: defaultdict(int, a=1), operator.itemgetter("b")), (lambda: [2, 1], list.sort)],
+)
+def test_fold_does_not_undo_a_harmless_change_of_a_table_that_all_items_share(make, use):
+    def add(first, second):
+        assert first["table"] is second["table"]
+        use(first["table"])
+        return {"table": first["table"], "rows": first["rows"] + second["rows"]}
+
+    table = make()
+    assert fold(add, (), "key", [{"table": table, "rows": 1} for _ in range(4)])["rows"] == 4
+
+
+def test_fold_accepts_a_function_that_resizes_an_array():
+    np = pytest.importorskip("numpy")
+
+    def add(total, counts):
+        total.resize(len(counts), refcheck=False)
+        total += counts
+        return total
+
+    assert fold(add, (), "key", [np.ones(2), np.ones(3)]).tolist() == [2, 2, 1]
+
+
 def test_fold_does_not_undo_a_lazy_load():
     rates = {}
     load = functools.cache(lambda: rates.update(euro=2))
