@@ -188,7 +188,8 @@ def test_divided_tasks_share_one_upload_of_their_split(tmp_path):
     with ServerInterface(meter, quiet=True) as server:
         assert server.read(path).map(lambda line: take_time(0.1)).collect() == [None] * 100
     assert meter.reads > 1
-    assert meter.uploads < 2.5
+    # The split is sent with the first task, and then stored. Each of up to 100 tasks adds 10 KB.
+    assert meter.uploads < 3
 
 
 @pytest.mark.long
