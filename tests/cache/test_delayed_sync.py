@@ -10,6 +10,9 @@ from map_reduce.cache import delayed_sync
 
 @pytest.fixture
 def system(monkeypatch):
+    # The timer of an earlier test's cache would call the fakes too.
+    while timers := [one for one in threading.enumerate() if one.name == "map-reduce-cache-sync"]:
+        timers[0].join()
     system = SimpleNamespace(timers=[], synced=[], can_start=True, during_sync=lambda: None)
 
     def make_timer(delay_s, function):
