@@ -507,9 +507,8 @@ class JobScheduler:
                 self._drop(other, stop=True)
         released = self.ledger.shorten_run(task, parts)
         attempt.size_bytes = task.size_bytes
-        # These parts are likely to be slow too, so they go to the front of the queue.
-        for rest in reversed(released if next_failed is None else released[1:]):
-            self.map_queue.put_back(rest)
+        # Keep the input order, so that a job with a failing part reads few later parts.
+        self.map_queue.put_back_parts(released if next_failed is None else released[1:])
         if next_failed is not None:
             self._on_part_failed(attempt, released[0], next_failed)
 

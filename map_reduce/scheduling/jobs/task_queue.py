@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, takewhile
 from typing import NamedTuple
 
@@ -123,6 +123,18 @@ class TaskQueue:
             earlier = takewhile(lambda other: in_order and other.place < task.place, queue)
             queue.insert(len([*earlier]), task)
         self._count_added(task)
+
+    def put_back_parts(self, tasks: Sequence[MapTask]) -> None:
+        """Queue the consecutive parts that a run has released, after any tasks with earlier input.
+
+        Thousands of such tasks can be waiting, so the position is searched only once.
+        """
+        earlier = []
+        while tasks and self._anywhere and self._anywhere[0].place < tasks[0].place:
+            earlier.append(self._anywhere.popleft())
+        for task in reversed(tasks):
+            self.put_back(task)
+        self._anywhere.extendleft(reversed(earlier))
 
     def has_task_for_node(self, node: NodeState, nodes: NodeTable) -> bool:
         """Return whether any waiting task should run on this node."""

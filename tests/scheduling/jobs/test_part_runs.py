@@ -107,6 +107,16 @@ def test_failure_counts_against_the_part_after_the_finished_ones(finished):
     assert [task.index for task in cluster.scheduler.ledger.maps if task.endings] == [10 + finished]
 
 
+def test_released_parts_wait_in_input_order():
+    cluster = RunCluster(map(source_part, range(PARTS)))
+    cluster.take_all()
+    for at, attempt in sorted(cluster.running(), key=lambda pair: pair[1].task):
+        cluster.feed(cluster.release_parts(at, attempt, 1))
+    waiting = [task.index for task in cluster.scheduler.map_queue]
+    assert len(waiting) > 20
+    assert waiting == sorted(waiting)
+
+
 @pytest.mark.parametrize("seed", range(60))
 def test_random_faults_lose_and_repeat_no_part(seed):
     rng = random.Random(seed)
