@@ -48,9 +48,13 @@ class PartSnapshot:
         return not _are_same([*self._read_attributes().values()], [*self._attributes.values()])
 
     def has_accumulated(self) -> bool:
-        """Return whether the object has changed, except by sorting or by gaining keys."""
+        """Return whether the object has changed, except by a sort, new keys or a replaced None."""
         if self._base is dict:
-            if not _are_same(self._list_values()[: len(self._values)], self._values):
+            values = self._list_values()
+            pairs = zip(self._values, values, strict=False)
+            if len(values) < len(self._values) or any(
+                before is not None and after is not before for before, after in pairs
+            ):
                 return True
         elif self._base is list:
             return sorted(map(id, self._list_values())) != sorted(map(id, self._values))
@@ -65,9 +69,14 @@ class PartSnapshot:
         if is_numpy_array(type(before := self._array)):
             return bool(before.shape == self.target.shape and before.dtype == self.target.dtype)
         # The function can expect both of its arguments to show a lookup's new key, or a sort.
-        if self._is_in_next_item and not self.has_accumulated():
+        if self._is_in_next_item and not (self._is_item or self.has_accumulated()):
             return False
         return not self._is_first_filled()
+
+    def record_new_keys(self) -> None:
+        """Add a dict's new entries to the snapshot, so that later changes of them are noticed."""
+        if self._base is dict:
+            self._values += self._list_values()[len(self._values) :]
 
     def restore(self) -> None:
         """Undo the changes. No attribute may have been added."""
@@ -92,8 +101,13 @@ class PartSnapshot:
     def _is_first_filled(self) -> bool:
         """Return whether a change looks like a lazy load.
 
-        That is a change of an empty container within an item, or of a missing or None attribute.
+        That is a change of a missing or None attribute. Within an item, it is also a change of an
+        empty container, or of only the None values of a dict.
         """
+        if self._base is dict and self._values and not self._is_item:
+            pairs = zip(self._values, self._list_values(), strict=False)
+            is_filled = any(before is None and after is not None for before, after in pairs)
+            return is_filled and not self.has_accumulated()
         if self._base is not None:
             return not (self._is_item or self._values)
         current = self._read_attributes()

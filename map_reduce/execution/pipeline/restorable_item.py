@@ -91,6 +91,8 @@ def _detach(
     parts = ItemParts(total)
     # Undoing only some of the changes could leave the item inconsistent.
     if not all(key in parts.copyable and one.can_undo_change() for key, one in changed.items()):
+        for snapshot in changed.values():
+            snapshot.record_new_keys()
         return total, []
     if changed:
         detached = parts.copy(changed)

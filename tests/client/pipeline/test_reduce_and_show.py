@@ -301,6 +301,40 @@ def test_fold_does_not_undo_a_lazy_load():
     assert fold(add, (), "key", items)["total"] == 7
 
 
+def test_fold_does_not_undo_a_lazy_load_that_replaces_none():
+    config = {"path": "rates.json", "rate": None}
+    loads = []
+
+    def weigh(row):
+        if row["config"]["rate"] is None:
+            loads.append(row)
+            row["config"]["rate"] = 2
+        return row["size"] * row["config"]["rate"]
+
+    rows = [{"config": config, "size": 6 - number} for number in range(6)]
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        largest = fold(lambda first, second: max(first, second, key=weigh), (), "key", rows)
+    assert (largest["size"], len(loads)) == (6, 1)
+
+
+def test_fold_does_not_add_keys_to_an_item_that_is_repeated():
+    clean = Counter()
+    assert fold(operator.iadd, (), "key", [clean, clean, Counter(late=1)] * 2) == {"late": 2}
+    assert not clean
+
+
+@pytest.mark.parametrize("counts", [{}, {"invalid": 0}])
+def test_fold_warns_if_it_adds_to_a_new_key_of_a_shared_dict(counts):
+    def add(first, second):
+        first[0].update(second[0])
+        return first
+
+    clean = Counter(counts)
+    with pytest.warns(MapReduceWarning, match="type Counter that several items share"):
+        fold(add, (), "key", [[clean], [clean], [Counter(late=1)]] * 2)
+
+
 @dataclass(frozen=True)
 class Unit:
     name: str
