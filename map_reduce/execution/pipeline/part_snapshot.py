@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import sys
 from array import array
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from itertools import chain
 from operator import is_
 from typing import Any
@@ -49,7 +49,8 @@ class PartSnapshot:
 
     def has_accumulated(self) -> bool:
         """Return whether the object has changed, except by a sort, new keys or a replaced None."""
-        if self._base is dict:
+        # A Counter gains keys only by counting.
+        if self._base is dict and type(self.target) is not Counter:
             values = self._list_values()
             pairs = zip(self._values, values, strict=False)
             if len(values) < len(self._values) or any(
@@ -69,14 +70,14 @@ class PartSnapshot:
         if is_numpy_array(type(before := self._array)):
             return bool(before.shape == self.target.shape and before.dtype == self.target.dtype)
         # The function can expect both of its arguments to show a lookup's new key, or a sort.
-        if self._is_in_next_item and not (self._is_item or self.has_accumulated()):
+        if self._is_in_next_item and not self.has_accumulated():
             return False
         return not self._is_first_filled()
 
-    def record_new_keys(self) -> None:
-        """Add a dict's new entries to the snapshot, so that later changes of them are noticed."""
-        if self._base is dict:
-            self._values += self._list_values()[len(self._values) :]
+    def record_new_values(self) -> None:
+        """Record a dict's values that were missing or None, so that later changes are noticed."""
+        if self._base is dict and not self.has_accumulated():
+            self._values = self._list_values()
 
     def restore(self) -> None:
         """Undo the changes. No attribute may have been added."""
@@ -101,13 +102,8 @@ class PartSnapshot:
     def _is_first_filled(self) -> bool:
         """Return whether a change looks like a lazy load.
 
-        That is a change of a missing or None attribute. Within an item, it is also a change of an
-        empty container, or of only the None values of a dict.
+        That is a change of an empty container within an item, or of a missing or None attribute.
         """
-        if self._base is dict and self._values and not self._is_item:
-            pairs = zip(self._values, self._list_values(), strict=False)
-            is_filled = any(before is None and after is not None for before, after in pairs)
-            return is_filled and not self.has_accumulated()
         if self._base is not None:
             return not (self._is_item or self._values)
         current = self._read_attributes()

@@ -92,7 +92,7 @@ def _detach(
     # Undoing only some of the changes could leave the item inconsistent.
     if not all(key in parts.copyable and one.can_undo_change() for key, one in changed.items()):
         for snapshot in changed.values():
-            snapshot.record_new_keys()
+            snapshot.record_new_values()
         return total, []
     if changed:
         detached = parts.copy(changed)

@@ -324,15 +324,33 @@ def test_fold_does_not_add_keys_to_an_item_that_is_repeated():
     assert not clean
 
 
-@pytest.mark.parametrize("counts", [{}, {"invalid": 0}])
-def test_fold_warns_if_it_adds_to_a_new_key_of_a_shared_dict(counts):
-    def add(first, second):
-        first[0].update(second[0])
+def add_counts(first, second):
+    for key, count in [*second[0].items()]:
+        if count is not None:
+            first[0][key] = (first[0].get(key) or 0) + count
+    return first
+
+
+@pytest.mark.parametrize("counts", [{}, {"invalid": 0}, {"late": None}])
+def test_fold_warns_if_it_adds_to_a_new_value_of_a_shared_dict(counts):
+    clean = dict(counts)
+    with pytest.warns(MapReduceWarning, match="type dict that several items share"):
+        fold(add_counts, (), "key", [[clean], [clean], [{"late": 1}]] * 2)
+
+
+def test_fold_does_not_replace_none_in_a_shared_default():
+    missing = {"total": None}
+    items = [[missing], [{"total": 5}], [missing], [{"total": 7}], [missing]]
+    assert fold(add_counts, (), "key", items) == [{"total": 12}]
+
+
+def test_fold_does_not_undo_a_sort_of_an_item_that_is_repeated():
+    def check_columns(first, second):
+        first.sort()
+        assert first == second
         return first
 
-    clean = Counter(counts)
-    with pytest.warns(MapReduceWarning, match="type Counter that several items share"):
-        fold(add, (), "key", [[clean], [clean], [Counter(late=1)]] * 2)
+    assert fold(check_columns, (), "key", [["b", "a"]] * 4) == ["a", "b"]
 
 
 @dataclass(frozen=True)
