@@ -20,7 +20,7 @@ from map_reduce.dht.records.record import Record
 from map_reduce.dht.transport.clock import MonotonicClock
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.dht.transport.standalone import StandaloneTransport
-from map_reduce.errors import NotListening, Refused
+from map_reduce.errors import NotListening, Refused, Undecided
 from map_reduce.messages import (
     BlockRef,
     EndedJob,
@@ -111,7 +111,8 @@ def test_late_write_to_a_released_job_is_refused_without_retries() -> None:
         record = Record(handle.id, node.records.choose_members(identifier_of(handle.id)))
         handle.release()
         eventually(lambda: node.repair.deletions.is_forgotten(handle.id))
-        with pytest.raises(Refused):
+        # Until the node has discarded its ballot for the record, it writes without reading first.
+        with pytest.raises((Refused, Undecided), match="was deleted"):
             node.records.change(record, lambda _: b"fetched")
 
 
