@@ -46,6 +46,8 @@ def start_large_job(server, reducing=lambda: None):
 EXPECTED = {key: [*range(key, RECORDS, 7)] for key in range(7)}
 
 
+# Ray's shutdown raises SystemExit in a thread that waits for it. Only pytest reports that.
+@pytest.mark.filterwarnings("ignore:(?s)Exception in thread map-reduce-engine-size.*SystemExit")
 @pytest.mark.engines
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
