@@ -40,6 +40,7 @@ def pickle_exception(error: BaseException) -> bytes:
     """Pickle as much of an exception as possible. Return b"" if it cannot be pickled at all.
 
     Exceptions such as ``SystemExit`` are not sent, because they would silently exit the client.
+    Pools and executors do raise them in the script, and use :func:`pickle_exit`.
     """
     if not isinstance(error, Exception):
         return b""
@@ -48,6 +49,17 @@ def pickle_exception(error: BaseException) -> bytes:
         if data is not None and len(data) <= BYTES_MAX and _is_loadable(data, type(error)):
             return data
     return b""
+
+
+def pickle_exit(error: SystemExit) -> bytes:
+    """Pickle a ``SystemExit`` with only its exit status or its message."""
+    code = error.code if isinstance(error.code, int | None) else str(error)
+    with io.BytesIO() as file:
+        pickler = pickle.Pickler(file)
+        # Ignore registered reducers, because tblib's reducer, which Dask registers, drops the code.
+        pickler.dispatch_table = {}
+        pickler.dump(SystemExit(code))
+        return file.getvalue()
 
 
 def _try_pickle(kind: type[_ExceptionPickler], value: Any) -> bytes | None:

@@ -1,6 +1,7 @@
 """A worker's batches of loop items, and the submitted calls of an executor."""
 
 import contextlib
+import copyreg
 import math
 import pickle
 from functools import partial
@@ -133,6 +134,14 @@ def test_errors_of_submitted_calls_are_returned_with_users_frames():
     )
     data, _ = run_call({}, ((pickle.dumps(Unloadable()), [], False), ()))
     assert "argument of the call cannot be unpickled (ValueError" in str(pickle.loads(data))
+
+
+@pytest.mark.parametrize("code", [3, "no such table"])
+def test_exit_keeps_its_code_if_a_library_has_registered_a_reducer(monkeypatch, code):
+    # Like tblib's reducer, which Dask registers, this one does not restore the code.
+    monkeypatch.setitem(copyreg.dispatch_table, SystemExit, lambda error: (SystemExit, ()))
+    data, _ = submit(fail, SystemExit(code))
+    assert pickle.loads(data).code == code
 
 
 def test_traceback_names_the_node_only_on_a_cluster(monkeypatch):

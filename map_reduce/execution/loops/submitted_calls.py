@@ -33,7 +33,7 @@ from map_reduce.execution.diagnostics.error_text import (
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.call_results import CallResultPickler
-from map_reduce.pickling.exceptions import pickle_exception
+from map_reduce.pickling.exceptions import pickle_exception, pickle_exit
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.pickler import dump_bytes
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
@@ -243,8 +243,7 @@ def _make_failed_outcome(
     elif isinstance(error, KeyboardInterrupt):
         data = pickle.dumps(KeyboardInterrupt(*map(str, error.args)))
     elif isinstance(error, SystemExit):
-        is_plain = isinstance(error.code, int | None)
-        data = pickle.dumps(SystemExit(error.code if is_plain else str(error)))
+        data = pickle_exit(error)
     else:
         data = pickle_exception(error) or pickle.dumps(UserCodeError(format_error(error)))
         data = link_error(error, data)
