@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from waiting import eventually
 
 from map_reduce import Csv, Options, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
@@ -45,7 +46,8 @@ def test_attached_dataset_is_readable_and_deleted_only_by_release(
     gc.collect()
     assert owner.read(stored).collect() == [("a", 1), ("b", 2)]
     owner.attach(stored.id).release()
-    assert stored.id not in [job.id for job in owner.jobs()]
+    # The master notifies the nodes of the deletion without waiting for them.
+    eventually(lambda: stored.id not in [job.id for job in owner.jobs()], what="the deletion")
 
 
 def test_attached_file_dataset_keeps_its_format(owner: ServerInterface, tmp_path: Path) -> None:
