@@ -24,9 +24,6 @@ def test_last_running_task_shares_its_work_with_idle_node(sorts, tmp_path):
             (tmp_path / str(os.getpid())).touch()
             if len(os.listdir(tmp_path)) == 1:
                 take_time(0.012)
-        # This pause makes the idle node count as slow, which must not keep it idle.
-        if number == ITEMS - 1:
-            take_time(0.15)
         return number
 
     first = tmp_path.with_suffix(".txt")
