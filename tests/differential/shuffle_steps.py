@@ -155,11 +155,13 @@ def _draw_join_keys(case: Case, left: Table, right: Table, make_key: KeyMaker) -
         if column in right.columns and right.is_key(column):
             right_columns.append(column)
         else:
-            types = left.types(column)
-            right_columns.append(
-                case.choose_column(right, lambda at, t=types: right.types(at) == t)
-            )
+            right_columns.append(_choose_key_column(case, right, left.types(column)))
     return make_key(left_columns), make_key(right_columns)
+
+
+def _choose_key_column(case: Case, table: Table, types: set[type]) -> Column:
+    # Equal types are not enough, because a tuple can contain a list.
+    return case.choose_column(table, lambda at: table.types(at) == types and table.is_key(at))
 
 
 def join(case: Case, table: Table) -> Table:
