@@ -124,6 +124,7 @@ class StreamedLabels(NamedTuple):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 40), marks=pytest.mark.slow)])
 def test_streamed_results_never_change_under_simulated_faults(server, runs, seeds):
     takeovers = pieces = 0
