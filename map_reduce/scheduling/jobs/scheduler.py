@@ -164,7 +164,7 @@ from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.progress import ProgressCounter
 from map_reduce.scheduling.jobs.retries import RetryPolicy, count_records_to_keep
 from map_reduce.scheduling.jobs.running import RunningAttempts
-from map_reduce.scheduling.jobs.speculation import BackupPolicy, IdleNodes
+from map_reduce.scheduling.jobs.speculation import BackupPolicy, IdleNodes, choose_new_node
 from map_reduce.scheduling.jobs.spools import queue_spooled_records
 from map_reduce.scheduling.jobs.stages import check_partial_broadcast
 from map_reduce.scheduling.jobs.stall_timeout import StallTimeout
@@ -704,7 +704,7 @@ class JobScheduler:
         # A reduce task has to wait if a map output was lost since the withdrawal was sent.
         can_start = isinstance(attempt.task, MapTask) or self._queue is self.final_queue
         free = self._list_free_nodes() if can_start else []
-        self._move(attempt, self.backups.choose_new_node(attempt, free, self._now_s), stop=False)
+        self._move(attempt, choose_new_node(attempt, free, self._now_s), stop=False)
 
     def _move(self, attempt: Attempt, node: NodeState | None, stop: bool) -> None:
         """Move a queued attempt's task to another node, or requeue it if ``node`` is None."""

@@ -15,10 +15,9 @@ becomes a straggler after half of its timeout.
 
 An attempt that is still queued on its node is moved rather than backed up. A node reports when
 other jobs occupy its slots. The attempt then moves to the next node that may be idle: immediately
-for the first few moves, and then with exponential backoff. A slow node gets a queued attempt only
-if a single pause can explain its slowness. A backup never runs on a slow node, or on the same node
-as the original attempt. A task has at most two concurrent attempts, and backups use at most a
-quarter of the slots.
+for the first few moves, and then with exponential backoff. A backup never runs on the same node as
+the original attempt, or on a node that has been slow itself. A task has at most two concurrent
+attempts, and backups use at most a quarter of the slots.
 """
 
 from __future__ import annotations
@@ -80,9 +79,7 @@ class TaskTimes:
         if expected_s:
             node.lag += LAG_WEIGHT * (seconds / expected_s - node.lag)
             node.tasks_timed += 1
-            was_late = is_late(seconds, expected_s)
-            node.tasks_late += was_late
-            node.late_streak = node.late_streak + 1 if was_late else 0
+            node.tasks_late += is_late(seconds, expected_s)
         if len(self._last) == SIZES_KEPT_MAX:
             for kept, old in zip((self._seconds, self._rates), self._last.popleft(), strict=True):
                 del kept[bisect_left(kept, old)]
@@ -171,33 +168,9 @@ class BackupPolicy:
             too_early = now_s - attempt.since_s < move_after_s(attempt, now_s)
             if too_early or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
                 continue
-            node = self.choose_new_node(attempt, idle.nodes, now_s)
+            node = choose_new_node(attempt, idle.nodes, now_s)
             if node is not None:
                 yield attempt, node
-
-    def choose_new_node(
-        self, attempt: Attempt, free: Iterable[NodeState], now_s: float
-    ) -> NodeState | None:
-        """Return the idle node to which a queued attempt should move, or None."""
-        eligible = (
-            node
-            for node in free
-            if node.taken_until_s <= now_s
-            and (not node.is_slow or self._deserves_another_task(node, attempt, now_s))
-        )
-        return _choose_other_node(attempt, eligible)
-
-    def _deserves_another_task(self, node: NodeState, attempt: Attempt, now_s: float) -> bool:
-        """Return whether a slow node can take a queued attempt, because it may only have paused.
-
-        One pause during a short task makes a node count as slow, and only another task can correct
-        the estimate. In case the node really is slow, the attempt first waits for its estimated
-        duration there.
-        """
-        expected_s = self.expected_s(attempt)
-        if expected_s is None or node.late_streak > 1:
-            return False
-        return now_s - attempt.since_s >= node.lag * expected_s
 
     def _find_stragglers(self, attempts: list[Attempt], now_s: float) -> list[Attempt]:
         """Return the stragglers among the attempts, longest remaining time first."""
@@ -242,13 +215,13 @@ def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: f
     return left_s if left_s > MARGIN * (expected_s + START_S) else 0.0
 
 
+def choose_new_node(attempt: Attempt, free: Iterable[NodeState], now_s: float) -> NodeState | None:
+    """Return the idle node to which a queued attempt should move, or None."""
+    return choose_backup_node(attempt, (node for node in free if node.taken_until_s <= now_s))
+
+
 def choose_backup_node(attempt: Attempt, free: Iterable[NodeState]) -> NodeState | None:
     """Return the idle node that should run a backup of an attempt, or None."""
-    return _choose_other_node(attempt, (node for node in free if not node.is_slow))
-
-
-def _choose_other_node(attempt: Attempt, free: Iterable[NodeState]) -> NodeState | None:
-    """Return the best other node that can start an attempt's task: not slow, then least loaded."""
     task = attempt.task
     fit = (
         node
@@ -257,5 +230,6 @@ def _choose_other_node(attempt: Attempt, free: Iterable[NodeState]) -> NodeState
         and node.member != attempt.node.member
         and node.member not in task.avoid
         and (node.reader or not task.readers_only)
+        and not node.is_slow
     )
-    return min(fit, key=lambda node: (node.is_slow, node.load), default=None)
+    return min(fit, key=lambda node: node.load, default=None)

@@ -481,8 +481,6 @@ class NodeState(msgspec.Struct, eq=False):
     # Number of finished tasks that had an expected duration, and how many took much longer.
     tasks_timed: int = 0
     tasks_late: int = 0
-    # Number of consecutive late tasks, up to the most recent task.
-    late_streak: int = 0
     group: int = -1  # the node's current group in NodeTable
 
     @property

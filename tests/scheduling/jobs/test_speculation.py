@@ -352,27 +352,6 @@ def test_queued_task_moves_to_idle_node():
     cluster.check_result()
 
 
-@pytest.mark.parametrize("backups", [False, True])
-def test_queued_task_moves_to_node_that_paused_during_its_last_short_task(backups):
-    cluster = cluster_of(job(*map(items, range(8))), backups=backups)
-    cluster.join(A, B, slots=1)
-    cluster.take_all()
-    _, waiting = cluster.nodes[A].running
-    for seconds in [0.01] * 5 + [0.2]:
-        cluster.now_s += seconds
-        cluster.feed(cluster.end(B, next(iter(cluster.nodes[B].running))))
-        cluster.take_all()
-    assert cluster.scheduler.nodes.get(B).is_slow
-    pass_time(cluster, speculation.MOVE_AFTER_S)
-    if not backups:
-        assert set(cluster.withdrawals) == {Withdraw(A, waiting)}
-        del cluster.nodes[A].running[waiting]
-        cluster.feed(AttemptWithdrawn(waiting, A))
-    assert [(start.node, start.attempt.task) for start in cluster.starts] == [(B, waiting.task)]
-    cluster.settle()
-    cluster.check_result()
-
-
 @pytest.mark.long
 def test_number_of_concurrent_backups_is_bounded():
     nodes = [member(port) for port in range(1, 9)]
@@ -560,32 +539,8 @@ def test_backup_and_move_choose_least_loaded_suitable_node():
     assert speculation.choose_backup_node(make_attempt(), [no_reader]) is no_reader
     nodes = [*unsuitable, loaded, best]
     assert speculation.choose_backup_node(attempt, nodes) is best
-    policy = speculation.BackupPolicy(10.0, on=True)
-    assert policy.choose_new_node(attempt, nodes, 4.9) is loaded
-    assert policy.choose_new_node(attempt, nodes, 5.0) is best
-
-
-def test_attempt_moves_to_slow_node_after_waiting_as_long_as_it_would_run_there():
-    policy = speculation.BackupPolicy(10.0, on=True)
-    policy.record_duration(make_attempt(), 2.0)
-    attempt, slow = make_attempt(waits=True, since_s=100), make_node(2, lag=5.0)
-    assert policy.choose_new_node(attempt, [slow], 109.9) is None
-    assert policy.choose_new_node(attempt, [slow], 110.0) is slow
-    without_estimate = make_attempt(ReduceTask(0, first=0, last=1), waits=True)
-    assert policy.choose_new_node(without_estimate, [slow], 110.0) is None
-
-
-@pytest.mark.parametrize(
-    ("durations", "moves"),
-    [([0.3], True), ([0.3, 0.03], True), ([0.3, 0.03, 0.3], True), ([0.3, 0.3], False)],
-)
-def test_attempt_does_not_move_to_node_whose_last_two_tasks_were_late(durations, moves):
-    policy, finished = speculation.BackupPolicy(10.0, on=True), make_attempt()
-    finished.node = node = make_node(2)
-    for seconds in [0.03] * 9 + durations:
-        policy.record_duration(finished, seconds)
-    assert node.is_slow
-    assert policy.choose_new_node(make_attempt(waits=True), [node], 60) is (node if moves else None)
+    assert speculation.choose_new_node(attempt, nodes, 4.9) is loaded
+    assert speculation.choose_new_node(attempt, nodes, 5.0) is best
 
 
 def test_expected_duration_is_median_of_recent_tasks(monkeypatch):
