@@ -26,10 +26,13 @@ def test_last_running_task_shares_its_work_with_idle_node(sorts, tmp_path):
                 take_time(0.012)
         return number
 
-    first = tmp_path.with_suffix(".txt")
+    # Each file is one task. A third task could be queued behind the slow one, and would stay
+    # there if a pause made the idle node count as slow.
+    first, second = tmp_path.with_suffix(".1.txt"), tmp_path.with_suffix(".2.txt")
     first.write_text("".join(f"{number}\n" for number in range(ITEMS // 2)))
+    second.write_text("".join(f"{number}\n" for number in range(ITEMS // 2, ITEMS)))
     with ChaosCluster(2, slots=1) as cluster, cluster.server() as server:
-        numbers = server.read(first).concat(server.read(range(ITEMS // 2, ITEMS))).map(int)
+        numbers = server.read(first).concat(server.read(second)).map(int)
         if sorts:
             numbers = numbers.sort(lambda number: 0)
         assert numbers.map(work).collect() == [*range(ITEMS)]
