@@ -62,12 +62,15 @@ if os.environ.get("ON_RING"):
 else:
     server = ServerInterface("embedded", slots=1, progress=True)
 with server:
-    pipeline = server.read([1]).map(shop.scale)
-    pipeline.collect()
     for _ in range(3):
         list(server.map(shop.scale, [1]))
-    pipeline.collect()
-    print("EXPLANATION", pipeline.explain(), flush=True)
+    # Either node can run a job. At least one of these three jobs is the third or later on its node.
+    pipeline = server.read([1]).map(shop.scale)
+    explanations = []
+    for _ in range(3):
+        pipeline.collect()
+        explanations.append(pipeline.explain())
+    print("EXPLANATION", *explanations, flush=True)
 pipeline.explain()
 """
 
