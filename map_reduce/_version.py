@@ -5,7 +5,7 @@ import os
 import re
 import sys
 
-VERSION = "0.11.0"
+VERSION = "0.12.0"
 
 PYTHON = f"{sys.version_info[0]}.{sys.version_info[1]}"
 """Python's major and minor version. Bytecode is compatible only within one minor version."""

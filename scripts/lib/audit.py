@@ -19,7 +19,7 @@ TOOL_S_MAX = 1800
 GUESSES = ("Base64HighEntropyString", "HexHighEntropyString", "KeywordDetector")
 """Heuristic detectors that are disabled, because they flag digests and words such as "token"."""
 
-SCANNED_COMMIT = "e717ea23"
+SCANNED_COMMIT = "26dcfdd8d"
 """A commit that is known to contain no secrets.
 
 Scanning all files takes minutes, so only files that differ from this commit are scanned.

@@ -61,7 +61,7 @@ def seeds_of(target: str) -> list[bytes]:
         "answering": requests,
         "reply": replies,
         "specification": [msgspec.msgpack.encode(sample(JobSpec))],
-        "serializer": [*calls, b"b" + replies[0], b"hmap-reduce/12 control"],
+        "serializer": [*calls, b"b" + replies[0], b"hmap-reduce/13 control"],
         "channel": [
             frame(4, calls[0]) + frame(1, b"hhello"),
             frame(5, b"b" + replies[0]),
@@ -73,8 +73,8 @@ def seeds_of(target: str) -> list[bytes]:
         ],
         "greeting": [
             str(BulkPlane(4711, "7f3a")).encode(),
-            b"map-reduce/12 control " + b"1" * 32,
-            b"map-reduce/12 control",
+            b"map-reduce/13 control " + b"1" * 32,
+            b"map-reduce/13 control",
         ],
         "pieces": [bytes((1, 64, 0, 64, 1)), bytes((1, 9, 0, 4, 1, 1, 9, 4, 5, 1, 1, 9, 0, 9, 6))],
         "records": [journal()],

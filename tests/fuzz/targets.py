@@ -142,7 +142,7 @@ def greeting(data: bytes) -> None:
         nonce = _check_hello(text, "control", words_max=3)
     except CallerRejected:
         return
-    assert text.startswith("map-reduce/12 control")
+    assert text.startswith("map-reduce/13 control")
     assert " " not in nonce
 
 

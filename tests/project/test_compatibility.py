@@ -71,11 +71,7 @@ OTHER_VARIABLES = [
 ]
 """Environment variables that are not settings of nodes."""
 
-NEW_NAMES: set[str] = {
-    "map_reduce.Cache.per_item",
-    "map_reduce.job.Cache.per_item",
-    "map_reduce.Pipeline.map_groups",
-}
+NEW_NAMES: set[str] = set()
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """

@@ -27,6 +27,7 @@ COMMITS = {
     "0.8.0": "98134951",
     "0.9.0": "c667cf35",
     "0.10.0": "e717ea23",
+    "0.11.0": "26dcfdd8d",
 }
 """The commit of each release, from the oldest to the newest."""
 

@@ -9,7 +9,7 @@ import re
 
 from map_reduce._version import VERSION
 
-PROTOCOL_NUMBER = 12
+PROTOCOL_NUMBER = 13
 """Version of the wire format. Nodes and clients can only work together if their versions match."""
 
 PROTOCOL = f"map-reduce/{PROTOCOL_NUMBER}"

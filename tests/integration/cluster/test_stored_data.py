@@ -432,11 +432,6 @@ def report(kind, cases):
         print(json.dumps([f"{kind}: {name}", repr(result), calls, new]))
 
 warnings.simplefilter("ignore")
-if sys.argv[1] == "unreleased":
-    with ServerInterface("embedded", quiet=True, slots=1) as server:
-        report("0.10.0", steps_since_0_10_0())
-        report("0.11.0", steps_since_0_11_0())
-    sys.exit()
 if sys.argv[1] == "wrappers":
     with ServerInterface("embedded", quiet=True, slots=1) as server:
         report("wrappers", wrappers())
@@ -460,6 +455,8 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
         report("0.9.0", steps_since_0_9_0())
     if release >= (0, 10):
         report("0.10.0", steps_since_0_10_0())
+    if release >= (0, 11):
+        report("0.11.0", steps_since_0_11_0())
 report("shell", one_liners())
 '''
 
@@ -718,9 +715,6 @@ def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, rele
     # Ready-made functions show their work by new entries. Stages of calls add some in each run.
     assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
     if release == LAST_RELEASE and is_tracing():
-        # No release can run the cases for new steps yet, but they must cover the new names.
-        with separate_log(log):
-            versions.script(None, CACHED_RUNS, "unreleased")
         covered = {name for name, row in read_trace(log).items() if KEY in row.marks}
         in_keys = {row.name for row in read_table() if row.marks & {KEY, PUBLIC}}
         assert sorted(in_keys - covered) == [], "CACHED_RUNS needs a case for these names in keys"
