@@ -91,10 +91,16 @@ class MapArguments(NamedTuple):
 
 
 class UnreadableInput(NamedTuple):
-    """Placeholder record for a file, or the remainder of a file, that cannot be read."""
+    """Placeholder record for a file, or the remainder of a file, that cannot be read.
+
+    Attributes:
+        size_bytes: the size of the whole file, range or part, or 0 if that is unknown.
+        is_one_record: whether the file would have been a single record, so that no others are lost.
+    """
 
     reason: str
     size_bytes: int = 0
+    is_one_record: bool = False
 
 
 BadFileTest = Callable[[str, InputError], bool]

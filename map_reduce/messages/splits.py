@@ -400,6 +400,7 @@ class UnreadFile(msgspec.Struct, frozen=True, array_like=True):
     path: str  # only used in error messages
     error: str
     size_bytes: int = 0  # the size that the storage reported, if any
+    is_one_record: bool = False  # whether the file would have been a single record
 
 
 class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -231,8 +231,10 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
             records.
         further_items: how many of the skipped records are additional bad items of the same record
             or key. They do not count against any limit.
-        unread_bytes: the size of the files, or remainders of files, that an attempt has skipped.
-        unread_share: the largest fraction of any stage's input that such bytes make up.
+        unread_files, unread_bytes: the number and size of the files and parts that an attempt
+            could not read to their end (``scheduling/jobs/unread_input.py``).
+        unread_share: the largest fraction of any stage's input that such files make up.
+        unread_records: their estimated number of records, apart from one bad record for each file.
         has_printed: whether a node has printed lines that the user only sees on request.
         records_kept: for the batches that have bad items, the sum of their fractions of good items.
         defaults: how many of the skipped records were replaced by the ``default=`` value.
@@ -268,6 +270,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     extra_failed: int = 0
     separated: int = 0
     file_readers: int = 0
+    unread_files: int = 0
+    unread_records: int = 0
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.errors import CounterError, InputChangedError, MapReduceWarning
+from map_reduce.errors import CounterError, InputChangedError
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.sources import history
@@ -69,9 +69,8 @@ def test_part_that_is_shorter_on_a_second_read_raises():
 def test_error_of_read_turns_the_rest_of_the_part_into_one_bad_record():
     [whole] = open_part(fail_after(0, ValueError("broken")), is_bad=bool).open_at(0)
     assert ("broken" in whole.reason, whole.size_bytes) == (True, 50)
-    with pytest.warns(MapReduceWarning, match="rest of p is skipped from record 2 on"):
-        records = [*open_part(fail_after(2, ValueError("broken")), is_bad=bool).open_at(0)]
-    assert records == [0, 1, UnreadableInput(whole.reason, 0)]
+    records = [*open_part(fail_after(2, ValueError("broken")), is_bad=bool).open_at(0)]
+    assert records == [0, 1, UnreadableInput(whole.reason, 50)]
     unconfirmed = open_part(fail_after(2, ValueError()), is_bad=lambda failure: False)
     assert [*unconfirmed.open_at(0)] == [0, 1]
 
@@ -104,8 +103,7 @@ def test_crash_trace_names_a_record_only_while_it_is_being_read():
 def test_read_is_not_resumed_at_the_record_where_it_has_crashed():
     records = open_part(fail_after(2, AssertionError()))
     records.crashes = {2: "killed"}
-    with pytest.warns(MapReduceWarning, match="from record 2 on"):
-        assert [*records.open_at(0)] == [0, 1, UnreadableInput("killed")]
+    assert [*records.open_at(0)] == [0, 1, UnreadableInput("killed", 50)]
 
 
 def test_range_of_a_stream_accounts_for_each_record_as_taken_or_drained():

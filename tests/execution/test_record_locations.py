@@ -9,7 +9,7 @@ from execution_runs import items_split
 from msgspec.structs import replace
 from worker_fakes import assert_fields, write_split
 
-from map_reduce.errors import InputError, InputUnreadableError, MapError, MapReduceWarning
+from map_reduce.errors import InputError, InputUnreadableError, MapError
 from map_reduce.execution.batches import MapArguments, UnreadableInput, describe_record
 from map_reduce.execution.inputs import text_batches
 from map_reduce.execution.inputs.batch_reader import read_batches
@@ -187,7 +187,7 @@ def test_rest_of_a_failing_file_or_archive_member_is_one_record(tmp_path, monkey
         raise InputUnreadableError("damaged")
 
     split = write_split(tmp_path / "f", b"a\nb\nc\nd\ne\n")
-    for path, unread_bytes, later in ((split.path, 6, []), ("f/member", 0, [(3, 0, "z")])):
+    for path, later in ((split.path, []), ("f/member", [(3, 0, "z")])):
         texts = [
             SimpleNamespace(
                 path=name, first_line=0, pieces=chunks, lines=partial(Lines, name, TextFormat(), 0)
@@ -195,12 +195,11 @@ def test_rest_of_a_failing_file_or_archive_member_is_one_record(tmp_path, monkey
             for name, chunks in ((path, fail_after_first_chunk()), ("f/next", [(b"z\n", 10)]))
         ]
         monkeypatch.setattr(text_batches, "read_text_streams", lambda _, texts=texts: iter(texts))
-        with pytest.warns(MapReduceWarning, match="the rest of"):
-            rows = describe(split, keep_bad=True)
+        rows = describe(split, keep_bad=True)
         assert rows[2] == (
             2,
             2,
-            UnreadableInput("damaged", unread_bytes),
+            UnreadableInput("damaged", 10),
             (path, 2),
             f"{path}, from line 3 on",
         )

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from expected_warnings import warns_of_unreadable_remainder
 from reader_helpers import line_records
 
 from map_reduce.client.inputs.describe import describe_input
@@ -112,10 +111,7 @@ def test_lines_before_truncation_are_read(tmp_path: Path, packing: str) -> None:
     path = tmp_path / "a.log"
     path.write_bytes(packed[: len(packed) // 2])
     [split] = plan_file_splits(describe_input(path), 2).splits
-    with warns_of_unreadable_remainder():
-        *read, unread = [
-            v for batch in read_batches(split, None, keep_bad=True) for v in batch.values
-        ]
+    *read, unread = [v for batch in read_batches(split, None, keep_bad=True) for v in batch.values]
     assert type(unread) is UnreadableInput
     assert read == lines[: len(read)]
     assert len(read) > 400
@@ -160,8 +156,7 @@ def test_unsupported_zip_member_counts_as_one_unreadable_file(
     path.write_bytes(data)
     with pytest.raises(InputUnreadableError, match=rf"/logs\.zip/b' .*{says}.*7z x"):
         line_records(path)
-    with warns_of_unreadable_remainder():
-        [found] = values_of(path)
+    [found] = values_of(path)
     assert [value for _, value in found if type(value) is str] == ["one", "three"]
     [unread] = [value for _, value in found if type(value) is UnreadableInput]
     assert says in unread.reason
@@ -229,8 +224,7 @@ def test_unreadable_remainder_becomes_one_bad_record(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(gzip.compress(b"one\ntwo\n")[:-8])
     [split] = plan_file_splits(describe_input(path), 2).splits
-    with warns_of_unreadable_remainder():
-        found = list(read_batches(split, None, keep_bad=True))
+    found = list(read_batches(split, None, keep_bad=True))
     values = [value for batch in found for value in batch.values]
     assert values[:-1] in ([], ["one", "two"])
     assert type(values[-1]) is UnreadableInput
@@ -350,11 +344,9 @@ def test_corruption_is_reported_at_same_position_as_with_stdlib_gzip(
             "checksum": packed[:-8] + bytes(4) + packed[-4:],
         }[damage]
     )
-    with warns_of_unreadable_remainder():
-        found = [pair for part in values_of(path, processes) for pair in part]
+    found = [pair for part in values_of(path, processes) for pair in part]
     monkeypatch.setitem(sys.modules, "isal", None)
-    with warns_of_unreadable_remainder():
-        [slowly] = values_of(path, 1)
+    [slowly] = values_of(path, 1)
     assert found == slowly
     quarter = len(LINES) // 4
     assert found[:quarter] == list(enumerate(LINES))[:quarter]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expected_warnings import may_have_stray_quotes, warns_of_unreadable_remainder
+from expected_warnings import may_have_stray_quotes
 from hypothesis import given
 from hypothesis import strategies as st
 from reader_helpers import records, shrink
@@ -289,8 +289,7 @@ def test_bad_records_are_reported_and_good_records_are_kept(
     assert describe_record(split, *places[2]) == f"line 4 of {path}"
     path.write_text('a,b\n1,2\n1,"2\n3,4\n')
     [split] = plan_file_splits(describe_input(Csv(path)), 2).splits  # type: ignore[arg-type]
-    with warns_of_unreadable_remainder():
-        *_, last = read_batches(split, None, keep_bad=True)
+    *_, last = read_batches(split, None, keep_bad=True)
     assert type(last.values[-1]) is UnreadableInput
 
 

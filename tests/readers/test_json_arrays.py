@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expected_warnings import warns_of_unreadable_remainder
 from hypothesis import example, given
 from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
@@ -81,12 +80,9 @@ def test_large_array_is_divided_into_several_splits(
     assert min(map(len, parts)) > 100
     path.write_text(json.dumps(items).replace('"a": {"b": [800,', '"a" {"b": [800,'))
     source = describe_input(JsonArray(path))
-    with warns_of_unreadable_remainder():
-        found = list(
-            records_of(
-                [(split, None) for split in plan_file_splits(source, 4).splits], keep_bad=True
-            )
-        )
+    found = list(
+        records_of([(split, None) for split in plan_file_splits(source, 4).splits], keep_bad=True)
+    )
     # The last record is a bad record that represents the rest of the file.
     assert found[:-1] == [*enumerate(items[:800])]
     assert "item 800 of" in found[-1][1].reason
@@ -100,8 +96,7 @@ def test_remainder_of_corrupt_array_becomes_one_bad_record(tmp_path: Path) -> No
     path.write_text("[1, 2, x" + " " * 100 + "]")
     source: Any = describe_input(JsonArray(path))
     splits = plan_file_splits(source, 2).splits
-    with warns_of_unreadable_remainder():
-        *good, (number, bad) = records_of([(split, None) for split in splits], keep_bad=True)
+    *good, (number, bad) = records_of([(split, None) for split in splits], keep_bad=True)
     assert good == [(0, 1), (1, 2)]
     assert number == 2
     assert isinstance(bad, UnreadableInput)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from expected_warnings import warns_of_unreadable_remainder
 from input_samples import SAMPLES, kinds_of_files
 
 import map_reduce
@@ -46,10 +44,7 @@ def test_undecodable_line_is_a_bad_record(name: str, tmp_path: Path) -> None:
     source = describe_input(sample.files(path))
     assert isinstance(source, FileInput)
     [split] = plan_file_splits(source, 1).splits
-    with warns_of_unreadable_remainder() if name == "json" else nullcontext():
-        found = [
-            value for batch in read_batches(split, None, keep_bad=True) for value in batch.values
-        ]
+    found = [value for batch in read_batches(split, None, keep_bad=True) for value in batch.values]
     good = [value for value in found if type(value) not in (Undecodable, UnreadableInput)]
     assert len(good) == (2 if sample.is_splittable else 0)
     assert len(good) < len(found)

@@ -33,7 +33,6 @@ def test_csv_spectrum_cases_give_expected_rows(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:the rest of .* is skipped, and counts as one bad record")
 def test_json_test_suite_cases_match_json_module(tmp_path: Path) -> None:
     path = tmp_path / "a.json"
     for name, text in cases("json_test_suite.jsonl"):

@@ -19,8 +19,3 @@ may_have_stray_quotes = pytest.mark.filterwarnings("ignore:rows of CSV may be lo
 def warns_of_skipped(amount: str) -> pytest.WarningsRecorder:
     """Expect a warning that a job skipped ``amount``, such as "2 bad records" or "1 key"."""
     return pytest.warns(MapReduceWarning, match=rf"\b{amount} (was|were) skipped, as on_bad_record")
-
-
-def warns_of_unreadable_remainder() -> pytest.WarningsRecorder:
-    """Expect a warning that the rest of a damaged file is skipped."""
-    return pytest.warns(MapReduceWarning, match="the rest of .* is skipped, and counts as one bad")

@@ -64,13 +64,13 @@ def _describe_outcome(tally: Tally) -> str:
 
 
 def _describe_unread_files(tally: Tally) -> str:
-    rule = "An unreadable file counts as only one record"
-    if fraction := tally.unread_share:
-        return f"{rule}: at least {100 * fraction:.3g} % of the input's bytes are missing. "
-    # A remote store reports no size for an explicitly named file that we have no permission to
-    # read.
-    is_file = any(bad.kind == "InputUnreadableError" and not bad.record for bad in tally.skipped)
-    return f"{rule}, whatever its size. " if is_file else ""
+    if not tally.unread_share:
+        return ""
+    records = f" (about {tally.unread_records:,} more records)" if tally.unread_records else ""
+    return (
+        f"{100 * tally.unread_share:.3g} % of the input{records} is in files or parts that could "
+        "not be read to their end. "
+    )
 
 
 def _describe_lost_items(tally: Tally) -> str:

@@ -359,6 +359,7 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         warnings=join_warnings(*(tally.warnings for tally in tallies)),
         errors=rank_errors(errors),
         items_lost=sum(tally.items_lost for tally in tallies),
+        unread_files=sum(tally.unread_files for tally in tallies),
         unread_bytes=sum(tally.unread_bytes for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
         separated=sum(tally.separated for tally in tallies),

@@ -162,6 +162,5 @@ def _report_unread_files(split: UnreadFiles, keep_bad: bool) -> Iterator[Batch]:
     for number, file in enumerate(split.files):
         if not keep_bad:
             raise InputUnreadableError(file.error)
-        yield Batch(
-            range(number, number + 1), range(1), [UnreadableInput(file.error)], 0, file.path
-        )
+        placeholder = UnreadableInput(file.error, file.size_bytes, file.is_one_record)
+        yield Batch(range(number, number + 1), range(1), [placeholder], 0, file.path)

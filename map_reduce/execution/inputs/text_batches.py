@@ -37,7 +37,6 @@ from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 from map_reduce.util.running_task import running_task
-from map_reduce.util.user_warnings import warn
 
 SCAN_FACTOR = 4
 """Multiplier for the chunk size when text is scanned for cells, which creates no Python objects."""
@@ -238,7 +237,6 @@ def _read_files(
         path = split.path
         next_line = split.first_line
         has_started = False
-        read = bytes_before
         end = bytes_before + split.end - split.start
         while True:
             try:
@@ -269,17 +267,13 @@ def _read_files(
                 if split.text_start and not has_started:
                     # The error lies in an earlier split of the file, which reports it.
                     break
-                if has_started:
-                    warn(
-                        f"the rest of {path!r} is skipped, and counts as one bad record however "
-                        f"many records it contains: {error}",
-                        subject="the rest of a file",
-                    )
                 positions = range(position, position + 1)
                 numbers = range(next_line, next_line + 1)
-                rest = UnreadableInput(str(error), max(0, end - read) if path == split.path else 0)
-                unit = get_record_kind(split.format).unit or "line"
-                yield Batch(positions, numbers, [rest], end, path, unit=unit)
+                unit = get_record_kind(split.format).unit
+                # The later splits of a compressed file are lost too.
+                size = split.file_size if split.is_compressed_file_part else split.end - split.start
+                rest = UnreadableInput(str(error), size, is_one_record=not unit)
+                yield Batch(positions, numbers, [rest], end, path, unit=unit or "line")
                 position += 1
                 if path == split.path:
                     break

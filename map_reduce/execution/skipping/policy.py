@@ -157,6 +157,7 @@ class BadRecordFilter:
         self._further_items = 0
         self._items_lost = 0
         self._separated = 0
+        self._unread_files = 0
         self._unread_bytes = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
@@ -201,7 +202,8 @@ class BadRecordFilter:
         if isinstance(reason, UserCodeFailure):
             self._items_lost += reason.items_lost
             self._separated += reason.is_separated
-        if type(given.value) is UnreadableInput:
+        if type(given.value) is UnreadableInput and not given.value.is_one_record:
+            self._unread_files += 1
             self._unread_bytes += given.value.size_bytes
         kind = shortened(self._file.add(phase, bad, given, reason))
         self._errors[kind] += 1
@@ -338,5 +340,6 @@ class BadRecordFilter:
             items_lost=self._items_lost,
             further_items=self._further_items,
             separated=self._separated,
+            unread_files=self._unread_files,
             unread_bytes=self._unread_bytes,
         )

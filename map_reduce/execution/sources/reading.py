@@ -19,7 +19,6 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.progress import READ_PHASE, ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.splits import SourcePart
-from map_reduce.util.user_warnings import warn
 
 _READ_STEP = StepLabel(-1, "read")
 
@@ -152,14 +151,7 @@ class PartRecords:
             yield rest
 
     def _skip_rest(self, reason: str) -> UnreadableInput:
-        if not self._number:
-            return UnreadableInput(reason, self._split.size_bytes)
-        warn(
-            f"the rest of {self._split.name} is skipped from {UNIT} {self._number} on, and counts "
-            f"as one bad record however many records it contains: {reason}",
-            subject="the rest of a file",
-        )
-        return UnreadableInput(reason)
+        return UnreadableInput(reason, self._split.size_bytes)
 
     def _describe_position(self) -> str:
         return f"{UNIT} {self._number} of {self._split.name}"

@@ -76,6 +76,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         file_readers=total.file_readers - earlier.file_readers,
         defaults=total.defaults - earlier.defaults,
         unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,
+        unread_records=total.unread_records - earlier.unread_records,
     )
 
 

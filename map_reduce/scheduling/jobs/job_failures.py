@@ -144,6 +144,19 @@ def make_skip_limit_failure(excess: str, skipped: Sequence[BadRecord]) -> Failur
     return Failure(BadRecordsError.__name__, message)
 
 
+def make_unread_input_failure(share: float, limit: str, skipped: Sequence[BadRecord]) -> Failure:
+    """Return the failure for a job whose damaged files exceed its limit on skipped records."""
+    # Only the bad record of a damaged file has no content.
+    files = [bad for bad in skipped if not bad.record] or skipped
+    return Failure(
+        BadRecordsError.__name__,
+        f"{100 * share:.3g} % of the input is in files or parts that cannot be read to their end, "
+        f"and at most {limit} may be skipped (on_bad_record). Their missing records cannot be "
+        "counted, so they count in full. Repair or omit them, or accept any loss with "
+        f'on_bad_record="skip". The first ones:{format_bad_records(files)}',
+    )
+
+
 def append_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
     """If an attempt exceeded the skip limit, append an example of what other tasks skipped."""
     if last.kind != BadRecordsError.__name__ or not skipped:

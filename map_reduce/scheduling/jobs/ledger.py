@@ -32,7 +32,6 @@ from map_reduce.messages import (
     Source,
     Split,
     Tally,
-    UnreadFiles,
     WholeWork,
     Work,
     count_split_records,
@@ -69,6 +68,7 @@ from map_reduce.scheduling.jobs.tasks import (
     Task,
     WholeTask,
 )
+from map_reduce.scheduling.jobs.unread_input import UnreadInput, estimate_unread_input
 
 SIZE_BYTES = 6
 """Approximate bytes needed to encode one partition's compressed and uncompressed sizes."""
@@ -372,6 +372,13 @@ class Ledger:
             if source is not None:
                 yield source
 
+    def estimate_unread_input(self) -> UnreadInput:
+        """Estimate the stage's loss from damaged files. All records must have been mapped."""
+        tally = self.tally
+        return estimate_unread_input(
+            self.splits, self.records, tally.unread_files, tally.unread_bytes
+        )
+
     def final_tally(self, parts: Sequence[OutputPart] | None) -> Tally:
         """Return the stage's final tally. ``parts`` is its output, or None if the stage failed."""
         tally = self.tally.build_final_tally()
@@ -379,13 +386,12 @@ class Ledger:
         records_skipped = tally.records_skipped - earlier.records_skipped
         if self.stage.has_default:
             tally = replace(tally, defaults=earlier.defaults + records_skipped)
-        splits = self.splits
-        unplanned = sum(
-            file.size_bytes for one in splits if isinstance(one, UnreadFiles) for file in one.files
+        unread = self.estimate_unread_input()
+        tally = replace(
+            tally,
+            unread_share=max(tally.unread_share, unread.share),
+            unread_records=tally.unread_records + unread.records,
         )
-        if unread_bytes := unplanned + self.tally.unread_bytes:
-            share = unread_bytes / (unplanned + sum(map(get_split_bytes, splits)))
-            tally = replace(tally, unread_share=max(share, tally.unread_share))
         has_items = self.stage.saved_items or any(part.records for part in parts or ())
         if parts is None or tally.total_loss or has_items:
             return tally

@@ -57,6 +57,7 @@ from map_reduce.scheduling.jobs.job_failures import (
     explain_first_failure,
     explain_postponed_failure,
     make_skip_limit_failure,
+    make_unread_input_failure,
     repeated,
     retries_exhausted,
     too_many_counters,
@@ -64,6 +65,7 @@ from map_reduce.scheduling.jobs.job_failures import (
 from map_reduce.scheduling.jobs.stored_state import Ending
 from map_reduce.scheduling.jobs.tally import JobTally
 from map_reduce.scheduling.jobs.tasks import Attempt, NodeState, Task
+from map_reduce.util.plurals import format_count
 
 if TYPE_CHECKING:
     from map_reduce.scheduling.jobs.ledger import Ledger
@@ -316,6 +318,8 @@ class RetryPolicy:
             return None
         mapped = not ledger.maps_missing
         reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
+        if mapped and (failure := self._check_unread_input(ledger)):
+            return failure
         if rules.skips_max >= 0:
             if tally.skipped > rules.skips_max:
                 return self._make_skip_limit_failure(tally.skipped, [])
@@ -336,6 +340,22 @@ class RetryPolicy:
                     f"{part} cannot be processed, and {allowed}", examples
                 )
         return None
+
+    def _check_unread_input(self, ledger: Ledger) -> Failure | None:
+        """Return a failure if damaged files can have held more records than may be skipped."""
+        rules = self._rules
+        unread = ledger.estimate_unread_input()
+        if rules.skips_max >= 0:
+            is_allowed = (
+                unread.share < 1 and ledger.tally.skipped + unread.records <= rules.skips_max
+            )
+            limit = format_count(rules.skips_max, "record")
+        else:
+            is_allowed = unread.share <= rules.skips_share_max
+            limit = f"{100 * rules.skips_share_max:g} %"
+        if is_allowed or not unread.share:
+            return None
+        return make_unread_input_failure(unread.share, limit, ledger.tally.shown().skipped)
 
     def _make_skip_limit_failure(self, count: int, known: Sequence[BadRecord]) -> Failure:
         tally = self._ledger.tally

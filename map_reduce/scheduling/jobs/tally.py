@@ -58,7 +58,9 @@ class JobTally:
         self.keys_skipped = 0
         self.further_items = 0
         self.records_kept = 0.0  # excludes earlier stages
+        self.unread_files = 0
         self.unread_bytes = 0
+        self._unread_records = 0
         self._unread_share = 0.0
         # This count is never decreased, because only a whole stage's tally includes defaults.
         self._defaults = 0
@@ -88,7 +90,7 @@ class JobTally:
     @property
     def skipped(self) -> int:
         """The number of skipped records and keys that count towards the skip limit."""
-        return self.records_skipped - self.further_items + self.keys_skipped
+        return self.records_skipped - self.further_items + self.keys_skipped + self._unread_records
 
     @property
     def failures(self) -> Failures:
@@ -114,7 +116,9 @@ class JobTally:
         self.keys_skipped += tally.keys_skipped
         self.further_items += tally.further_items
         self.records_kept += tally.records_kept
+        self.unread_files += tally.unread_files
         self.unread_bytes += tally.unread_bytes
+        self._unread_records += tally.unread_records
         self._unread_share = max(self._unread_share, tally.unread_share)
         self._defaults += tally.defaults
         self._uncertain += tally.uncertain
@@ -175,6 +179,7 @@ class JobTally:
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
         self.records_kept -= tally.records_kept
+        self.unread_files -= tally.unread_files
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost
@@ -220,6 +225,7 @@ class JobTally:
             separated=self._separated,
             file_readers=self._file_readers,
             unread_share=self._unread_share,
+            unread_records=self._unread_records,
             has_printed=self._has_printed,
             defaults=self._defaults,
             extra_failed=self._extra_failed,

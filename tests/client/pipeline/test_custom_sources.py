@@ -278,7 +278,7 @@ def test_loop_gets_the_records_before_an_error_in_read(read):
 
 
 def test_skipping_drops_only_the_rest_of_a_damaged_part(read):
-    with warns_of_skipped("1 bad record"), pytest.warns(match="rest of b is skipped from record 2"):
+    with warns_of_skipped("1 bad record"):
         records = read(Source(["a", "b", "c"], damaged), options=SKIP).collect()
     assert records == ["a0", "a1", "b0", "b1", "c0", "c1"]
 
@@ -365,9 +365,8 @@ def test_timeout_applies_to_each_record(read):
     assert read(Source([15], trickle), options=options).count() == 15
     with pytest.raises(TaskTimeoutError, match="while reading record 2 of stuck"):
         read(Source(["stuck"], get_stuck), options=options).collect()
-    options = Options(timeout_s=1.5, on_bad_record="skip:1")
-    with pytest.warns(MapReduceWarning, match="rest of stuck is skipped from record 2"):
-        assert read(Source(["stuck"], get_stuck), options=options).collect() == [0, 1]
+    options = Options(timeout_s=1.5, on_bad_record="skip")
+    assert read(Source(["stuck"], get_stuck), options=options).collect() == [0, 1]
 
 
 @never_warns

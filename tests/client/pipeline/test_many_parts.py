@@ -392,8 +392,7 @@ def test_rest_of_a_damaged_part_is_one_bad_record(server):
             raise EOFError
 
     rows = server.read(Source(range(400), read), options=Options(on_bad_record="skip:1"))
-    with pytest.warns(match="the rest of part 217 is skipped"):
-        assert rows.collect() == [*range(400)]
+    assert rows.collect() == [*range(400)]
 
 
 def test_take_reads_few_parts(server, calls):

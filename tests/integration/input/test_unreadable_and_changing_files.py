@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expected_warnings import warns_of_skipped, warns_of_unreadable_remainder
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Files, Options, ServerInterface
 from map_reduce.errors import BadRecordsError, InputError
@@ -66,8 +66,8 @@ def test_unreadable_files_are_skipped_and_listed(
         anywhere.startup(
             pattern, words, total, options=Options(on_bad_record="skip:3"), **how
         ).result()
-    job = anywhere.startup(pattern, words, total, options=Options(on_bad_record="skip:4"), **how)
-    with warns_of_skipped("4 bad records"), warns_of_unreadable_remainder():
+    job = anywhere.startup(pattern, words, total, options=Options(on_bad_record="skip"), **how)
+    with warns_of_skipped("4 bad records"):
         assert job.result() == {"good": 97, "line": 97}
     skipped = sorted((os.path.basename(where), error) for where, _, error in job.skipped)
     assert [name for name, _ in skipped] == [
@@ -97,9 +97,9 @@ def test_corrupt_archive_member_is_skipped_and_other_members_are_read(
     data[begin : begin + 40] = bytes(40)
     path.write_bytes(data)
     job = anywhere.startup(
-        path, lambda _, line: [(line.split()[0], 1)], total, options=Options(on_bad_record="skip:1")
+        path, lambda _, line: [(line.split()[0], 1)], total, options=Options(on_bad_record="skip")
     )
-    with warns_of_skipped("1 bad record"), warns_of_unreadable_remainder():
+    with warns_of_skipped("1 bad record"):
         assert job.result() == {"one": 2000, "three": 2000}
     assert [where for where, *_ in job.skipped] == [f"{path}/two"]
 

@@ -581,7 +581,8 @@ def read_file_blocks(
                     if not files.skip_unreadable or is_whole or blames_no_file(error):
                         raise
                     # Skip only this archive member, and continue with the others.
-                    yield UnreadFile(text.path, str(error))
+                    is_one_record = not get_record_kind(files.format).unit
+                    yield UnreadFile(text.path, str(error), is_one_record=is_one_record)
         except InputError as error:
             if not files.skip_unreadable or blames_no_file(error):
                 raise
