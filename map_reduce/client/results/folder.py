@@ -7,8 +7,9 @@ import json
 import logging
 import os
 import shutil
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,11 +20,13 @@ from map_reduce.client.inputs.discovery.saved_folders import (
     parse_manifest,
 )
 from map_reduce.client.results import save_markers
+from map_reduce.client.results.permissions import Permissions
 from map_reduce.client.results.publishing import PART, SaveLocation, path_is_file_error
 from map_reduce.errors import OutputError
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.system.files import (
     DELETABLE,
+    INHERITING_FOLDER_MODE,
     delete_file,
     lock_file,
     read_access_list,
@@ -37,6 +40,9 @@ if TYPE_CHECKING:
     from map_reduce.client.results.staged_files import StagedFileHandle
 
 log = logging.getLogger(__name__)
+
+_PRIVATE = ".private.unfinished"
+"""The subfolder for a save's unfinished files, unless every user can read the existing files."""
 
 
 class DiskManifest:
@@ -90,6 +96,7 @@ class FolderDestination(SaveLocation):
         self._shown = path
         self._path = Path(to_extended_folder_path(path))
         super().__init__(DiskManifest(self._path / MANIFEST), mode)
+        self._unfinished = self._path
         # Maps each file name to the default owner and permissions of a new file at that path.
         self._access: dict[str, object] = {}
 
@@ -170,7 +177,31 @@ class FolderDestination(SaveLocation):
         self._path.mkdir(parents=True, exist_ok=True)
         # Lock the folder now, because all saves use the same names for their hidden files.
         self.lock()
-        return self._path
+        self._unfinished = self._path
+        if not all(self._read_permissions(*file).is_public for file in self.list_local_files()):
+            self._unfinished = self._path / _PRIVATE
+            self._unfinished.mkdir(INHERITING_FOLDER_MODE)
+        return self._unfinished
+
+    def _read_permissions(self, name: str, path: Path) -> Permissions:
+        """Return the permissions of an existing file, as far as its partition folders allow."""
+        return Permissions.of(path, path.parents[: name.count("/")])
+
+    def _limit_permissions(self) -> None:
+        """Limit each new file to the permissions of the existing files in its folder.
+
+        In a new partition folder, all existing files count.
+        """
+        files = self.list_local_files()
+        if not files:
+            return
+        by_folder: defaultdict[Path, set[Permissions]] = defaultdict(set)
+        for _, path in files:
+            by_folder[path.parent].add(Permissions.of(path))
+        everywhere = {self._read_permissions(*file) for file in files}
+        for name, path in self._written.items():
+            existing = by_folder.get((self._path / name).parent, everywhere)
+            reduce(Permissions.intersect, sorted(existing)).apply(path)
 
     def _list(self) -> Collection[str]:
         return _list_partitioned_folder(self._path)
@@ -187,9 +218,12 @@ class FolderDestination(SaveLocation):
         if replaced:
             for path in self._written.values():
                 sync_path(path)
+        # This comes last, because a read-only file cannot be marked.
+        self._limit_permissions()
 
     def _commit_all(self) -> None:
         for name, path in self._written.items():
+            (self._path / name).parent.mkdir(parents=True, exist_ok=True)
             replace_file(path, self._path / name)
 
     def _finish(self, replaced: Sequence[str]) -> list[Path]:
@@ -207,13 +241,13 @@ class FolderDestination(SaveLocation):
         return paths
 
     def _get_temporary_path(self, name: str) -> Path:
-        path = self._path / name
+        path = self._unfinished / name
         return path.with_name(f".{path.name}.unfinished")
 
     def _delete(self, names: Iterable[str]) -> None:
         """Delete the files, and any partition folders that become empty."""
         for name in names:
-            delete_file(self._path / name)
+            (shutil.rmtree if name == _PRIVATE else delete_file)(self._path / name)
             for folder in Path(name).parents[:-1]:
                 # This fails if the folder still contains other files.
                 with contextlib.suppress(OSError):
@@ -244,7 +278,7 @@ def _list_partitioned_folder(folder: str | Path) -> list[str]:
         for entry in entries:
             if "=" in entry.name and entry.is_dir(follow_symlinks=False):
                 names += [f"{entry.name}/{name}" for name in _list_partitioned_folder(entry.path)]
-            elif entry.is_dir():
+            elif entry.is_dir() and entry.name != _PRIVATE:
                 if not STAGING.fullmatch(entry.name):
                     names.append(f"{entry.name}/")
             # Always list unfinished files, even if they look like system files. For example, the

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Iterable
 from pathlib import Path
 
+from map_reduce.client.results.permissions import Permissions
 from map_reduce.system.files import read_attribute, replace_file, write_attribute, write_file
 from map_reduce.system.paths import real_path, to_extended_folder_path
 
@@ -48,6 +49,8 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
         marker_path = _marker_file(target)
         try:
             write_file(new := Path(f"{marker_path}.new"), b" ".join(stamps))
+            if marker_path.exists():
+                Permissions.of(marker_path).apply(new)
             replace_file(new, marker_path)
         except OSError as error:
             # The results are valid without the marker file.

@@ -15,6 +15,7 @@ from map_reduce.client.inputs.dataset import FileArguments
 from map_reduce.client.inputs.input_files import list_input_paths
 from map_reduce.client.results import save_markers
 from map_reduce.client.results.folder import FolderDestination
+from map_reduce.client.results.permissions import Permissions
 from map_reduce.client.results.publishing import UNMARKED, Destination
 from map_reduce.errors import InputError, OutputError
 from map_reduce.system.files import replace_file
@@ -70,10 +71,10 @@ class LocalFile(FolderDestination):
         self._check_target()
         with self._translating_errors():
             [written] = self._written.values()
-            if self._target.exists():
-                written.chmod(self._target.stat().st_mode)
             # Preserve the existing file's marker too, because the rename can still fail.
             save_markers.mark(self._target, [written], [self._target])
+            if self._target.exists():
+                Permissions.of(self._target).apply(written)
             replace_file(written, self._target)
         return [self._shown]
 

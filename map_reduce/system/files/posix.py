@@ -20,7 +20,8 @@ CAN_SEE_WRITERS = IS_LINUX
 INHERITING_FOLDER_MODE = 0o700
 """The mode for a private folder whose files must still inherit the parent folder's ACL."""
 
-_ACCESS_ATTRIBUTES = ("system.posix_acl_access", "system.nfs4_acl", "security.selinux")
+_ACL = "system.posix_acl_access"
+_ACCESS_ATTRIBUTES = (_ACL, "system.nfs4_acl", "security.selinux")
 
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
 
@@ -218,6 +219,24 @@ def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
     if not hasattr(os, "getxattr"):
         return None
     return tuple(read_attribute(path, name) for name in _ACCESS_ATTRIBUTES)
+
+
+def read_acl(path: AnyPath) -> bytes:
+    """Return a file's POSIX ACL, or b"" if it has only a mode. Never raises."""
+    return read_attribute(path, _ACL)
+
+
+def set_group_and_acl(path: AnyPath, group: int, acl: bytes) -> bool:
+    """Set a file's group and its ACL from :func:`read_acl`. Return False if that is not allowed."""
+    try:
+        os.chown(path, -1, group)
+        if acl:
+            return write_attribute(path, _ACL, acl)
+        if read_acl(path):
+            os.removexattr(path, _ACL)
+    except OSError:
+        return False
+    return True
 
 
 def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:

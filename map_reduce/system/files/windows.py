@@ -281,6 +281,14 @@ def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
     return None
 
 
+def read_acl(path: AnyPath) -> bytes:
+    return b""
+
+
+def set_group_and_acl(path: AnyPath, group: int, acl: bytes) -> bool:
+    return False
+
+
 def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:
     security = ctypes.WinDLL("advapi32", use_last_error=True)
     name = to_extended_path(path)
