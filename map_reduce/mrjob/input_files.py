@@ -9,7 +9,8 @@ import zlib
 from typing import NamedTuple
 
 from map_reduce.client.inputs.discovery.listing import local_path
-from map_reduce.client.inputs.discovery.local_search import find_local_files, unique_files
+from map_reduce.client.inputs.discovery.local_search import find_local_files
+from map_reduce.client.inputs.discovery.symlinks import find_aliases
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import Storage
 from map_reduce.mrjob.cat import is_compressed
@@ -47,7 +48,7 @@ def find_input_files(argument: str) -> list[NamedFile]:
 def _local_sizes(path: str) -> dict[str, int | None]:
     matches = [path] if os.path.lexists(path) else sorted(glob.glob(path))
     if "**" in path or not any(map(os.path.isdir, matches)):
-        return {file: _local_size(file) for file in find_local_files(path)}
+        return _measure(find_local_files(path))
     files: list[str] = []
     for match in matches:
         try:
@@ -61,7 +62,12 @@ def _local_sizes(path: str) -> dict[str, int | None]:
                 raise
     if not files:
         raise InputMissingError(f"the pattern {path!r} matches only folders without files")
-    return {file: _local_size(file) for file in unique_files(files)}
+    return _measure(sorted(files))
+
+
+def _measure(files: list[str]) -> dict[str, int | None]:
+    aliases = find_aliases(files)
+    return {file: _local_size(file) for file in files if file not in aliases}
 
 
 def _local_size(path: str) -> int | None:

@@ -1,8 +1,9 @@
-"""A pattern matches each file once, and warns of the files that it skips."""
+"""A pattern gives every name but no alias, and warns of the files that it skips."""
 
 from __future__ import annotations
 
 import errno
+import glob
 import os
 import warnings
 from pathlib import Path
@@ -28,8 +29,8 @@ def logs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "logs"
 
 
-def matching_files(pattern: str) -> list[str]:
-    return [os.path.relpath(path, "logs") for path in find_local_files(pattern)]
+def matching_files(*patterns: str) -> list[str]:
+    return [os.path.relpath(path, "logs") for path in describe_input(Files(*patterns)).paths]
 
 
 @pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/**", "**/*.log", "**/logs/**/*.log"])
@@ -71,14 +72,63 @@ def test_hard_links_count_as_separate_files(logs: Path) -> None:
     assert matching_files("logs/*.log") == ["c.log", "d.log"]
 
 
-def test_recursive_glob_warns_of_skipped_symlink_to_outside_folder(logs: Path) -> None:
-    (logs.parent / "disk2").mkdir()
-    (logs.parent / "disk2" / "x.log").touch()
+def test_globstar_follows_links_to_other_folders_but_no_cycles(logs: Path) -> None:
+    for disk, other in ("disk2", "disk3"), ("disk3", "disk2"):
+        (logs.parent / disk).mkdir()
+        (logs.parent / disk / f"{disk}.log").touch()
+        (logs.parent / disk / "next").symlink_to(f"../{other}")
+        (logs.parent / disk / "back").symlink_to("../logs/2025")
     (logs / "more").symlink_to("../disk2")
-    with pytest.warns(UserWarning, match=r"'logs/more' is such a link; .*'logs/more/\*\*/\*\.log'"):
-        assert len(matching_files("logs/**/*.log")) == 3
-    assert matching_files("logs/more/**/*.log") == ["more/x.log"]
-    assert matching_files("logs/*/x.log") == ["more/x.log"]
+    (logs / "up").symlink_to("..")
+    found = matching_files("logs/**/*.log")
+    assert found == ["2025/a.log", "2025/b.log", "c.log", "more/disk2.log", "more/next/disk3.log"]
+    assert matching_files("logs/**/*.log", "logs/more/*.log") == found
+
+
+def test_config_map_volume_gives_each_key_once(logs: Path) -> None:
+    (logs / "..2025_01" / "sub").mkdir(parents=True)
+    (logs / "..data").symlink_to("..2025_01")
+    for name in ("a.ini", "sub/b.ini"):
+        (logs / "..data" / name).touch()
+    for name in ("a.ini", "sub"):
+        (logs / name).symlink_to(f"..data/{name}")
+    assert matching_files("logs/**/*.ini") == ["a.ini", "sub/b.ini"]
+
+
+@pytest.mark.parametrize("patterns", [["logs/*/*.txt"], ["logs/x/*", "logs/y/*", "./logs/*/1.txt"]])
+def test_links_to_one_file_are_all_read(logs: Path, patterns: list[str]) -> None:
+    """A Hugging Face cache has this layout if two files have the same contents."""
+    (logs / "blob").touch()
+    names = ["x/1.txt", "x/2.txt", "y/1.txt"]
+    for name in names:
+        (logs / name).parent.mkdir(exist_ok=True)
+        (logs / name).symlink_to("../blob")
+    assert matching_files(*patterns) == names
+
+
+def test_link_beside_its_target_is_omitted_if_the_target_is_a_link_too(logs: Path) -> None:
+    (logs.parent / "elsewhere").touch()
+    (logs / "e.log").symlink_to("../elsewhere")
+    (logs / "current.log").symlink_to(logs / "e.log")
+    assert matching_files("logs/*.log") == ["c.log", "e.log"]
+    assert matching_files("logs/cu*", "logs/e*") == ["e.log"]
+    assert matching_files("logs/cu*") == ["current.log"]
+    assert matching_files("logs/current.log", "logs/e*") == ["current.log"]
+
+
+@pytest.mark.parametrize("patterns", [["logs/**/*.log"], ["logs/*.log", "logs/2025/*.log"]])
+def test_link_to_an_input_in_another_folder_is_rejected(logs: Path, patterns: list[str]) -> None:
+    (logs / "best.log").symlink_to("2025/a.log")
+    with pytest.raises(InputUnreadableError, match=r"'logs/best.log' .* 'logs/2025/a.log'.*glob"):
+        matching_files(*patterns)
+    assert len(matching_files(*glob.glob("logs/**/*.log", recursive=True))) == 4
+
+
+def test_circular_links_are_reported(logs: Path) -> None:
+    (logs / "x.log").symlink_to("y.log")
+    (logs / "y.log").symlink_to("x.log")
+    with pytest.raises(InputUnreadableError, match=r"x\.log"):
+        matching_files("logs/*.log")
 
 
 @pytest.mark.parametrize("pattern", ["logs/*/../c.log", "logs/**/./c.log", "logs//c.*"])

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.discovery.local_search import LocalSearch, find_local_files
+from map_reduce.client.inputs.discovery.symlinks import find_aliases
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
@@ -115,8 +116,8 @@ def list_files(
                 raise
             errors.append(error)
             unread.append(UnreadFile(_display_name(redact_argument(path)), str(error)))
-    for matching in _without_overlap(groups):
-        for match in matching:
+    for group in _without_aliases([*_without_overlap(groups)]):
+        for match in group.files:
             try:
                 absolute, is_pipe, file_bytes = (
                     _inspect_local(match) if isinstance(match, str) else remote_files.take(match)
@@ -183,14 +184,14 @@ def _filter_by_kind(group: _PathMatches, kind: str) -> _PathMatches:
     return replace(group, files=match_filter.choose_matches(group.path, group.files, kind))
 
 
-def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:
-    """Yield the files of each path, without duplicates from overlapping patterns.
+def _without_overlap(groups: list[_PathMatches]) -> Iterator[_PathMatches]:
+    """Yield the matches of each path, without duplicates from overlapping patterns.
 
     A pattern omits files that are named explicitly, or that an earlier, different pattern has
     matched.
     """
     if len(groups) < 2 or not any(group.is_listed for group in groups):
-        yield from (group.files for group in groups)
+        yield from groups
         return
     owners = {
         _canonical_location(file): ""
@@ -199,18 +200,42 @@ def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | Stor
         for file in group.files
     }
     for group in groups:
-        yield [
+        files = [
             file
             for file in group.files
             if not group.is_listed
             or owners.setdefault(_canonical_location(file), group.path) == group.path
         ]
+        yield replace(group, files=files)
+
+
+def _without_aliases(groups: list[_PathMatches]) -> list[_PathMatches]:
+    """Return the matches without the local names that :func:`find_aliases` finds."""
+    matched: list[str] = []
+    named: list[str] = []
+    for group in groups:
+        paths = matched if group.is_listed else named
+        paths += (file for file in group.files if isinstance(file, str))
+    if not (matched and (aliases := find_aliases(matched, dict.fromkeys(named)))):
+        return groups
+    return [
+        replace(group, files=[f for f in group.files if not (isinstance(f, str) and f in aliases)])
+        for group in groups
+    ]
 
 
 def _canonical_location(file: str | StoredFile) -> str:
-    """Return a string that is equal for all spellings of a file's path or URL."""
+    """Return a string that is equal for all spellings of a file's path or URL.
+
+    A symlink to a file is a name of its own.
+    """
     if isinstance(file, str):
-        return real_path(file)
+        folder, name = os.path.split(file)
+        return (
+            join_path(real_path(folder or os.curdir), name)
+            if os.path.islink(file)
+            else real_path(file)
+        )
     scheme, _, rest = file.address.partition("://")
     if scheme in WEB_SCHEMES:
         return f"{scheme}://{urllib.parse.unquote(rest, errors='surrogateescape')}"

@@ -1,8 +1,4 @@
-"""Implements the file search of ``search.py`` for the local file system.
-
-No record may be counted twice, so a file that is reachable through several paths, for example
-through a symlink, is returned only once.
-"""
+"""Implements the file search of ``search.py`` for the local file system."""
 
 from __future__ import annotations
 
@@ -21,7 +17,6 @@ from map_reduce.readers.storage import local
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.system.paths import (
     FOLD_NAME,
-    absolute_path,
     join_path,
     real_path,
     split_root,
@@ -93,17 +88,15 @@ class LocalSearch(FileSearch[str]):
             parts[-1] = os.curdir
         super().__init__(given, root, root, PathPattern(parts, FOLD_NAME))
         self._no_match = f"no file{_describe_working_directory(given)}"
-        self._has_warned_of_link = False
 
     def _list(self, path: Names, folder: str) -> Iterator[Entry[str]]:
         parts = self._pattern.next_parts(path)
         start = join_path(folder, "")
         for name, is_folder in self._scan(start, [*parts, MANIFEST]).items():
             below = (*path, name)
-            if is_folder and "**" in parts and (name == os.curdir or os.path.islink(start + name)):
+            is_link = is_folder and "**" in parts and os.path.islink(start + name)
+            if name == os.curdir or (is_link and self._is_detour(below)):
                 self._pattern.links.add(below)
-                if not (is_hidden_name(name) or self._has_warned_of_link):
-                    self._warn_about_skipped_symlink(start + name)
             yield below, start + name, is_folder
 
     def _scan(self, start: str, parts: list[str]) -> dict[str, bool]:
@@ -130,16 +123,16 @@ class LocalSearch(FileSearch[str]):
                     )
         return entries
 
-    def _warn_about_skipped_symlink(self, link: str) -> None:
-        """Warn that a symlinked folder is not read, if it points outside the searched folder."""
-        start = real_path(self._given.partition("**")[0] or ".")
-        if not f"{real_path(link)}/".startswith(join_path(start, "")):
-            inside = join_path(link, "**", self._pattern.file_name)
-            self._has_warned_of_link = True
-            self.warnings.append(
-                f"** does not follow links to folders, and {link!r} is such a link; to read its "
-                f"files too, pass {inside!r} as a further path"
-            )
+    def _is_detour(self, link: Names) -> bool:
+        """Return whether a link to a folder is a cycle, or leads where ``**`` searches anyway."""
+        target = join_path(real_path(self._root + "/".join(link)), "")
+        for end in range(len(link)):
+            if "**" in self._pattern.next_parts(link[:end]):
+                folder = join_path(real_path(self._root + "/".join(link[:end]) or os.curdir), "")
+                is_hidden = any(map(is_hidden_name, target.removeprefix(folder).split("/")))
+                if folder.startswith(target) or (target.startswith(folder) and not is_hidden):
+                    return True
+        return False
 
     def _list_names(self, folder: str) -> list[str] | None:
         try:
@@ -148,7 +141,7 @@ class LocalSearch(FileSearch[str]):
             return None
 
     def _sort_and_deduplicate(self, files: dict[str, str]) -> dict[str, str]:
-        return {path: path for path in unique_files(sorted(files))}
+        return {path: path for path in sorted(files)}
 
     def _check_versions(self, paths: list[str], table: Rows) -> None:
         """Check for a versioned table in the files' parent folders, after resolving symlinks."""
@@ -179,22 +172,3 @@ def _exists(path: str) -> bool:
     except ValueError:
         # The path contains a null character.
         return False
-
-
-def unique_files(paths: list[str]) -> list[str]:
-    """Return the sorted paths, keeping only one of several paths that lead to the same file."""
-    by_identity: dict[tuple[int, int, str], str] = {}
-    for path in paths:
-        try:
-            status = os.stat(to_extended_path(path))
-        except OSError:
-            # The job reports the error when it reads the file.
-            by_identity[0, 0, os.path.abspath(path)] = path
-            continue
-        # Hard links count as different files, because there is no way to know which name is the
-        # original. Some network drives report inode 0 for every file.
-        real = real_path(path) if status.st_nlink > 1 or not status.st_ino else ""
-        identity = status.st_dev, status.st_ino, real
-        if identity not in by_identity or real_path(path) == absolute_path(path):
-            by_identity[identity] = path
-    return sorted(by_identity.values())

@@ -2,7 +2,7 @@
 
 Wildcards do not match hidden names, which start with a dot or ``~$``. System files such as
 ``desktop.ini`` match only if the pattern asks for them explicitly. ``**`` matches any number of
-folders but, as in bash, does not follow symlinks to folders.
+folders.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class PathPattern:
         fold: normalises a name for comparison.
 
     Attributes:
-        links: the symlinked folders, which ``**`` does not enter. A folder must be added here
+        links: the symlinked folders that ``**`` does not enter. A folder must be added here
             before it is passed to any method.
     """
 

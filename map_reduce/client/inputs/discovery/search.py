@@ -257,7 +257,7 @@ class FileSearch(ABC, Generic[File]):
 
     @abstractmethod
     def _sort_and_deduplicate(self, files: dict[str, File]) -> dict[str, File]:
-        """Return the files in sorted order, removing duplicates caused by links or redirects."""
+        """Return the files in sorted order, removing duplicates caused by redirects."""
 
     @abstractmethod
     def _read(self, path: str) -> bytes:
