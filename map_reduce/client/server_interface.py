@@ -728,7 +728,7 @@ class ServerInterface:
             if self._page is None:
                 from map_reduce.client.dashboard import serving
 
-                self._page = serving.start_dashboard(self._session, self._started, port)
+                self._page = serving.start_dashboard(self._session, port)
             return self._page.link()
 
     def history(self, count: int = 100) -> list[JobInfo]:

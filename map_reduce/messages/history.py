@@ -54,7 +54,7 @@ class PastJob(PastJobStart, frozen=True, array_like=True):
     tally: Tally = Tally()
     figures: Figures = Figures()
     timeline: Timeline = Timeline()
-    command: str = ""  # the command line that started the job's script
+    command: str = ""  # unused; releases up to 0.11 stored the script's command line
     owner: str = ""
     title: str = ""
 

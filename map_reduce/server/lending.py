@@ -15,7 +15,6 @@ from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.scheduling.runner.work_totals import WorkCounter
 from map_reduce.server.configs import NodeConfig
-from map_reduce.server.status_file import current_command
 from map_reduce.server.worker_pool import NodeWorkers
 from map_reduce.system.machine import find_gpus
 from map_reduce.util.scratch import ScratchFolder
@@ -117,6 +116,5 @@ def _open_history(config: NodeConfig, scratch: ScratchFolder, ring: RingHooks | 
         jobs_max=config.history_jobs_max,
         days_max=config.history_days_max,
         later=alone,
-        command=current_command if alone else lambda: "",
         wall_s=time.time if ring is None else ring.confirmed_s,
     )

@@ -40,7 +40,6 @@ from map_reduce.messages.timeouts import STATUS_STALE_S
 from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.system.files import replace_file
 from map_reduce.system.names import host_name
-from map_reduce.util.redaction import redact_arguments
 from map_reduce.util.user_folders import scripts_folder
 
 log = logging.getLogger(__name__)
@@ -52,14 +51,6 @@ STATUS_INTERVAL_S = 1.0
 VIEWER_VALID_S = 6.0
 """How long a dashboard counts as open after it last touched the viewer file."""
 
-SHELL_SAFE = frozenset(
-    character
-    for character in map(chr, range(128))
-    if character.isalnum() or character in "@%+=:,./-_"
-)
-"""The characters that need no quoting in a shell command."""
-
-COMMAND_MAX = 2000
 JOBS_MAX = 20
 """Maximum number of jobs in a status file. The most recent jobs are included."""
 
@@ -91,7 +82,7 @@ class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
     """The contents of a script's status file.
 
     Attributes:
-        command: the shell command that reruns the script, or "" if it is unknown.
+        command: the name of the script, without its arguments, or "" if it is unknown.
         prints: the printed lines of each job, including jobs that have been released.
         ended: whether the script has exited.
     """
@@ -197,7 +188,7 @@ class StatusFileWriter:
                 status = msgspec.structs.replace(status, parts=())
                 jobs.append(ReportedJob(status, tasks if isinstance(tasks, JobTasks) else None))
         prints = tuple(self._iter_printed_lines())
-        return ScriptJobs(os.getpid(), current_command(), node, tuple(jobs), prints, ended)
+        return ScriptJobs(os.getpid(), _program_name(), node, tuple(jobs), prints, ended)
 
     def _iter_printed_lines(self) -> Iterator[JobPrints]:
         """Yield each job's latest printed lines, newest job first, up to a total size limit."""
@@ -216,27 +207,12 @@ class StatusFileWriter:
         return self._handle(Request("", None, message))
 
 
-def current_command() -> str:
-    """Return the shell command that reruns this process, or "" if it is unknown or too long."""
-    main = getattr(sys.modules.get("__main__"), "__spec__", None)
-    script = sys.argv[0] if sys.argv else ""
-    command = ""
-    if Path(script).name == "map-reduce" or (main is not None and main.parent == "map_reduce"):
-        command = _shell_command(["map-reduce", *sys.argv[1:]])
-    elif main is None and script.endswith(".py"):
-        command = _shell_command(["python", *sys.argv])
-    return command if len(command) <= COMMAND_MAX else ""
-
-
-def _shell_command(words: list[str]) -> str:
-    """Join the arguments into a shell command, with secrets redacted."""
-    words = redact_arguments(words)
-    if all(words) and SHELL_SAFE.issuperset("".join(words)):
-        return " ".join(words)
-    # Import this lazily, because few commands need quoting.
-    import shlex
-
-    return shlex.join(words)
+def _program_name() -> str:
+    """Return the name of this script or module, or "". Its arguments can contain passwords."""
+    main = sys.modules.get("__main__")
+    if (spec := getattr(main, "__spec__", None)) is not None:
+        return str(spec.name).removesuffix(".__main__")
+    return os.path.basename(getattr(main, "__file__", None) or "")
 
 
 def write_private(path: Path, data: bytes) -> None:

@@ -123,6 +123,7 @@ def pickle_with_bundle(
     used: UsedModules | None = None,
     has_seed: bool = False,
     separate: SeparateBuffers | None = None,
+    has_arguments: bool = True,
 ) -> bytes:
     """Pickle ``value`` together with its code bundle, in a form that ``pickle.loads`` can load.
 
@@ -133,6 +134,7 @@ def pickle_with_bundle(
         has_seed: whether the job has a seed, in which case workers need not monitor its random
             generators.
         separate: collects the out-of-band buffers, which are then required to load the pickle.
+        has_arguments: whether to include the script's arguments in ``sys.argv``.
 
     Raises:
         FunctionError: the pickle would be larger than ``bytes_max``.
@@ -140,10 +142,11 @@ def pickle_with_bundle(
     """
     monkeypatches.warn_of_mocked_open()
     create_builder = functools.partial(BundleBuilder, bytes_max, chained=chained, separate=separate)
+    build_pickle = functools.partial(_build_pickle, value, private, has_seed, has_arguments)
     builder = create_builder()
     shared: frozenset[str] | None
     try:
-        pickled = _build_pickle(value, builder, private, has_seed)
+        pickled = build_pickle(builder)
         shared = builder.modules_to_share
     except (FunctionError, MemoryError, MapReduceWarning):
         raise
@@ -155,21 +158,25 @@ def pickle_with_bundle(
         # Free the first pickle, which can be large.
         pickled = b""
         builder = create_builder(shared)
-        pickled = _build_pickle(value, builder, private, has_seed)
+        pickled = build_pickle(builder)
     if builder.has_aliased_globals():
         builder = create_builder(shared)
         builder.separates_globals = False
-        pickled = _build_pickle(value, builder, private, has_seed)
+        pickled = build_pickle(builder)
     if used is not None:
         builder.add_modules_to(used)
     return pickled
 
 
-def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: bool) -> bytes:
+def _build_pickle(
+    value: Any, private: bool, has_seed: bool, has_arguments: bool, builder: BundleBuilder
+) -> bytes:
     # Input items can contain the script's markers.
     markers.register_members(sys.modules["__main__"])
     pickled = builder.pickle_functions(value)
     bundle = builder.build(private)._replace(import_sites=builder.trace_import_sites())
+    if not has_arguments:
+        del bundle.settings["argv"][1:]
     if not has_seed and (notes := builder.describe_generators()):
         bundle = bundle._replace(settings={**bundle.settings, "generators": notes})
     arrive = arrival.arrive

@@ -34,6 +34,7 @@ def pickle_functions(
     used: UsedModules | None = None,
     converters: Mapping[int, Any] | None = None,
     separate: SeparateBuffers | None = None,
+    has_arguments: bool = True,
 ) -> bytes:
     """Pickle a job's :class:`JobFunctions` with everything they need from the user's modules.
 
@@ -44,6 +45,7 @@ def pickle_functions(
         used: collects the modules that the job uses.
         converters: the functions of the job's inputs, as in :class:`JobFunctions`.
         separate: collects the out-of-band buffers, which are then omitted from the result.
+        has_arguments: whether to include the script's arguments in ``sys.argv``.
 
     Raises:
         FunctionError: the functions are too large, or one of them cannot be pickled. In the latter
@@ -59,6 +61,7 @@ def pickle_functions(
             used=used,
             has_seed=job.options.seed is not None,
             separate=separate,
+            has_arguments=has_arguments,
         ),
     )
 

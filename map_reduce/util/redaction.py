@@ -4,7 +4,7 @@ This module recognises a secret by its position in the text. There are two rules
 
 - From a URL that the library opens, the password and the entire query string are removed, because a
   signature parameter can have any name. See :func:`redact_url`, :func:`redact_store_error` and
-  :func:`redact_arguments`.
+  :func:`redact_argument`.
 - From other text, such as a bad record, less is removed, because the user needs the rest.
   :func:`redact` removes only passwords in URLs, the values of parameters with names like
   ``signature`` or ``token``, and the values of secret environment variables (``secret_values.py``).
@@ -15,7 +15,7 @@ Every process imports this module, so its patterns are compiled only on first us
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 from map_reduce.util.environment import known_secrets
 
@@ -31,7 +31,6 @@ _SECRET_PARAMETER = (
     rf"(?i)((?:[?&;]|%3F|%26)(?:[\w.-]{{0,40}}(?:{_SECRET}|hmac|jwt|auth|accesskeyid)"
     r"|sig|key|delegation)(?:=|%3D))"
 )
-_SECRET_FLAG = rf"(?i)[\w.-]*(?:{_SECRET})"
 # Accept a single slash too, because pathlib collapses the double slash in a URL.
 _SCHEME = r"[A-Za-z][A-Za-z0-9+.-]{1,20}:/{1,2}"
 _UP_TO_PUNCTUATION = r"""[^\s'"),.:;>\]}]"""
@@ -126,38 +125,6 @@ def redact_argument(word: str) -> str:
     before, scheme, slashes, rest = match.groups()
     address = redact_url(f"{scheme}://{rest}").replace("://", slashes, 1)
     return redact(before) + _hide_variables(address)
-
-
-def redact_arguments(words: Sequence[str]) -> list[str]:
-    """Remove secrets from command-line arguments, including values of flags like ``--token``."""
-    redacted = []
-    for before, word in zip(["", *words], words, strict=False):
-        name, equals, _ = word.partition("=")
-        if before.startswith("-") and re.fullmatch(_SECRET_FLAG, before) and word[:2] != "--":
-            redacted.append("…")
-        elif equals and re.fullmatch(_SECRET_FLAG, name):
-            redacted.append(f"{name}=…")
-        else:
-            redacted.append(redact_argument(word))
-    return redacted
-
-
-def mask_arguments(pickled: bytes, words: Sequence[str]) -> bytes:
-    """Overwrite the secrets of command-line arguments in a pickle.
-
-    No length changes, so the pickle stays valid. Each argument is matched together with its length
-    prefix, so other strings are not affected.
-    """
-    for word, redacted in zip(words, redact_arguments(words), strict=True):
-        if word != redacted:
-            secret = word.encode("utf-8", "surrogatepass")
-            size = len(secret)
-            # Pickle's SHORT_BINUNICODE or BINUNICODE opcode, followed by the length.
-            start = b"\x8c%c" % size if size < 256 else b"X" + size.to_bytes(4, "little")
-            mask = redacted.replace("…", "*").encode("ascii", "replace").ljust(size, b"*")[:size]
-            if size >= SECRET_LENGTH_MIN:
-                pickled = pickled.replace(start + secret, start + mask)
-    return pickled
 
 
 def redact_store_error(text: str, address: str, secrets: Iterable[str]) -> str:

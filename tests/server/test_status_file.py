@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import shlex
 import stat
-import sys
 from pathlib import Path
 
 import msgspec
@@ -33,7 +31,6 @@ from map_reduce.server.status_file import (
     VIEWER_FILE,
     VIEWER_VALID_S,
     StatusFileWriter,
-    current_command,
     read_status_files,
 )
 from map_reduce.util.user_folders import scripts_folder
@@ -136,25 +133,6 @@ def test_dashboard_shows_jobs_of_scripts_without_cluster(
             shown.get_data(f"{kind}/{'1' * 64}")
     with pytest.raises(KeyError):
         shown.get_data("secrets")
-
-
-@pytest.mark.long
-def test_current_command_is_shell_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
-    main = sys.modules["__main__"]
-    monkeypatch.setattr(main, "__spec__", None)
-    monkeypatch.setattr(sys, "argv", ["my jobs.py", "it's"])
-    assert shlex.split(current_command()) == ["python", "my jobs.py", "it's"]
-    monkeypatch.setattr(sys, "argv", ["/usr/bin/map-reduce", "run", "*.log"])
-    assert current_command() == "map-reduce run '*.log'"
-    monkeypatch.setattr(sys, "argv", ["jobs.py", "--count=3", ""])
-    assert current_command() == "python jobs.py --count=3 ''"
-    monkeypatch.setattr(sys, "argv", ["jobs.py", "--count=3"])
-    assert current_command() == "python jobs.py --count=3"
-    monkeypatch.setattr(sys, "argv", ["jobs.py", "x" * 5000])
-    assert current_command() == ""
-    # This is the value in an interactive interpreter.
-    monkeypatch.setattr(sys, "argv", [""])
-    assert current_command() == ""
 
 
 @pytest.mark.long

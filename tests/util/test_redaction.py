@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import os
-import pickle
 import re
 import subprocess
 import sys
@@ -30,7 +29,7 @@ from map_reduce.messages import PastJob, Progress
 from map_reduce.readers.storage import timeouts
 from map_reduce.scheduling.history.entries import encode_entry
 from map_reduce.scheduling.history.store import CURRENT_FILE, History
-from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments
+from map_reduce.util.redaction import public_name, redact
 
 HIDDEN = "c0ffee5ec2e7"
 
@@ -122,20 +121,6 @@ def test_text_without_secrets_is_unchanged(text: str) -> None:
         assert public_name(text) == text
 
 
-def test_only_secrets_are_redacted_from_command_arguments() -> None:
-    words = ["--token", HIDDEN, f"--api-key={HIDDEN}", f"DB_PASSWORD={HIDDEN}"]
-    words += [f"--url=http://host/a?s={HIDDEN}", f"curl -s http://host/a?s={HIDDEN} | wc"]
-    words += ["--tokenizer", "words", "--key", "city", "s3://b/a?.txt"]
-    assert redact_arguments(words) == [
-        *("--token", "…", "--api-key=…", "DB_PASSWORD=…"),
-        *("--url=http://host/a?…", "curl -s http://host/a?… | wc", *words[6:]),
-    ]
-    words.append(f"http://host/{'ä' * 200}?s={HIDDEN}")
-    masked = mask_arguments(pickle.dumps(words, 5), words)
-    assert HIDDEN.encode() not in masked
-    assert pickle.loads(masked)[6:-1] == words[6:-1]
-
-
 def test_url_query_is_redacted_from_job_name() -> None:
     assert Job(max, min, name=f"of http://host/a?s={HIDDEN}").name == "of http://host/a?…"
 
@@ -150,7 +135,7 @@ def test_secrets_in_old_history_are_redacted_on_display(tmp_path: Path) -> None:
     assert [job.name for job in past_jobs(history)] == ["http://host/a?…"]
     job = find_past_job(history, old.job_id)
     assert job is not None
-    assert job.command == "map-reduce run 'http://host/a?…' --map words"
+    assert job.command == ""
 
 
 FUNCTIONS = """
@@ -210,7 +195,7 @@ def test_commands_and_scripts_leak_no_secrets_to_output_or_state_folder(
     run(*command, "show", job_id, "--json")
     run(*command, "jobs", "--scripts", "--json")
     stored = [path.read_bytes() for path in state.rglob("*") if path.is_file()]
-    assert any(b"map-reduce run" in data for data in stored)
+    assert any(job_id.encode() in data for data in stored)
     for data in stored:
         pickles = map(base64.b64decode, re.findall(rb'"(gA[\w+/]+=*)"', data))
         assert not any(HIDDEN.encode() in part for part in (data, *pickles))

@@ -13,7 +13,7 @@ import pytest
 from map_reduce.errors import ConfigError, shown
 from map_reduce.util import secret_values
 from map_reduce.util.environment import known_secrets
-from map_reduce.util.redaction import public_name, redact, redact_arguments
+from map_reduce.util.redaction import public_name, redact, redact_argument
 from map_reduce.util.secret_values import conceal, conceal_file, mask, reveal
 
 NAME, KEY = "SHOP_API_KEY", "sk-0a1b2c3d/4e5f+6a7b8c9d0e1f"
@@ -89,10 +89,7 @@ def test_redact_removes_full_and_truncated_secrets() -> None:
     assert redact(f"{KEY} has expired") == "… has expired"
     assert redact(shown(f"key {KEY}", 20)) == "'key '…"
     assert redact(f"{KEY[:10]}...{KEY[-10:]}") == "..."
-    assert redact_arguments(["--with", KEY, f"https://host/{KEY}/a"])[1:] == [
-        "…",
-        "https://host/…/a",
-    ]
+    assert redact_argument(f"https://host/{KEY}/a") == "https://host/…/a"
 
 
 def test_public_name_does_not_redact_secret_in_url_path() -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-import msgspec
-
 from map_reduce.client.dashboard.cache import DataSource
 from map_reduce.client.dashboard.sources import (
     ON_TERMINAL,
@@ -82,11 +80,9 @@ class ScriptSource:
         self._scan()
         with self._lock:
             script, job = self._jobs.get(job_id, (None, None))
-        command = "" if script is None else script.command
         where = "a script on this machine" if script is None else _script_name(script)
         past = find_past_job(self._past.source, job_id)
         if past is not None:
-            past = msgspec.structs.replace(past, command=command or past.command)
             timeline = past.timeline
             if job and job.tasks and job.status.progress.phase in ENDED:
                 # Prefer the timeline that the script reported, which is more detailed than the
@@ -96,7 +92,7 @@ class ScriptSource:
         if job is None:
             return None
         view = job_page_view(
-            status_to_past_job(job.status, command), job.tasks, replicas=1, status=job.status
+            status_to_past_job(job.status), job.tasks, replicas=1, status=job.status
         )
         return {**view, "where": where}
 
@@ -135,4 +131,4 @@ class ScriptSource:
 
 
 def _script_name(script: ScriptJobs) -> str:
-    return script.command or f"process {script.pid}"
+    return f"{script.command} (process {script.pid})" if script.command else f"process {script.pid}"

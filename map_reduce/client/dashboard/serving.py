@@ -6,11 +6,10 @@ import contextlib
 import os
 import sys
 import tempfile
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from html import escape
 from pathlib import Path
-from typing import Any
 
 from map_reduce.client.cluster.connect import is_cluster_unspecified, open_cluster
 from map_reduce.client.dashboard.script_source import ScriptSource
@@ -18,7 +17,6 @@ from map_reduce.client.dashboard.server import DashboardServer
 from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.client.reporting.formatting import format_cluster
 from map_reduce.errors import NoNodeError
-from map_reduce.server.status_file import current_command
 from map_reduce.session.cluster import Session
 from map_reduce.system import IS_LINUX, signals
 from map_reduce.system.files import discard_file
@@ -28,23 +26,14 @@ DRAIN_S_MAX = 2.5
 """Maximum time that an exiting script waits for open pages to fetch its jobs' final state."""
 
 
-def start_dashboard(
-    session: Session, started: Collection[Any] = (), port: int = 0
-) -> DashboardServer:
+def start_dashboard(session: Session, port: int = 0) -> DashboardServer:
     """Serve the dashboard for the session's cluster until ``session`` is closed.
-
-    Args:
-        started: the handles of the jobs that this script has started.
 
     Raises:
         ConfigError: the port is already in use.
     """
-
-    def command_of(job_id: str) -> str:
-        return current_command() if any(job.id == job_id for job in list(started)) else ""
-
     where = "inside this program" if session.is_embedded else format_cluster(session.cluster_id)
-    server = DashboardServer(ClusterSource(session, where, command_of), port=port)
+    server = DashboardServer(ClusterSource(session, where), port=port)
     session.add_close_callback(partial(server.close, DRAIN_S_MAX))
     return server
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -204,16 +203,11 @@ class ClusterSource:
 
     Args:
         where: the cluster's display name.
-        command_of: takes a job id, and returns the command that started the job if it belongs to
-            this process, or else "".
     """
 
-    def __init__(
-        self, session: Session, where: str, command_of: Callable[[str], str] = lambda _: ""
-    ) -> None:
+    def __init__(self, session: Session, where: str) -> None:
         self._session = session
         self._where = where
-        self._command_of = command_of
         self._survey = NodeStatusCache(session)
         self._past = PastJobsCache(ClusterHistory(session))
         self._lock = threading.Lock()
@@ -316,8 +310,7 @@ class ClusterSource:
     def _watch_job(self, job_id: str) -> JobViewCache:
         with self._lock:
             if job_id not in self._jobs:
-                command = self._command_of(job_id)
-                self._jobs[job_id] = JobViewCache(self._session, self._past.source, job_id, command)
+                self._jobs[job_id] = JobViewCache(self._session, self._past.source, job_id)
                 if len(self._jobs) > SOURCES_MAX:
                     self._jobs.popitem(last=False)
             return self._jobs[job_id]
@@ -379,11 +372,10 @@ def sort_jobs(jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
 class JobViewCache:
     """Fetches and caches the data for one job's page. Not thread-safe."""
 
-    def __init__(self, session: Session, source: HistorySource, job_id: str, command: str) -> None:
+    def __init__(self, session: Session, source: HistorySource, job_id: str) -> None:
         self._session = session
         self._history = source
         self._job_id = job_id
-        self._command = command
         self._replicas = session.cluster.replicas
         self._poller = JobPoller(session, job_id, None)
         self._tally = Tally()
@@ -417,7 +409,7 @@ class JobViewCache:
         status = msgspec.structs.replace(status, tally=self._tally, figures=self._figures)
         tasks = self._tasks(status)
         self._timeline = self._timeline if tasks is None else tasks.timeline
-        job = status_to_past_job(status, self._command)
+        job = status_to_past_job(status)
         job_view = job_page_view(job, tasks, replicas=self._replicas, status=status)
         if self._totals_at_s and time.time() - self._totals_at_s > TOTALS_STALE_S:
             job_view["totals_at_s"] = self._totals_at_s
@@ -436,7 +428,6 @@ class JobViewCache:
         past = find_past_job(self._history, self._job_id)
         if past is None:
             raise JobLostError("this job no longer exists")
-        past = msgspec.structs.replace(past, command=self._command or past.command)
         timeline = self._timeline or past.timeline
         self._ended = job_page_view(past, None, replicas=self._replicas, timeline=timeline)
         return self._ended

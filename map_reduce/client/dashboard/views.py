@@ -139,7 +139,6 @@ def job_page_view(
         "masters": job.epoch,
         "waiting_for": [*map(str, status.waiting_for)] if status else [],
         "ended_at_s": job.ended_at_s or None,
-        "command": job.command,
         "stacks": job.tally.stacks,
         "counters": job.tally.counters,
         "skipped": {

@@ -58,7 +58,7 @@ CANDIDATES_MAX = 1000
 SKIPPED_SHOWN_MAX = 10
 
 
-def status_to_past_job(status: JobStatus, command: str = "") -> PastJob:
+def status_to_past_job(status: JobStatus) -> PastJob:
     """Convert a job's status to a history entry. Unknown times are set to 0.0."""
     tally = status.tally
     return PastJob(
@@ -72,7 +72,6 @@ def status_to_past_job(status: JobStatus, command: str = "") -> PastJob:
         failure=status.failure,
         tally=tally,
         figures=status.figures,
-        command=command,
         owner=status.owner,
         title=status.title,
     )

@@ -5,14 +5,13 @@ arguments are small, the worker sends them along with the failure or the skipped
 therefore available for as long as the job is in the history, even after its data has been deleted.
 
 The submitting program has the functions already. For ``map-reduce replay``, it saves a copy in the
-user's state folder. The values of secret variables are removed from that copy and from the calls,
-and are restored from the environment.
+user's state folder if a call has failed. The values of secret variables are removed from that copy
+and from the calls, and are restored from the environment.
 """
 
 from __future__ import annotations
 
 import pickle
-import sys
 import tempfile
 import traceback
 from collections.abc import Iterator
@@ -34,8 +33,7 @@ from map_reduce.system.files import delete_file, replace_file
 from map_reduce.util.blocking import call_and_wait
 from map_reduce.util.data_folder import make_private
 from map_reduce.util.environment import known_secrets
-from map_reduce.util.redaction import mask_arguments
-from map_reduce.util.secret_values import BLANK, conceal, mask, reveal
+from map_reduce.util.secret_values import conceal, reveal
 from map_reduce.util.user_folders import state_folder
 from map_reduce.util.user_warnings import no_warnings
 
@@ -134,18 +132,16 @@ def _replay_folder() -> Path:
 def store_functions(job_id: str, job: Job) -> None:
     """Store a job's functions, so that another program of the same user can replay its calls.
 
-    Secrets from the environment and from ``sys.argv`` are removed.
+    The script's arguments and the values of secret variables are removed.
 
     Raises:
         OSError: the state folder is not writable.
         FunctionError: the functions can no longer be pickled.
     """
-    data = pickle_functions(job)
+    data = pickle_functions(job, has_arguments=False)
     if len(data) > BYTES_MAX:
         return
-    words = (mask(str(word).encode("utf-8", "surrogatepass"), BLANK) for word in sys.argv)
-    concealed_words = [word.decode("utf-8", "surrogatepass") for word in words]
-    data = mask_arguments(conceal(data, known_secrets()), concealed_words)
+    data = conceal(data, known_secrets())
     folder = _replay_folder()
     make_private(folder)
     with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:

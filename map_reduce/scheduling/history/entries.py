@@ -67,7 +67,7 @@ def redact_entry(job: PastJob) -> PastJob:
         _replace_stages(job, stages),
         name=redact_links(job.name),
         title=redact_links(job.title),
-        command=redact_links(job.command),
+        command="",
         failure=failure,
         tally=replace(job.tally, skipped=skipped, warnings=warnings),
     )
@@ -186,9 +186,6 @@ def _shorten(job: PastJob) -> PastJob:
         return replace(job, failure=replace(failure, output=""))
     if has_long_stages and name_length:
         return _shorten_stages(job, name_length // 2)
-    # Drop the command entirely, since a truncated command must never be run.
-    if len(job.command) > PAST_BYTES_MAX // 8:
-        return replace(job, command="")
     if failure is not None and len(failure.message) > len(job.name):
         half = failure.message[: len(failure.message) // 2]
         return replace(job, failure=Failure(failure.kind, half))

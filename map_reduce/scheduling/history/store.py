@@ -161,7 +161,6 @@ class History:
         jobs_max: how many of the most recent jobs to keep. 0 disables the history.
         days_max: how many days to keep jobs. The files can hold up to twice both limits.
         later: whether to write in a background thread, so that a job never waits for the disk.
-        command: returns the command line that started the program.
         wall_s: returns the Unix time, or 0 if it is unknown. No job expires in that case.
     """
 
@@ -172,7 +171,6 @@ class History:
         jobs_max: int,
         days_max: float,
         later: bool = False,
-        command: Callable[[], str] = lambda: "",
         wall_s: Callable[[], float] = time.time,
     ) -> None:
         self.jobs_max = jobs_max
@@ -180,7 +178,6 @@ class History:
         self._before = folder / PREVIOUS_FILE
         self._days_max = days_max
         self._later = later
-        self._command = command
         self._wall_s = wall_s
         self._incarnation = random.Random().getrandbits(40)
         self._lock = threading.Lock()  # guards the files and the following attributes
@@ -421,7 +418,7 @@ class History:
             except IndexError:
                 # Another thread emptied the queue first.
                 break
-            lines.append(encode_entry(msgspec.structs.replace(job, command=self._command())))
+            lines.append(encode_entry(job))
         if lines:
             with self._lock:
                 self._append(lines)

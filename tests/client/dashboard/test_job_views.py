@@ -81,7 +81,7 @@ def page(phase="map", for_s=10.0, expected_s=None, done=None, **balance):
     tasks = JobTasks("0" * 64, 1, 0, Timeline(), slow, 0, "", (), 1, slots=18, **balance)
     progress = Progress(phase, left=TimeLeft(1.0, 3.0, 5.0))
     status = JobStatus(tasks.job_id, "job", progress, (), 0, failure=None, master=None)
-    return job_page_view(status_to_past_job(status, ""), tasks, replicas=1)
+    return job_page_view(status_to_past_job(status), tasks, replicas=1)
 
 
 @pytest.mark.parametrize(

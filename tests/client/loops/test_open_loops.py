@@ -35,7 +35,7 @@ def test_loop_appears_in_dashboard_and_can_be_cancelled(server, gate):
     next(results)
     (job,) = eventually(lambda: [job for job in server.jobs() if job.fraction == 0.5])
     session = server._session
-    view = JobViewCache(session, ClusterHistory(session), job.id, "map-reduce").view()
+    view = JobViewCache(session, ClusterHistory(session), job.id).view()
     assert (view["id"], view["state"]) == (job.id, "map")
     server.attach(job.id).cancel()
     with pytest.raises(JobCancelledError, match="cancelled"):

@@ -35,7 +35,7 @@ def test_healthy_ring_is_reported_as_complete(ring_of: Any) -> None:
 
 
 def test_job_details_describe_successful_and_failed_jobs(server: ServerInterface) -> None:
-    shown = ClusterSource(server._session, "here", lambda job_id: f"run {job_id[:4]}")
+    shown = ClusterSource(server._session, "here")
     job = server.startup(range(1, 5000), inverse, lambda key, values: sum(values), name="<b>")
     job.wait()
     done = told(shown, f"job/{job.id}")
@@ -51,7 +51,6 @@ def test_job_details_describe_successful_and_failed_jobs(server: ServerInterface
     job = server.startup([1, 0], inverse, lambda key, values: sum(values))
     eventually(lambda: job.progress.phase == "failed")
     failed = told(shown, f"job/{job.id}")
-    assert failed["command"] == f"run {job.id[:4]}"
     assert failed["failure"]["what"] == "ZeroDivisionError: division by zero"
     assert failed["failure"]["frames"][-1]["source"] == "return [(item % 7, 1 / item)]"
     with pytest.raises(UserCodeError):

@@ -386,11 +386,6 @@ def test_entry_with_many_long_stage_names_keeps_stages_and_error(letter: str) ->
     assert kept.progress.stages[0].name.startswith(letter)
 
 
-def test_overlong_command_is_omitted() -> None:
-    long = msgspec.structs.replace(job(1), command="x" * PAST_BYTES_MAX)
-    assert decode_entry(encode_entry(long)) == job(1)
-
-
 def test_secrets_are_redacted_from_stage_names() -> None:
     stored = without_secrets(pipeline(1, "count_by('https://me:hunter2@host/a?b=c')"))
     assert stored.progress.stages[0].name == "count_by('https://host/a?…')"

@@ -36,7 +36,6 @@ def make_entry(text, pickled):
             "E", f"message {text}", b"error " + pickled, f"output {text}", b"call " + pickled
         ),
         tally=Tally(skipped=(bad,), warnings=((f"subject {text}", f"warning {text}"),)),
-        command=f"command {text}",
         title=f"title {text}",
     )
 

@@ -71,7 +71,7 @@ export function jobView(main, id, told, scale = null) {
       trouble: !over && trouble(job),
       balance: !over && job.balance,
       cancelled: job.state === "cancelled" && job.failure,
-      failure: job.state !== "cancelled" && job.failure && { failure: job.failure, command: job.command, id: job.id },
+      failure: job.state !== "cancelled" && job.failure && { failure: job.failure, id: job.id },
       far: { state: job.state, progress, pipeline, left: job.left, straggles, tasks: tasks && { waiting: tasks.waiting, why: tasks.waits_for, reduced: tasks.reduced } },
       steps: job.steps && { ...job.steps, state: job.state, at: job.totals_at_s },
       stages: pipeline,
@@ -185,7 +185,7 @@ function copyButton(text) {
 
 function drawFailure(about) {
   if (!about) return [];
-  const { failure, command, id } = about;
+  const { failure, id } = about;
   return [
     h("p", { class: "what" }, user(failure.what)),
     (failure.on || failure.tries) && h("p", { class: "note" }, user([failure.on.replace(/^on node/, "On node"), failure.tries].filter(Boolean).join(". "))),
@@ -200,7 +200,6 @@ function drawFailure(about) {
     ],
     failure.output && [h("h3", {}, "Last task output"), h("pre", { class: "record" }, user(failure.output))],
     failure.replays && [h("h3", {}, "Debug this record"), commandLine(`map-reduce replay ${id.slice(0, 8)} --pdb`)],
-    command && [h("h3", {}, "Run it again"), commandLine(command)],
     h("details", {}, h("summary", {}, "Full error message"), h("pre", {}, user(failure.text))),
   ];
 }
