@@ -46,7 +46,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.errors import CounterError, UserCodeError, shown
+from map_reduce.errors import CounterError, FunctionError, shown
 from map_reduce.messages.tally import COUNT_MAX, COUNTERS_MAX
 from map_reduce.util.attempt_local import AttemptLocal
 
@@ -167,7 +167,7 @@ _NO_ORIGIN = Origin("", 0)
 
 
 _origin_sources: AttemptLocal[OriginSource] = AttemptLocal(
-    lambda: UserCodeError(
+    lambda: FunctionError(
         "origin() was called in a thread that user code started, and several records are being "
         "mapped in this process: call it in the thread that called map"
     )
@@ -185,8 +185,10 @@ def origin() -> Origin:
             return [(line, origin().file)]
 
     Raises:
-        UserCodeError: no record is being mapped, as in ``reduce``, or the caller is a thread
-            started by user code and this process is mapping several records concurrently.
+        FunctionError: the item has no origin, or the caller is a thread started by user code and
+            this process is mapping several records concurrently. There is no origin in ``reduce``,
+            or after a batch, a shuffle, ``limit`` or ``persist``.
+            This error is never skipped as a bad record.
     """
     with _origin_sources.lock:
         source = _origin_sources.find()
@@ -194,9 +196,10 @@ def origin() -> Origin:
         return _NO_ORIGIN
     record_origin = source()
     if record_origin is None:
-        raise UserCodeError(
+        raise FunctionError(
             "origin() works only inside map; if reduce needs the origin, let map return it with "
-            "the value. In a pipeline, call it in a step before any map_batches or group_by"
+            "the value. In a pipeline, add it to the item in a step before any map_batches, "
+            "batch_size=, group, join, sort, distinct, limit or persist"
         )
     return record_origin
 

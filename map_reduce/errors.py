@@ -9,7 +9,7 @@
     │   ├── BadKeyError                an unusable key
     │   ├── BadRecordsError            more bad records than allowed
     │   ├── CounterError               a counter's name or amount, or too many counters
-    │   ├── FunctionError              not callable, or cannot be sent to another process
+    │   ├── FunctionError              not callable, cannot be sent, or misuses origin()
     │   ├── TaskTimeoutError           a record or key took too long
     │   ├── WorkerBrokenError          raise it yourself if your process can no longer work
     │   └── WorkerDiedError            a task killed its worker process
@@ -132,7 +132,10 @@ class CounterError(UserCodeError):
 
 
 class FunctionError(UserCodeError):
-    """A function is not callable, cannot be pickled, or cannot be unpickled on a node."""
+    """A function is not callable, cannot be pickled, or cannot be unpickled on a node.
+
+    ``origin()`` raises it too, if it has no answer.
+    """
 
 
 class TaskTimeoutError(UserCodeError):

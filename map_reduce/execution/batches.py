@@ -68,6 +68,13 @@ These are stored :class:`MapArguments` that come from a mapping or from a job's 
 """
 
 
+NO_ORIGIN_UNIT = "none"
+"""The value of ``Batch.unit`` for items that an earlier stage or job stored without their origins.
+
+Their numbers are only positions. Later stages store the unit too, so it cannot turn into an origin.
+"""
+
+
 class TaskInput(NamedTuple):
     """The arguments of a map or reduce call. For a map call, this includes the record's origin."""
 
@@ -176,8 +183,13 @@ def describe_line_reference(split: Split, path: str) -> str:
     return path
 
 
-def record_origin(split: Split, batch: Batch, index: int) -> Origin:
-    """Return the origin of the record at ``index`` in a batch."""
+def record_origin(split: Split, batch: Batch, index: int) -> Origin | None:
+    """Return the origin of the record at ``index`` in a batch, or None if the record has none."""
+    return None if batch.unit == NO_ORIGIN_UNIT else record_location(split, batch, index)
+
+
+def record_location(split: Split, batch: Batch, index: int) -> Origin:
+    """Return a record's origin, or else its position in the stage's input. Not for user code."""
     if batch.find_origin is not None:
         return batch.find_origin(batch.keys[index])
     if batch.number is not None:

@@ -44,6 +44,7 @@ class InlineItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
         first_index: if the items have no keys, they get the keys first_index, first_index + 1, …
         picked: whether the items were picked from all over the input. Each is then (key, value,
             file, number), which includes its origin (``counters.py``).
+        has_origins: false if the items are a pipeline's results, whose indexes are no origins.
     """
 
     data: bytes
@@ -51,6 +52,7 @@ class InlineItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     first_index: int
     keyed: bool
     picked: bool = False
+    has_origins: bool = True
 
     def in_block(self, ref: BlockRef, *, lasting: bool = False) -> "BlockItems":
         """Return an equivalent split whose data is stored in the block ``ref``."""
@@ -70,6 +72,7 @@ class BlockItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     keyed: bool
     lasting: bool = False
     picked: bool = False
+    has_origins: bool = True
 
 
 class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -36,7 +36,8 @@ class SkippedRecord:
         source: the input record from which the earlier steps of the stage produced ``record``. If
             there are no such steps, it is ``record`` itself.
         file: the file that contains the input record, or "".
-        number: the zero-based index of the input record in its file or input; None for a key.
+        number: the zero-based index of the input record in its file or input. None for a key, and
+            for an item without an origin, such as after ``sort``.
         step: "map", "reduce", "read", or the description of a pipeline step.
         error_type: the name of the exception class, such as "ValueError".
         error: the error message, such as "ValueError: math domain error".

@@ -17,7 +17,7 @@ from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput, SourceInput
 from map_reduce.counters import Origin
-from map_reduce.execution.batches import record_origin
+from map_reduce.execution.batches import record_location
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.operations.result_reader import iterate_results
 from map_reduce.maps import Fields
@@ -130,7 +130,7 @@ def _read_ring(source: RingInput, fetch: Callable[[BlockRef, Path], Path]) -> It
 def _read_split(split: Split, block: Path | None) -> Iterator[InputRecord]:
     for batch in read_batches(split, block):
         for index, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
-            yield InputRecord(key, value, record_origin(split, batch, index))
+            yield InputRecord(key, value, record_location(split, batch, index))
 
 
 SentRecord = tuple[Any, Any, str, int | None]

@@ -76,7 +76,7 @@ def test_results_of_a_job_are_read_as_pairs_or_items(tmp_path):
     for first in (0, 10):
         split = make_parts(*batches, ([], [5]), first_index=first)
         items = enumerate([*zip("klmn", range(1, 5), strict=True), 5], first)
-        assert describe(split) == [(n - first, n, item, ("", n), f"item {n}") for n, item in items]
+        assert describe(split) == [(n - first, n, item, None, f"item {n}") for n, item in items]
         sizes = [batch.bytes_in for batch in read_batches(split, None)]
         assert (sizes[0], sizes[-1]) == (len(pickle.dumps(batches[0])), len(split.inline))
 

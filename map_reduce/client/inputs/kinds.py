@@ -52,6 +52,7 @@ class ItemInput(msgspec.Struct, frozen=True):
         chunks: the items, if they are already pickled and chunked. ``records`` is empty in that
             case.
         begins_small: whether a small job starts with few tasks, as in ``StagePlan``.
+        has_origins: as in ``InlineItems``.
     """
 
     records: Iterable[Any]
@@ -62,6 +63,7 @@ class ItemInput(msgspec.Struct, frozen=True):
     begins_singly: bool = False
     chunks: Sequence[InlineItems] = ()
     begins_small: bool = False
+    has_origins: bool = True
 
 
 class FileInput(msgspec.Struct, frozen=True):

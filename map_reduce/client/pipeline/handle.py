@@ -282,7 +282,9 @@ class PipelineHandle(JobControl, Generic[T]):
         """Internal. Return the items as a job's input. Raises the same errors as :meth:`result`."""
         with self._waiting(None) as start_s:
             if self._results is not None:
-                return ItemInput(self._results, keyed=False, length=len(self._results))
+                return ItemInput(
+                    self._results, keyed=False, length=len(self._results), has_origins=False
+                )
             parts = [*self._reader.parts(self._await_items(start_s, None))]
             varies = _can_be_shared(parts)
             splits = merge_shared_parts(parts)

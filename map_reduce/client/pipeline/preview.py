@@ -42,6 +42,7 @@ from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.reporting.job_warnings import list_warnings
+from map_reduce.execution.batches import NO_ORIGIN_UNIT
 from map_reduce.execution.pipeline.plan import (
     CallItems,
     Feed,
@@ -243,7 +244,7 @@ class _Preview:
         digester = equal_items.make_digester(call.columns)
         call_results: dict[str, bytes | None] = {}
         for taken, origins, items in self._read_upstream_stage(number, feed.input.stage):
-            origins = origins or [("", "", taken + at) for at in range(len(items))]
+            origins = origins or [("", NO_ORIGIN_UNIT, taken + at) for at in range(len(items))]
             digests = [*map(digester, items)]
             requests = []
             repeated = []

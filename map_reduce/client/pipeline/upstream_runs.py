@@ -57,7 +57,7 @@ class StepItems:
 
     def describe(self, *_: object) -> AnyInput:
         if isinstance(self._items, list):
-            return ItemInput(self._items, keyed=False, length=len(self._items))
+            return ItemInput(self._items, keyed=False, length=len(self._items), has_origins=False)
         return self._items.as_source()
 
     describe_beginning = describe

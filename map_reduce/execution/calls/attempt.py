@@ -24,9 +24,8 @@ from map_reduce.errors import (
     FunctionError,
     MapReduceError,
     TaskTimeoutError,
-    UserCodeError,
 )
-from map_reduce.execution.batches import ALL_RECORDS, Batch, record_origin
+from map_reduce.execution.batches import ALL_RECORDS, NO_ORIGIN_UNIT, Batch, record_location
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.batch_search import BadItemSearch, CulpritSearch
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
@@ -318,19 +317,20 @@ class AttemptCalls:
                 if number < work.first:
                     before.append((batch, index))
                 elif number not in self._known_bad:
-                    origin = record_origin(work.split, batch, index)
+                    origin = record_location(work.split, batch, index)
                     while before:
                         passed, at = before.popleft()
-                        if record_origin(work.split, passed, at) == origin:
-                            call = self._create_call(
-                                passed.positions[at], origin, passed.values[at]
-                            )
+                        if record_location(work.split, passed, at) == origin:
+                            call = self._create_call(passed, at, origin)
                             yield call, passed.bytes_in
-                    yield self._create_call(number, origin, batch.values[index]), batch.bytes_in
+                    yield self._create_call(batch, index, origin), batch.bytes_in
 
-    def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
+    def _create_call(self, batch: Batch, index: int, origin: Origin) -> RecordCall:
+        number = batch.positions[index]
+        record = batch.values[index]
         kind = BatchCall if self._managed.per_item else RecordCall
         call = kind(number, origin, self._managed.pick(without_place(record)))
+        call.has_origin = batch.unit != NO_ORIGIN_UNIT
         call.is_moved = number in self._calls.moved
         call.earlier_causes = tuple(name for at, name in self._calls.causes if at == number)
         call.resume(self._handovers.get(number))
@@ -426,7 +426,7 @@ class AttemptCalls:
 
     def _query_origin(self) -> Origin | None:
         if threading.get_ident() != self._thread_id and not self._is_serial:
-            raise UserCodeError(
+            raise FunctionError(
                 "origin() was called in a thread that user code started, and several records are "
                 "in flight: call it in the function itself, and pass it to the thread"
             )

@@ -47,6 +47,7 @@ class RecordCall:
     Attributes:
         number: the record's position in the split.
         digest: the record's digest, if the job has a cache.
+        has_origin: false if ``origin`` is only the record's position in the stage's input.
         needs_origin: whether the function has queried the record's origin.
         changes_item: whether a call is known to have changed the item (``item_changes.py``).
         files: the files whose edits invalidate the result (``named_files.py``).
@@ -73,6 +74,7 @@ class RecordCall:
     error: BaseException | None = None
     counters: dict[str, int] = field(default_factory=dict)
     printed: Printed = field(default_factory=list)
+    has_origin: bool = True
     needs_origin: bool = False
     is_cached: bool = False
     is_restored: bool = False
@@ -106,9 +108,9 @@ class RecordCall:
     def origin_digest(self) -> bytes:
         return digest_origin(self.origin)
 
-    def query_origin(self) -> Origin:
+    def query_origin(self) -> Origin | None:
         self.needs_origin = True
-        return self.origin
+        return self.origin if self.has_origin else None
 
     def set_substitute_result(self, result: Any) -> None:
         """Set a substitute result, which is never journaled because the function was not called."""

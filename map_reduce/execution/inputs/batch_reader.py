@@ -13,6 +13,7 @@ from typing import Any
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import (
     ALL_RECORDS,
+    NO_ORIGIN_UNIT,
     BadFileTest,
     Batch,
     UnreadableInput,
@@ -100,15 +101,16 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 
         if type(items) is RowsWithBadRecords:
             raise items.error()
+    unit = "line" if split.has_origins else NO_ORIGIN_UNIT
     if split.picked:
         for index, (key, value, path, number) in enumerate(items):
             yield Batch(range(index, index + 1), [key], [value], len(data), path, number)
     elif split.keyed:
         keys, values = [key for key, _ in items], [value for _, value in items]
-        yield Batch(range(len(items)), keys, values, len(data))
+        yield Batch(range(len(items)), keys, values, len(data), unit=unit)
     else:
         numbers = range(split.first_index, split.first_index + len(items))
-        yield Batch(numbers, numbers, items, len(data))
+        yield Batch(numbers, numbers, items, len(data), unit=unit)
 
 
 def _read_result_parts(
@@ -142,7 +144,7 @@ def _read_result_parts(
             else:
                 numbers = range(split.first_index + position, split.first_index + positions.stop)
                 items = list(zip(keys, values, strict=True)) if keys else values
-                yield Batch(positions, numbers, items, file.tell())
+                yield Batch(positions, numbers, items, file.tell(), unit=NO_ORIGIN_UNIT)
             position = positions.stop
 
 

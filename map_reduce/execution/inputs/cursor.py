@@ -17,12 +17,14 @@ from map_reduce.counters import Origin
 from map_reduce.errors import MapError, MapReduceError
 from map_reduce.execution.batches import (
     KEY_UNIT,
+    NO_ORIGIN_UNIT,
     Batch,
     MapArguments,
     TaskInput,
     describe_record,
     is_numbered,
     record_key,
+    record_location,
     record_origin,
 )
 from map_reduce.execution.diagnostics.error_text import format_value
@@ -209,7 +211,11 @@ class SplitCursor:
             if remaining and number and cached_for < self._consecutive:
                 number += cached_for - remaining
             else:
-                number = record_origin(self._split, batch, self._index()).number or 0
+                located = record_location(self._split, batch, self._index()).number
+                # The results of another job have no numbers.
+                if located is None:
+                    return batch.path, NO_ORIGIN_UNIT, 0
+                number = located
             self._located = remaining, number
         # Each call returns a new tuple. Pickle would write a shared one only once, which would
         # change the size of stored items, and with it the boundaries of later tasks.

@@ -28,7 +28,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from map_reduce.counters import Origin, counting, providing_origins
-from map_reduce.errors import ConfigError, FunctionError, MapReduceError, UserCodeError
+from map_reduce.errors import ConfigError, FunctionError, MapReduceError
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
@@ -138,7 +138,7 @@ def _get_invoker(*, is_serial: bool) -> Invoker:
 
 
 def _reject_origin() -> NoReturn:
-    raise UserCodeError(
+    raise FunctionError(
         "origin() was called in a thread that user code started, and several records are in "
         "flight: call it in the function itself, and pass it to the thread"
     )

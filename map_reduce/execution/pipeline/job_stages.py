@@ -20,7 +20,7 @@ from map_reduce import reducers
 from map_reduce.calls import Retry
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.batches import KEY_UNIT, MapArguments
+from map_reduce.execution.batches import KEY_UNIT, NO_ORIGIN_UNIT, MapArguments
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.sort_sample import choose_bounds
@@ -119,7 +119,9 @@ class _StoreArgumentsMap(PerTask):
             if self._records_max is not None and next(numbers) >= self._records_max:
                 return []
             path, unit, number = self._task.locate()
-            place = path, KEY_UNIT if self._task.is_keyed and not path else unit, number
+            place: tuple[str, str, int | None] = path, unit, number
+            if self._task.is_keyed and not path:
+                place = path, KEY_UNIT, None if unit == NO_ORIGIN_UNIT else number
             arguments = MapArguments(key if self._passes_keys else None, value)
             if self._seeded is not None:
                 return [(place, Placed(self._seeded.find_seed_path(key), arguments))]

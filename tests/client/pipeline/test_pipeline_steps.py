@@ -171,13 +171,13 @@ def test_a_group_can_be_larger_than_memory(read):
 
 def test_origin_is_computed_once_per_input_record(inline_server, monkeypatch):
     located = []
-    record_origin = cursor.record_origin
+    record_location = cursor.record_location
 
     def record_call(*arguments):
-        origin = record_origin(*arguments)
+        origin = record_location(*arguments)
         located.append(origin.number)
         return origin
 
-    monkeypatch.setattr(cursor, "record_origin", record_call)
+    monkeypatch.setattr(cursor, "record_location", record_call)
     inline_server.read(range(3)).flat_map(lambda _: range(50)).sample(0.5, seed=1).collect()
     assert sorted(located) == [0, 1, 2]

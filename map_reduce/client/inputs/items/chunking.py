@@ -172,7 +172,7 @@ def item_chunks(
     for count in _initial_chunk_sizes(size) if items.begins_singly else ():
         if not (batch := take(_round_up(min(count, fitting), items.multiple))):
             return
-        for chunk in pickle_chunks(batch, index, items.keyed):
+        for chunk in pickle_chunks(batch, index, items.keyed, items.has_origins):
             data_bytes += len(chunk.data)
             yield chunk
         index += len(batch)
@@ -186,7 +186,7 @@ def item_chunks(
             items_max = _round_up(single_task_items, items.multiple)
             batch = _extend_if_small(batch, take, items_max, items.keyed)
             size = max(size, len(batch))
-        for chunk in pickle_chunks(batch, index, items.keyed):
+        for chunk in pickle_chunks(batch, index, items.keyed, items.has_origins):
             data_bytes += len(chunk.data)
             yield chunk
         index += len(batch)
@@ -234,17 +234,19 @@ def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
     return lambda count: list(islice(source, count))
 
 
-def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
+def pickle_chunks(
+    batch: Sequence[Any], first_index: int, keyed: bool, has_origins: bool = True
+) -> Iterator[InlineItems]:
     """Pickle the items and yield them as one chunk, or as several if they are too large for one."""
     data = _restore_and_pickle(batch, first_index, keyed)
     if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
-        yield InlineItems(data, len(batch), first_index, keyed)
+        yield InlineItems(data, len(batch), first_index, keyed, has_origins=has_origins)
         return
     # Free the large pickle, since each half is pickled separately.
     del data
     half = len(batch) // 2
-    yield from pickle_chunks(batch[:half], first_index, keyed)
-    yield from pickle_chunks(batch[half:], first_index + half, keyed)
+    yield from pickle_chunks(batch[:half], first_index, keyed, has_origins)
+    yield from pickle_chunks(batch[half:], first_index + half, keyed, has_origins)
 
 
 def _restore_and_pickle(batch: Sequence[Any], first_index: int, keyed: bool) -> bytes:

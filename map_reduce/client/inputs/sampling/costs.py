@@ -202,8 +202,9 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
         pairs: Sequence[Any] = run
         if not source.keyed:
             pairs = run.sample() if isinstance(run, DataFrameRows) else [*enumerate(run, first)]
+        data = pickle_items(pairs, first, keyed=True)
         pieces.append(
-            InlineItems(pickle_items(pairs, first, keyed=True), len(pairs), first, keyed=True)
+            InlineItems(data, len(pairs), first, keyed=True, has_origins=source.has_origins)
         )
     count = sum(piece.count for piece in pieces)
     total_bytes = round(taken_bytes * total / max(1, count))

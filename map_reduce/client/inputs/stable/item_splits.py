@@ -48,7 +48,7 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
     meter = ChunkMeter()
     while batch := take(size - index % size):
         data_bytes = 0
-        for chunk in pickle_chunks(batch, index, items.keyed):
+        for chunk in pickle_chunks(batch, index, items.keyed, items.has_origins):
             data_bytes += len(chunk.data)
             yield chunk
         index += len(batch)
