@@ -30,7 +30,7 @@ class Pool(ServerPool):
     Args:
         processes: the number of workers. Defaults to one per processor, or per slot of the cluster.
         initializer, initargs: each worker calls ``initializer(*initargs)`` before its first call.
-            Without a cluster, a lock, queue or shared value in ``initargs`` makes the pool fall
+            Without a cluster, a lock, a queue or shared memory in ``initargs`` makes the pool fall
             back to the standard implementation, with a warning.
         maxtasksperchild: the number of calls or chunks after which a worker is replaced.
         context: used only if the pool falls back to the standard implementation.

@@ -42,6 +42,8 @@ from map_reduce.execution.diagnostics.error_causes import (
     SetUpAborted,
     classify,
     is_inline_interruption,
+    is_rejected_batch,
+    is_rejected_result,
 )
 from map_reduce.execution.diagnostics.error_text import (
     call_hint,
@@ -182,19 +184,21 @@ class UserCodeFailure(Exception):
         return any(isinstance(error, MemoryError) for error in exception_chain(self.original))
 
     @property
-    def is_deterministic_failure(self) -> bool:
-        """Whether a retry would certainly fail in the same way.
+    def is_retried(self) -> bool:
+        """Whether the task gets another attempt.
 
-        This is true for errors with a headline, such as an invalid pair, for undefined names, and
-        for exceptions such as SystemExit. Any other rejected result can be the error response of a
-        service that is temporarily unavailable.
+        That would be futile for errors with a headline, such as an invalid pair, for undefined
+        names, and for exceptions such as SystemExit. After a rejected result, it would repeat the
+        effects of a successful call.
         """
         error = self.original
-        return (
+        is_deterministic = (
             bool(self.headline)
             or not isinstance(error, Exception)
             or isinstance(error, DETERMINISTIC_ERRORS)
+            or is_rejected_result(error)
         )
+        return not self.is_final and (self.fault is not Fault.RECORD or not is_deterministic)
 
     @property
     def affects_whole_job(self) -> bool:
@@ -206,7 +210,7 @@ class UserCodeFailure(Exception):
         # The function used a value that could not be sent to the worker.
         if isinstance(self.original, FunctionError):
             return True
-        if HEALTH.is_declared(self.original):
+        if HEALTH.is_declared(self.original) or is_rejected_batch(self.original):
             return True
         return self.location is None and not self.unpicklable and self.kind is not CombineError
 
@@ -256,10 +260,7 @@ class UserCodeFailure(Exception):
             )
         if HEALTH.is_declared(self.original):
             return self._describe_declaration(failure, suspect)
-        retry = not self.is_final and (
-            fault is not Fault.RECORD or not self.is_deterministic_failure
-        )
-        return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
+        return Failed(failure, retry=self.is_retried, suspect=suspect, is_local=fault.is_local)
 
     def _describe_handover(
         self, error: CallsHandedOverError, attempt: AttemptId, node: str

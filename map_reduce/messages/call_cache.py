@@ -61,7 +61,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
         id: a unique identifier of this result.
         pickled: the pickled result, with secrets concealed (``util/secret_values.py``).
         tokens: the object tokens of the run that pickled the result (``pickling/aliases.py``).
-        changes_item: whether the call is known to have changed its item.
+        changes_item: the columns that the call has changed, or True if they are unknown.
         edit: the pickled change, if it can be applied again (``execution/cache/by_item/edits.py``).
         duration_s: how long the call took, or 0 if its step has call limits.
         is_recorded: whether the result is a list of the items of the iterator that was returned.
@@ -73,7 +73,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counters: dict[str, int]
     needs_origin: bool
     tokens: ObjectTokens
-    changes_item: bool = False
+    changes_item: bool | tuple[str, ...] = False
     edit: bytes = b""
     duration_s: float = 0.0
     is_recorded: bool = False

@@ -198,6 +198,7 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         moved: the numbers of the records that have already moved for that reason.
         handovers: the records that have had calls in a worker that was then replaced.
         causes: the number and error class of each record that has failed an earlier attempt.
+        has_spare_calls: False if ``calls_max`` allows exactly one call for each record.
     """
 
     limits: CallLimits
@@ -210,6 +211,7 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     moved: tuple[int, ...] = ()
     handovers: tuple[Handover, ...] = ()
     causes: tuple[tuple[int, str], ...] = ()
+    has_spare_calls: bool = True
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

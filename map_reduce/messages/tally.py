@@ -234,10 +234,10 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         unread_bytes: the size of the files, or remainders of files, that an attempt has skipped.
         unread_share: the largest fraction of any stage's input that such bytes make up.
         has_printed: whether a node has printed lines that the user only sees on request.
-        records_kept: for the batches that have bad items, the sum of their fractions of good items.
+        records_kept: unused.
         defaults: how many of the skipped records were replaced by the ``default=`` value.
-        extra_failed: the additional items of batches that failed as a whole. Each such batch counts
-            as only one bad record.
+        extra_failed: the additional items of batches that failed as a whole. Each such batch is one
+            of ``records_skipped``.
         separated: the number of bad items that were skipped individually, while the other items of
             their record continued.
         file_readers: the number of tasks whose items name files that no cache entry's note lists.

@@ -73,6 +73,8 @@ class ProcessState:
         """Memory limit of the current attempt in MiB, or 0 for no limit."""
         self.file_limits: dict[int, str] = {}
         """Descriptions of the worker's file limits, by the ``errno`` that each limit causes."""
+        self.has_read_only_views = False
+        """Whether this process has loaded the copy of a view of shared memory."""
         self.holds_values = False
         """Whether a ``per_worker`` function has been called in this process."""
         self.containers_by_maker: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()

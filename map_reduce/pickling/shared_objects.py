@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import traceback
 import types
+from collections.abc import Iterator
 from typing import Any
 
 SHARING_HINT = (
@@ -26,22 +27,34 @@ MANAGER_OBJECT = (
 
 def holds_shared_object(root: object) -> bool:
     """Return whether an object is or contains a shared lock, queue or value, ignoring globals."""
+    # Every shared multiprocessing object contains a semaphore or a block of the shared heap.
+    return any(type(value).__name__ in ("SemLock", "BufferWrapper") for value in _iter_parts(root))
+
+
+def holds_shared_view(root: object) -> bool:
+    """Return whether an object is or contains a writable NumPy view of shared memory."""
+    from map_reduce.pickling.pickler import is_array_view
+    from map_reduce.pickling.shared_views import is_shared_memory_view
+
+    return any(map(is_shared_memory_view, filter(is_array_view, _iter_parts(root))))
+
+
+def _iter_parts(root: object) -> Iterator[Any]:
     pending = [root]
     seen: set[int] = set()
     while pending:
         value = pending.pop()
         kind = type(value)
-        # Every shared multiprocessing object contains a semaphore or a block of the shared heap.
-        if kind.__name__ in ("SemLock", "BufferWrapper"):
-            return True
-        if id(value) in seen or issubclass(kind, type | types.ModuleType | types.FrameType):
+        if kind in (str, int, float) or id(value) in seen:
+            continue
+        if issubclass(kind, type | types.ModuleType | types.FrameType):
             continue
         seen.add(id(value))
+        yield value
         if type(value) is types.FunctionType:
             pending += (value.__closure__, value.__defaults__, value.__kwdefaults__)
         else:
             pending += gc.get_referents(value)
-    return False
 
 
 def is_from_manager(error: BaseException | None) -> bool:

@@ -129,7 +129,7 @@ def test_attempt_decides_which_guesses_count(rules, error, expected):
     ],
 )
 def test_last_retry_needs_new_worker_if_driver_finds_connection_unusable(error, expected):
-    verdict = begin_attempt(skips=False).judge(error, is_owed_new_worker=True)
+    verdict = begin_attempt(skips=False).judge(error, calls_failed_here=2)
     assert (verdict is Verdict.HAND_OVER) is expected
 
 
@@ -147,7 +147,7 @@ def test_wrapped_declaration_counts_until_it_is_accepted():
 def test_process_that_is_not_replaced_hands_nothing_over(health):
     assert health.judge(WorkerBrokenError()) is Verdict.BLAME_RECORD
     error = sqlite3.OperationalError(CLOSED)
-    assert health.judge(error, is_owed_new_worker=True) is Verdict.BLAME_RECORD
+    assert health.judge(error, calls_failed_here=2) is Verdict.BLAME_RECORD
 
 
 @pytest.mark.parametrize(

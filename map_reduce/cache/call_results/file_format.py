@@ -54,7 +54,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counters: dict[str, int]
     needs_origin: bool
     token_set: int
-    changes_item: bool = False
+    changes_item: bool | tuple[str, ...] = False
     edit: bytes = b""
     duration_s: float = 0.0
     is_recorded: bool = False

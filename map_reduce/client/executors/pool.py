@@ -14,6 +14,7 @@ import contextlib
 import functools
 import multiprocessing.pool
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable
@@ -41,10 +42,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _STANDARD_FALLBACK = (
-    "initargs contain a lock, queue or shared value of multiprocessing, so the standard "
+    "initargs contain a lock, a queue or shared memory of multiprocessing, so the standard "
     "multiprocessing.Pool runs this pool. It has no fault tolerance (it hangs if a worker dies), "
     "cannot call lambdas, and ignores options=. To avoid this, use the objects of a "
-    "multiprocessing.Manager"
+    "multiprocessing.Manager, or make an array that nothing writes to read-only"
 )
 
 _WORKER = SimpleNamespace(is_alive=lambda: True, exitcode=None)
@@ -74,6 +75,20 @@ def check_standard_arguments(
         initializer = os.getpid
         initargs = ()
     return check_pool_arguments(processes, context, initializer, initargs, maxtasksperchild)
+
+
+def _needs_fork(
+    context: LoopContext, arguments: PoolArguments, mp_context: BaseContext | None
+) -> bool:
+    """Return whether the standard class would share a NumPy view in ``initargs`` with workers."""
+    if "numpy" not in sys.modules or context.session.inline is not None:
+        return False
+    from map_reduce.pickling.shared_objects import holds_shared_view
+
+    # Asking for the default method would prevent the script from setting another one later.
+    method = (mp_context or multiprocessing).get_start_method(allow_none=True)
+    is_forked = (method or multiprocessing.get_all_start_methods()[0]) == "fork"
+    return is_forked and holds_shared_view(arguments.preparation)
 
 
 def _wrap_blocking_method(method: Callable[P, T]) -> Callable[P, T]:
@@ -129,12 +144,14 @@ class ServerPool(multiprocessing.pool.Pool):
         from map_reduce.pickling.shared_objects import holds_shared_object
 
         owned = owned or contextlib.ExitStack()
-        try:
-            tasks = PoolTasks(context, arguments, options)
-        except FunctionError:
-            if not (context.session.is_private and holds_shared_object(arguments.preparation)):
-                raise
-            tasks = None
+        is_private = context.session.is_private
+        tasks = None
+        if not (is_private and _needs_fork(context, arguments, mp_context)):
+            try:
+                tasks = PoolTasks(context, arguments, options)
+            except FunctionError:
+                if not (is_private and holds_shared_object(arguments.preparation)):
+                    raise
         if tasks is None:
             processes = arguments.workers_max or context.session.count_slots()
             # Stop the server's threads before the standard class forks.

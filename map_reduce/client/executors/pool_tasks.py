@@ -14,7 +14,7 @@ import multiprocessing.pool
 import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from map_reduce.client.executors.dispatch import CallDispatcher
 from map_reduce.client.executors.executor import ClusterExecutor, check_call_options, get_call_kind
@@ -35,7 +35,6 @@ from map_reduce.execution.loops.submitted_calls import (
     run_chunk,
 )
 from map_reduce.job import Options
-from map_reduce.pickling.arrays import VIEW_OBSERVER
 from map_reduce.pickling.module_loader import extract_import_loop_error
 from map_reduce.pickling.ownership import find_import_site
 from map_reduce.system import signals
@@ -52,8 +51,6 @@ TASK_BYTES = 1 << 10
 
 PoolTask = tuple[int, int, Callable[..., Any], Any, Any]
 """A tuple of the result object's key, the task's index, and its function, args and kwargs."""
-
-T = TypeVar("T")
 
 # Typed as Any, because the module's type stubs contain only its public names.
 _standard: Any = multiprocessing.pool
@@ -81,7 +78,7 @@ class PoolTasks:
             self._packer = self._executor._packer
             self._dispatcher = self._executor._dispatcher
         else:
-            self._packer = packer = self._pickle(PoolCallSerializer, session, options, pool)
+            self._packer = packer = PoolCallSerializer(session, options, pool)
             if self.workers > slots:
                 warn(
                     f"only {slots} of the pool's {self.workers} processes can run at a time, "
@@ -136,7 +133,7 @@ class PoolTasks:
         if find_import_site() is None:
             return
         try:
-            self._pickle(self._packer.pack, (function, (), {}))
+            self._packer.pack((function, (), {}))
         except Exception as error:
             # Any other error occurs again for each task, and becomes its result.
             if extract_import_loop_error(str(error)):
@@ -210,7 +207,7 @@ class PoolTasks:
             if function is _standard._helper_reraises_exception:
                 function(*arguments)
             unpacked = function, tuple(arguments), dict(keywords)
-            call, needs = self._pickle(self._packer.pack, unpacked)
+            call, needs = self._packer.pack(unpacked)
             kind = get_call_kind(arguments[0] if function is run_chunk else function)
             self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
         except Exception as error:  # noqa: BLE001  the error becomes the task's result
@@ -220,16 +217,6 @@ class PoolTasks:
         return count_call_bytes(call) + sum(
             len(part.data) for part in needs.shared[needs.bundle_files :]
         )
-
-    def _pickle(self, pack: Callable[..., T], *arguments: Any) -> T:
-        """Return ``pack(*arguments)``, and warn if it copied an array out of shared memory."""
-        token = VIEW_OBSERVER.set(self.warnings.inspect_view)
-        try:
-            packed = pack(*arguments)
-        finally:
-            VIEW_OBSERVER.reset(token)
-        self.warnings.report_shared_array()
-        return packed
 
 
 class _ResultRecipient:

@@ -212,7 +212,7 @@ class JobControl(StoredInput):
         """
         tally = self._monitor.status(tally=True).tally
         earlier = sum(job.skipped_total for job in self._earlier_jobs)
-        return earlier + tally.records_skipped + tally.keys_skipped
+        return earlier + tally.records_skipped + tally.keys_skipped + tally.extra_failed
 
     @property
     def _calls_charged(self) -> int:

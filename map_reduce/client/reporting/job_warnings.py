@@ -48,12 +48,14 @@ def skipped_warning_subject(job_id: str) -> str:
 
 
 def _count(tally: Tally) -> str:
-    counts = ((tally.records_skipped, "bad record"), (tally.keys_skipped, "key"))
+    records = tally.records_skipped + tally.extra_failed
+    counts = ((records, "bad record"), (tally.keys_skipped, "key"))
     parts = [f"{count:,} {noun}{'s' * (count > 1)}" for count, noun in counts if count]
-    verb = "was" if tally.records_skipped + tally.keys_skipped == 1 else "were"
+    verb = "was" if records + tally.keys_skipped == 1 else "were"
     copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
     equal = f" ({copies:,} for being equal to a failed item)" if copies else ""
-    return f"{' and '.join(parts)}{equal} {verb}"
+    batches = ", including all items of the failed batches," if tally.extra_failed else ""
+    return f"{' and '.join(parts)}{equal}{batches} {verb}"
 
 
 def _describe_outcome(tally: Tally) -> str:

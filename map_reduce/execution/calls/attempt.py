@@ -33,7 +33,6 @@ from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem, ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
-from map_reduce.execution.calls.item_changes import describe_lost_changes
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.lookup_channel import LookupChannel
 from map_reduce.execution.calls.outages import looks_like_outage
@@ -50,18 +49,17 @@ from map_reduce.execution.diagnostics.error_text import format_error, sanitize_t
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError, UserCodeFailure
 from map_reduce.execution.inputs.batch_reader import read_batches
-from map_reduce.execution.operations.record_steps import SEPARATION_HINT
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
-from map_reduce.messages.tally import Skipping
+from map_reduce.messages.tally import Skipping, format_bad_records
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
 from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.job_local import JobLocal, is_in_script
-from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings, warn
+from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings
 
 JOURNAL_S = 2.0
 """Interval at which the journal of call outcomes is passed to the node."""
@@ -87,8 +85,6 @@ GROUP_RECORDS_MIN, GROUP_RECORDS_MAX = 32, 1024
 
 GROUP_BYTES_MAX = 4 << 20
 """Maximum size of the records, or of their cached results, in one group of lookups."""
-
-_NO_SEARCH = "Its bad items are not searched for with calls_max, or if the service seems to be down"
 
 
 class _StageState(threading.local):
@@ -158,14 +154,16 @@ class AttemptCalls:
         # The error of the last record, or the errors of the items in the last batch.
         self._last_errors: list[BaseException | None] = []
         self._first_error = ""
-        self._records_kept = 0.0
+        self._last_length = 1
         self._extra_failed = 0
+        self._skips_left = skipping.left if skipping.left >= 0 else math.inf
         # Increments for the fields of Counts since the last partial output.
         self._counts: Counter[str] = Counter()
         self._answers = UsedResultIds()
         self._warnings: Warnings = ()
         self._has_reconnected = False
         self._names_files = False
+        self._has_changes = False
         self._streak = FailureStreak()
         self._streak_since_s = 0.0
         end = count_split_records(order.work.split) if order.work.last is None else order.work.last
@@ -238,6 +236,7 @@ class AttemptCalls:
                 failure.culprit = self._culprits.culprit or failure.culprit
                 failure.handovers = dispatcher.handovers
                 self._mark_if_final(failure)
+                dispatcher.is_repeated = failure.is_retried
                 raise
 
     def _create_dispatcher(self) -> Dispatcher:
@@ -378,32 +377,22 @@ class AttemptCalls:
         if isinstance(call.error, CallsMovedError | CallsHandedOverError):
             raise call.error
         self._last_errors = [call.error]
+        self._last_length = call.length
         self._counts["extra_items"] += call.length - 1
         if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):
             self._end_partial_output_if_due(number + 1)
         if call.error is not None:
-            if isinstance(call, BatchCall) and len(call.parts) > 1 and self._order.skipping:
-                hint = SEPARATION_HINT if self._managed.fails_whole else _NO_SEARCH
-                warn(
-                    f"{self._calls.limits.step}: a batch of {len(call.parts):,} items failed as a "
-                    f"whole, and each such batch is one bad record. {hint}",
-                    subject="a whole batch",
-                )
-            self._extra_failed += call.length - 1
             self._first_error = call.describe_first_error()
             raise call.error
         if self._managed.per_item:
             self._last_errors = [one.error for one in call.result if type(one) is FailedItem]
-            if self._last_errors:
-                self._records_kept += 1 - len(self._last_errors) / len(call.result)
         for name, amount in call.counters.items():
             counter(name).add(amount)
         self._counts["records_reused"] += call.is_cached
         self._counts["items_reused"] += call.count_cached()
         self._names_files |= any(one.files for one in call.list_items())
         limits = self._calls.limits
-        if self._managed.keeps_items and any(one.changes_item for one in call.list_items()):
-            warn(describe_lost_changes(limits.step), subject=f"lost changes of {limits.step}")
+        self._has_changes |= any(one.changes_item for one in call.list_items())
         if limits.cache_key and not (self._managed.dedupes or self._warnings):
             self._warnings = self._answers.add(limits.step, call.list_result_ids())
         self._streak = FailureStreak(self._streak.successes + 1)
@@ -449,9 +438,11 @@ class AttemptCalls:
 
         Raises:
             UserCodeFailure: too many consecutive calls have failed
-                (``scheduling/jobs/circuit_breaker.py``).
+                (``scheduling/jobs/circuit_breaker.py``), or a batch exceeds ``on_bad_record``.
         """
         self._mark_if_final(failure)
+        if not failure.is_separated and self._last_length > 1:
+            self._count_failed_batch(failure)
         if not failure.is_final or failure.is_additional_item:
             return
         assert failure.original is not None
@@ -468,6 +459,17 @@ class AttemptCalls:
         )
         if self._streak.is_too_long(self._calls.limits.concurrency, now_s - self._streak_since_s):
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
+
+    def _count_failed_batch(self, failure: UserCodeFailure) -> None:
+        self._extra_failed += self._last_length - 1
+        # The scheduler checks the limit only when the attempt ends, after further paid calls.
+        self._skips_left -= self._last_length * failure.is_final
+        if self._skips_left < 0:
+            text = (
+                "too many records failed: more than on_bad_record allows. A failed batch counts "
+                f"with its {self._last_length:,} items:{format_bad_records([failure.bad_record()])}"
+            )
+            raise UserCodeFailure(BadRecordsError, "", text)
 
     def add_to(self, output: MapOutput) -> MapOutput:
         """Return ``output`` with the call metrics added. Raises OSError.
@@ -490,12 +492,12 @@ class AttemptCalls:
         tally = replace(
             output.tally,
             warnings=warnings,
+            # Do not cache the stage, because another run's later steps could see the changes.
+            uncertain=int(output.tally.uncertain or self._has_changes),
             file_readers=int(self._names_files),
             answers=self._answers.get_attempt_ids(),
-            records_kept=self._records_kept,
             extra_failed=self._extra_failed,
         )
-        self._records_kept = 0.0
         self._extra_failed = 0
         self._started = status.started
         self._retried = status.retried

@@ -8,6 +8,7 @@ from typing import Any
 from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.util.plurals import format_count
 
 
@@ -84,7 +85,7 @@ class BatchCall(RecordCall):
         try:
             results = self._list_results(result)
         except Exception as invalid:  # noqa: BLE001  any error becomes the batch's outcome
-            self.error = invalid
+            self.error = reject_result(invalid)
             return
         for index, (part, own) in enumerate(zip(self.missing, results, strict=True)):
             if part.is_restored:

@@ -27,12 +27,11 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
-from map_reduce.execution.calls.item_changes import has_changed, outline_item
 from map_reduce.execution.calls.named_files import describe_inputs, stamp_files
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
-from map_reduce.execution.diagnostics.error_causes import Fault, classify
+from map_reduce.execution.diagnostics.error_causes import Fault, classify, is_rejected_result
 from map_reduce.execution.diagnostics.error_text import format_error
 from map_reduce.execution.diagnostics.symptoms import is_rejected_statement
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
@@ -248,8 +247,8 @@ class CallRunner:
             serve_call(call.counters, call.query_origin)
             if call.set_seeds is not None:
                 call.set_seeds()
-            watched = call.list_items() if managed.keeps_items else []
-            outlines = [outline_item(one.item) for one in watched]
+            rule = managed.changes
+            watched = [(one, rule.outline(one.item)) for one in call.list_items()] if rule else []
             tracked = call.list_called_items() if self._tracks_files else []
             stamps = [stamp_files(one.item) for one in tracked]
             self._in_flight += 1
@@ -260,8 +259,9 @@ class CallRunner:
                 returned = await self._invoker.call(managed.function, arguments, self._timeout_s)
             finally:
                 self._in_flight -= 1
-            for one, outline in zip(watched, outlines, strict=True):
-                one.changes_item |= has_changed(one.item, outline)
+            for one, outline in watched:
+                assert rule is not None
+                rule.record_changes(one, outline)
             for one, own in zip(tracked, stamps, strict=True):
                 one.files = describe_inputs(own)
             call.conclude(*returned)
@@ -271,7 +271,7 @@ class CallRunner:
             elif call.error is not None and not second_try and await self._await_second_try(call):
                 second_try = number + 1
                 continue
-            if call.error is None or needs_no_retry(call.error):
+            if call.error is None or is_rejected_result(call.error) or needs_no_retry(call.error):
                 break
             if is_throttled(call.error):
                 self._refused += 1
@@ -329,17 +329,18 @@ class CallRunner:
         assert error is not None
         wait_s = self._retry_wait_s(error, call.calls_made)
         is_last_try = can_hand_over and wait_s is None
+        is_owed = is_last_try and self._is_owed_new_worker(call)
         verdict = HEALTH.judge(
             error,
             counts=False,
             is_last_chance=is_last_try and call.has_declared,
-            is_owed_new_worker=is_last_try and self._is_owed_new_worker(call),
+            calls_failed_here=call.calls_made if is_owed else 0,
         )
         match verdict:
             case Verdict.HAND_OVER if can_hand_over:
                 if HEALTH.is_declared(error):
                     call.has_declared = True
-                else:
+                elif not self._skips:
                     self._postponed = error, call.describe_first_error()
                 HEALTH.retire()
                 return wait_s or 0.0
@@ -352,19 +353,21 @@ class CallRunner:
                 return None
 
     def _is_owed_new_worker(self, call: RecordCall) -> bool:
-        """Return whether a record's retries have all failed in one worker, and would stop the run.
+        """Return whether a record's calls have all failed in one worker, and no more would follow.
 
-        Without ``retry``, the record would have had a call in a new worker.
+        Without skipping and ``retry``, its task's next attempt has a new worker anyway.
         """
-        retry = self._managed.retry
-        if self._skips or retry is None or call.is_handed_over or call.is_moved or call.is_rejected:
+        assert call.error is not None
+        if call.is_handed_over or call.is_moved or call.is_rejected:
             return False
+        if self._skips:
+            return not is_job_wide_error(call.error)
+        retry = self._managed.retry
         # An additional call could exceed ``calls_max``, whose error would hide the function's.
         if self._allowance[0].total is not None:
             return False
-        if not 1 < retry.attempts == call.calls_made:
+        if retry is None or not 1 < retry.attempts == call.calls_made:
             return False
-        assert call.error is not None
         if is_final(call.error):
             return True
         # Any other error stops the run only when the record fails with it for the second time.

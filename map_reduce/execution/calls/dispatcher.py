@@ -43,7 +43,7 @@ JOURNAL_BYTES_MAX = 16 << 20
 SETTLE_S_MAX = 2.0
 """Maximum time that a failing attempt waits for its calls in flight, to save their results.
 
-If the attempt fails only because of its worker, it waits until they have finished.
+If its task can run again, it waits until they have finished.
 """
 
 
@@ -74,6 +74,7 @@ class Dispatcher(CallRunner):
 
     Attributes:
         handovers: the records that have had calls but no outcome. Complete once :meth:`run` ends.
+        is_repeated: set before :meth:`end` if the attempt has failed, and its task can run again.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Dispatcher(CallRunner):
             tracks_files=rules.tracks_files,
         )
         self.handovers: list[Handover] = []
+        self.is_repeated = False
         # The records whose calls have started, and that have no outcome yet.
         self._unfinished: set[RecordCall] = set()
         self._rules = rules
@@ -172,7 +174,8 @@ class Dispatcher(CallRunner):
     async def _settle(self) -> None:
         """Wait for the calls in flight, so that the next attempt does not repeat them."""
         deadline_s = time.monotonic() + SETTLE_S_MAX
-        while self._in_flight and time.monotonic() < deadline_s:
+        while self._in_flight and (self.is_repeated or time.monotonic() < deadline_s):
+            self.beats += 1
             await self._await_change()
         # A new worker would make a retry immediately, so its backoff delay has to pass here.
         while HEALTH.needs_replacement and (self._in_flight or self._backing_off):
@@ -274,6 +277,9 @@ class Dispatcher(CallRunner):
         rows = call.to_rows()
         for row in rows:
             self._journal.add(row)
+        # The result is journaled first, because its call has been paid for.
+        if call.error is None and self._managed.changes is not None:
+            call.error = self._managed.changes.find_lost_change(call)
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._fatal_number = max(self._fatal_number, call.number)
         if not isinstance(call.error, CallsMovedError | CallsHandedOverError):

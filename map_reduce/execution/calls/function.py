@@ -11,6 +11,7 @@ from map_reduce.errors import FunctionError
 from map_reduce.execution.placed import without_place
 
 if TYPE_CHECKING:
+    from map_reduce.execution.calls.item_changes import ChangeRule
     from map_reduce.execution.seeding import Seeder
 
 ITEMS, MISSING_ITEMS = "items of the estimate", "missing items of the estimate"
@@ -42,7 +43,7 @@ class ManagedFunction:
         fails_whole: whether such a batch is skipped entirely if one of its items is bad.
         has_version: whether the function's step has a version.
         dedupes: whether equal items are meant to share a call result.
-        keeps_items: whether the step passes its items on, and not only the function's results.
+        changes: set if the step passes its items on, and not only the function's results.
         seeder: seeds the calls, if the job has a seed.
         stand_in: if given, the function is never called, and this supplies the uncached results.
         is_dry: whether this is a dry run, which only counts the calls that would be needed.
@@ -59,7 +60,7 @@ class ManagedFunction:
         fails_whole: bool = False,
         has_version: bool = False,
         dedupes: bool = False,
-        keeps_items: bool = False,
+        changes: ChangeRule | None = None,
         seeder: Seeder | None = None,
         stand_in: Callable[[], Any] | None = None,
         is_dry: bool = False,
@@ -72,7 +73,7 @@ class ManagedFunction:
         self.fails_whole = fails_whole
         self.has_version = has_version
         self.dedupes = dedupes
-        self.keeps_items = keeps_items
+        self.changes = changes
         self.seeder = seeder
         self.stand_in = stand_in
         self.is_dry = is_dry

@@ -1,8 +1,8 @@
 """Detects that a call has changed its item, or the result of an earlier call.
 
 A call gets its own copy of the item, and a cached result needs no call at all. So ``filter`` and
-``with_column`` pass the original item on, and lose the change. The journal and the cache record
-which calls have made a change, so that every run that uses their results can warn.
+``with_column`` pass the original item on. If later steps would have seen a change, the run fails.
+The journal and the cache record each call's changes, because another run can have other steps.
 
 A stage holds the results of its calls until it stores them. So if a function reuses the object that
 it returns, later steps get that object's last state, although the cache has the right results.
@@ -12,9 +12,14 @@ it returns, later steps get that object's last state, although the cache has the
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
+from map_reduce.errors import FunctionError
+from map_reduce.execution.calls.function import FailedItem
+from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations.outlines import OBJECTS_MAX, differ, is_plain, read_content
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.util.user_warnings import warn
@@ -52,12 +57,67 @@ def has_changed(item: Any, before: list[Any]) -> bool:
     return differ(before, after)
 
 
-def describe_lost_changes(step: str) -> str:
-    return (
-        f"{step}: the function changes its argument, but later steps do not see that change, "
-        "because this step calls the function with a copy. To keep the change, use map with the "
-        "same call limits, and return the changed item. Otherwise, change a copy in the function"
-    )
+class ChangeRule(NamedTuple):
+    """Finds the changes that the calls of a ``filter`` or ``with_column`` make to their items.
+
+    Attributes:
+        columns: the columns that the function receives, or None for a filter.
+        is_seen: returns whether later steps can see a change to a column, or to the whole item.
+    """
+
+    step: str
+    columns: Any
+    is_seen: Callable[[str | None], bool]
+
+    def outline(self, item: Any) -> dict[Any, list[Any]]:
+        """Return an outline for each column of a call's argument, or for None if it is no row."""
+        if isinstance(self.columns, tuple):
+            item = dict(zip(self.columns, item, strict=True))
+        elif self.columns is not None:
+            item = {self.columns: item}
+        elif type(item) is not dict:
+            return {None: outline_item(item)}
+        return {name: outline_item(value) or [value] for name, value in item.items()}
+
+    def record_changes(self, call: RecordCall, before: dict[Any, list[Any]]) -> None:
+        """Add the changes since an earlier outline of its item to a call."""
+        if call.changes_item is True:
+            return
+        after = self.outline(call.item)
+        changed = [
+            name for name in before | after if differ(before.get(name, []), after.get(name, []))
+        ]
+        if not all(type(name) is str for name in changed):
+            call.changes_item = True
+        elif changed:
+            call.changes_item = (*(call.changes_item or ()), *changed)
+
+    def find_lost_change(self, call: RecordCall) -> FunctionError | None:
+        """Return the error for a successful call whose change would have been visible, or None."""
+        if not any(map(self._loses_change, call.list_items())):
+            return None
+        error = FunctionError(
+            f"{self.step}: the function changes its argument, but this step calls it with a copy, "
+            "so later steps would miss the change. To keep the change, use map with the same call "
+            "limits, and return the changed item. Otherwise, change a copy in the function"
+        )
+        return reject_result(error)
+
+    def _loses_change(self, call: RecordCall) -> bool:
+        changes = call.changes_item
+        if not changes or type(call.result) is FailedItem:
+            return False
+        try:
+            is_kept = self.columns is not None or bool(call.result)
+        except Exception:  # noqa: BLE001  the map loop reports a result that has no truth value
+            return False
+        return is_kept and any(map(self.is_seen, self._list_columns(changes)))
+
+    def _list_columns(self, changes: bool | tuple[str, ...]) -> tuple[str | None, ...]:
+        if isinstance(changes, tuple):
+            return changes
+        columns = self.columns if isinstance(self.columns, tuple) else (self.columns,)
+        return tuple(name if isinstance(name, str) else None for name in columns)
 
 
 class ResultWatch:

@@ -35,7 +35,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
             are concealed (``util/secret_values.py``).
         answer_id: the unique id of this call result (``shared_results.py``). Earlier releases
             stored no id, so their rows are assigned one when they are read.
-        changes_item: whether the call is known to have changed its item (``item_changes.py``).
+        changes_item: the columns that the call has changed, or True if they are unknown.
         files: the files whose edits invalidate the result (``named_files.py``).
     """
 
@@ -48,7 +48,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     counters: dict[str, int]
     printed: list[tuple[str, bytes]]
     answer_id: int = 0
-    changes_item: bool = False
+    changes_item: bool | tuple[str, ...] = False
     files: tuple[NamedFile, ...] = ()
 
 

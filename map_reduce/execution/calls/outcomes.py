@@ -48,7 +48,7 @@ class RecordCall:
         number: the record's position in the split.
         digest: the record's digest, if the job has a cache.
         needs_origin: whether the function has queried the record's origin.
-        changes_item: whether a call is known to have changed the item (``item_changes.py``).
+        changes_item: the columns that a call has changed, or True if they are unknown.
         files: the files whose edits invalidate the result (``named_files.py``).
         is_cached: whether the outcome comes from an earlier run.
         is_restored: whether the outcome comes from an earlier run or attempt, so no call is needed.
@@ -88,7 +88,7 @@ class RecordCall:
     first_error: str = ""
     is_rejected: bool = False
     earlier_causes: tuple[str, ...] = ()
-    changes_item: bool = False
+    changes_item: bool | tuple[str, ...] = False
     files: tuple[NamedFile, ...] = ()
 
     def resume(self, handover: Handover | None) -> None:

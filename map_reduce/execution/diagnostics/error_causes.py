@@ -13,11 +13,16 @@ import sys
 from collections.abc import Iterator
 from enum import IntEnum
 from types import ModuleType, TracebackType
+from typing import TypeVar
 
 from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
 
 CHAIN_LENGTH_MAX = 100
+
+_REJECTED_ATTRIBUTE = "_map_reduce_rejected_result"
+
+_Error = TypeVar("_Error", bound=BaseException)
 
 _NODE_ERRNOS = frozenset(
     (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOBUFS)
@@ -106,6 +111,28 @@ class SetUpAborted(BaseException):
         self.text = text
 
 
+def reject_result(error: _Error, *, is_batch: bool = False) -> _Error:
+    """Mark an error as being about the outcome of a call that has succeeded, and return it.
+
+    Such a call is never repeated, because its effects, such as inserted rows, have happened.
+
+    Args:
+        is_batch: whether only further calls could find out which records to skip.
+    """
+    vars(error)[_REJECTED_ATTRIBUTE] = is_batch
+    return error
+
+
+def is_rejected_result(error: BaseException | None) -> bool:
+    """Return whether :func:`reject_result` has marked an error."""
+    return _REJECTED_ATTRIBUTE in getattr(error, "__dict__", ())
+
+
+def is_rejected_batch(error: BaseException | None) -> bool:
+    """Return whether :func:`reject_result` has marked an error as being about a batch."""
+    return bool(getattr(error, "__dict__", {}).get(_REJECTED_ATTRIBUTE))
+
+
 def is_inline_interruption(error: BaseException | None) -> bool:
     """Return whether the error is an interruption, such as Ctrl-C, of an inline attempt."""
     return error is not None and is_in_script() and is_interruption(error)
@@ -153,6 +180,9 @@ def is_killed_child(error: BaseException | None) -> bool:
 
 
 def _classify_one(error: BaseException) -> Fault:
+    # The message quotes the result, which can contain any text.
+    if is_rejected_result(error):
+        return Fault.RECORD
     if isinstance(error, ImportError) or _is_incomplete_module(error):
         return Fault.NODE
     # The library's own functions set this mark if a record's call fails for a reason that would

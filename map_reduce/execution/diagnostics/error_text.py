@@ -161,12 +161,17 @@ def get_memory_hint(memory_mb_max: int) -> str:
 
 
 def explain_limit(error: BaseException | None) -> str:
-    """Describe the worker's resource limit that may have caused the error, or return ""."""
+    """Describe the limitation of workers that may have caused the error, or return ""."""
     for cause in exception_chain(error):
         if isinstance(cause, MemoryError):
             return get_memory_hint(PROCESS.memory_mb_max)
         if isinstance(cause, OSError) and type(number := getattr(cause, "errno", None)) is int:
             return PROCESS.file_limits.get(number, "")
+        if PROCESS.has_read_only_views:
+            from map_reduce.pickling.shared_views import explain_read_only
+
+            if hint := explain_read_only(cause):
+                return hint
     return ""
 
 

@@ -196,6 +196,11 @@ def _is_confirmed_by_connection(error: BaseException | None, values: object) -> 
     return any(map(is_described.get, iter_states(error, values)))
 
 
+def is_aborted_transaction(error: BaseException | None) -> bool:
+    """Return whether an error reports an aborted transaction, rather than a closed connection."""
+    return any(_contains(_read_text(link), _ABORTED) for link in _iter_original_errors(error))
+
+
 def is_rejected_statement(error: BaseException) -> bool:
     """Return whether a database has rejected a statement or its data, as it would in any worker."""
     return any(

@@ -15,8 +15,8 @@ inconclusive failure repeats a call, which can be paid. The loss of a connection
 enough: the function might reconnect, or open a connection for each call.
 
 A record is *handed over* if its next call must run in a new process: either its function has
-*declared* the worker broken by raising ``WorkerBrokenError``, or its last retry has found its
-connection or device still unusable, and the run would otherwise stop.
+*declared* the worker broken by raising ``WorkerBrokenError``, or its last call has found its
+connection unusable, and the record would otherwise be skipped or stop the run.
 
 Each loop that calls user code passes a failure to :meth:`WorkerHealth.judge`, and matches on the
 :class:`Verdict`. Code that only reports or forwards an error uses the read-only queries.
@@ -37,6 +37,7 @@ from map_reduce.execution.diagnostics.symptoms import (
     diagnose,
     diagnose_wrapped,
     find_declaration,
+    is_aborted_transaction,
 )
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
@@ -164,7 +165,9 @@ class WorkerHealth:
         self.per_worker_values: object = None
         self._state = WorkerState.HEALTHY
         self._is_replaceable = False
-        self._has_call_budget = False
+        self._has_spare_calls = True
+        # The class of the last call's error, or None if that call has succeeded.
+        self._last_error_class: type | None = None
         self._inconclusive: list[BaseException | None] = []
         self._rollback_watch: RollbackWatch | None = None
 
@@ -172,7 +175,7 @@ class WorkerHealth:
         """Adopt the rules of the worker's next attempt."""
         calls = order.work.calls if isinstance(order.work, MapWork | LaneWork) else None
         self._is_replaceable = order.worker is not WorkerChoice.FINAL
-        self._has_call_budget = calls is not None and calls.limits.calls_max is not None
+        self._has_spare_calls = calls is None or calls.has_spare_calls
         self.is_tracked = self._is_replaceable and order.skipping is not None
         self.handover = order.handover
 
@@ -197,7 +200,7 @@ class WorkerHealth:
         is_alone: bool = True,
         can_move: bool = True,
         is_last_chance: bool = False,
-        is_owed_new_worker: bool = False,
+        calls_failed_here: int = 0,
     ) -> Verdict:
         """Return the verdict on a failed call, and update the worker's state.
 
@@ -209,14 +212,14 @@ class WorkerHealth:
             can_move: whether another worker can take the record without restarting the task.
             is_last_chance: whether the record has already declared a worker broken, and has no
                 retry left.
-            is_owed_new_worker: whether the record's retries have all failed in this worker, and
-                the run would stop.
+            calls_failed_here: the number of the record's calls, if they have all failed in this
+                worker, and the record may have one more in a new worker.
         """
         if self.is_declared(error):
             if not is_last_chance:
                 return Verdict.HAND_OVER
             self._accept_declaration(error)
-        elif is_owed_new_worker and self._needs_new_worker(error):
+        elif calls_failed_here and self._needs_new_worker(error, calls_failed_here > 1):
             return Verdict.HAND_OVER
         if is_fatal:
             return Verdict.FAIL
@@ -235,6 +238,7 @@ class WorkerHealth:
             self._state = _HEALTHY
         blame = self._advance(symptom)
         self.failures += 1
+        self._last_error_class = type(error)
         is_inconclusive = {
             _Blame.RECORD: False,
             _Blame.RECORD_IF_ALONE: not is_alone,
@@ -273,8 +277,9 @@ class WorkerHealth:
         if not self.is_tracked or find_declaration(error):
             return Diagnosis(Symptom.NONE)
         diagnosis = diagnose_wrapped(error, self.per_worker_values)
-        # The repeated calls of a false alarm could exhaust calls_max, which fails the run.
-        if diagnosis.is_weak and self._has_call_budget:
+        # Without a spare call, a false alarm would fail the run, so the error has to recur first.
+        is_confirmed = self._has_spare_calls or type(error) is self._last_error_class
+        if diagnosis.is_weak and not is_confirmed:
             return Diagnosis(Symptom.NONE)
         return diagnosis
 
@@ -288,6 +293,7 @@ class WorkerHealth:
         """Record a successful call, given the value of ``failures`` when it started."""
         if earlier_failures and earlier_failures == self.failures:
             self._advance(_Event.SUCCESS)
+            self._last_error_class = None
 
     def is_inconclusive(self, error: BaseException | None) -> bool:
         """Return whether another record can have caused this recorded error."""
@@ -327,10 +333,17 @@ class WorkerHealth:
         """Record that a record is handed over to a new worker."""
         self._advance(_Event.HANDOVER)
 
-    def _needs_new_worker(self, error: BaseException | None) -> bool:
-        """Return whether the error of a record's last retry can be due to this worker."""
+    def _needs_new_worker(self, error: BaseException | None, was_retried: bool) -> bool:
+        """Return whether the error of a record's last call can be due to this worker."""
         if not self._is_replaceable or is_in_script():
             return False
+        if self.is_tracked:
+            symptom = self._diagnose(error).symptom
+            # An inconclusive failure is repeated anyway.
+            _, blame = _TRANSITIONS[self._state].get(symptom, (None, _Blame.RECORD))
+            is_closed = symptom is Symptom.UNUSABLE and not is_aborted_transaction(error)
+            is_lost = symptom is Symptom.AMBIGUOUS and was_retried
+            return (is_closed or is_lost) and blame is not _Blame.WORKER
         symptom, is_weak = diagnose(error)
         return symptom not in (Symptom.NONE, Symptom.JUST_LOST) and not is_weak
 

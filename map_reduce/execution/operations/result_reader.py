@@ -64,6 +64,7 @@ from types import FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.errors import shown, with_article
+from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations.changed_items import read_and_watch
 from map_reduce.execution.operations.chunk_size import (
     ITEMS_AT_FIRST,
@@ -468,34 +469,45 @@ def iterate_results(results: Any) -> Iterator[Any]:
         from map_reduce.readers.frames import DataFrameRows
 
         return iter(DataFrameRows.of(results))
-    is_table = hasattr(type(results), "columns") or hasattr(results, "columns")
+    if error := find_shape_error(results):
+        raise reject_result(error)
+    return iter(results)
+
+
+def find_shape_error(results: Any) -> TypeError | None:
+    """Return the error for a result that is not a collection of items, or None if it is one."""
+    kind = type(results)
+    if kind is list or _is_frame(results):
+        return None
+    hint = "a list of items; for a single one, [item]"
     # These are iterable, but iterating over them would silently give the wrong items.
-    if isinstance(results, str | bytes | bytearray | Mapping) or is_table:
-        hint = "a list of items; for a single one, [item]"
-        if is_table:
-            parts = "columns"
-            hint = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
-        elif isinstance(results, Mapping):
-            parts = "keys"
-            hint = f"pyarrow.table(result) if it is a dict of columns. Otherwise return {hint}"
-        else:
-            parts = "characters"
-        raise TypeError(
-            f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
-            f"its {parts} would become the items. Return {hint}"
+    if hasattr(kind, "columns") or hasattr(results, "columns"):
+        parts = "columns"
+        hint = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
+    elif isinstance(results, Mapping):
+        parts = "keys"
+        hint = f"pyarrow.table(result) if it is a dict of columns. Otherwise return {hint}"
+    elif isinstance(results, str | bytes | bytearray):
+        parts = "characters"
+    elif _is_iterable(results):
+        return None
+    else:
+        return TypeError(
+            f"the function returned {shown(results)} instead of a list of items; for a single item "
+            "return [item], for none []"
         )
-    try:
-        return iter(results)
-    except TypeError:
-        # An error from the object's own ``__iter__`` method is more informative than ours.
-        if hasattr(results, "__iter__"):
-            raise
-    raise make_single_result_error(results)
-
-
-def make_single_result_error(result: Any, hint: str = "") -> TypeError:
-    """Return the error for a function that returned a single value instead of a list."""
     return TypeError(
-        f"the function returned {shown(result)} instead of a list of items; for a single item "
-        f"return [item], for none []{hint}"
+        f"the function returned {shown(results)}, {with_article(kind.__name__)}, and its {parts} "
+        f"would become the items. Return {hint}"
     )
+
+
+def _is_iterable(results: Any) -> bool:
+    """Return whether ``iter`` accepts an object, without calling a user's ``__iter__``."""
+    if isinstance(getattr(type(results), "__iter__", None), FunctionType):
+        return True
+    try:
+        iter(results)
+    except TypeError:
+        return False
+    return True

@@ -1,8 +1,8 @@
 """Handles the results of ``map_batches`` functions that only write, for example to a database.
 
 A function can return None if it never returns anything else. For other functions, None can signal
-a failure. It must then raise an error, so that the batch is retried or reported and no items are
-lost. An int is always an error, and is retried too, because a row count looks like a status code.
+a failure, so it is an error, like any result that is not a collection of items. The call has
+succeeded, so it is neither retried nor searched for a bad item.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from inspect import getattr_static
 from types import FunctionType, MethodType
 from typing import Any
 
+from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations import result_reader
 from map_reduce.execution.pipeline import plan
 from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 
-_RETRY_HINT = ". A retry calls the function again, so check for rows that it wrote twice"
-
 
 def check_batch_results(
     call: Callable[[Any], Any], operation: Any, stages: Sequence[plan.PlannedStage]
 ) -> Callable[[Any], Any]:
-    """Wrap ``call`` to reject ints, and to return [] if the function only ever returns None."""
+    """Wrap ``call`` to check its results, and to return [] if it only ever returns None."""
 
     def checked_call(batch: Any) -> Any:
         results = call(batch)
-        if type(results) is int:
-            raise result_reader.make_single_result_error(results, _RETRY_HINT)
         if results is not None or not returns_only_none(operation.function):
+            if error := result_reader.find_shape_error(results):
+                # With call limits, the batch is a single record, which can be skipped.
+                raise reject_result(error, is_batch=not isinstance(operation, plan.CallItems))
             return results
         if not _is_only_counted(operation.function, stages):
             warn(

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 from map_reduce.counters import counter, counting
+from map_reduce.execution.diagnostics.error_causes import is_rejected_result
 from map_reduce.execution.operations import result_reader
 from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
@@ -167,9 +168,10 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
     try:
         with counting() as counts:
             results = _list_batch_results(function, seeder, batch)
-    except MemoryError:
-        raise
-    except Exception:  # noqa: BLE001  The bad item raises the error again when it is retried.
+    except Exception as error:
+        if isinstance(error, MemoryError) or is_rejected_result(error):
+            raise
+        # The bad item raises the error again when it is retried.
         numbered = enumerate(snapshot.restore())
         return [
             Placed(_child_seed_path(batch.place, at), _FromFailedBatch(item))

@@ -21,7 +21,7 @@ from traceback import clear_frames
 from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import UnreadableInput
-from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.error_causes import Fault, is_rejected_result
 from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
@@ -359,7 +359,7 @@ class GoodRecords:
 
         This is necessary to confirm the error, or to report the record with all of its columns.
         """
-        if not (run.is_repeat or run.needs_repeat):
+        if not (run.is_repeat or run.needs_repeat or is_rejected_result(failure.original)):
             record = "map", identify_record(cursor)
             needs_confirmation = self._bad_records.needs_second_try(record, failure)
             children = self._context.tracker.killed_children

@@ -115,7 +115,7 @@ def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
         ended_at_s=ending.ended_at_s,
         epoch=epoch,
         progress=ending.progress,
-        skipped=tally.records_skipped + tally.keys_skipped,
+        skipped=tally.records_skipped + tally.keys_skipped + tally.extra_failed,
         failure=ending.failure,
         tally=msgspec.structs.replace(tally, bad_blocks=(), bad_list=None, answers=None),
         figures=ending.figures,

@@ -75,6 +75,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         separated=total.separated - earlier.separated,
         file_readers=total.file_readers - earlier.file_readers,
         defaults=total.defaults - earlier.defaults,
+        extra_failed=total.extra_failed - earlier.extra_failed,
         unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,
     )
 

@@ -89,6 +89,10 @@ class CallBudget:
         """
         return self.charged < self.reserved or self.reserved >= self._limit
 
+    def has_spare_calls(self, records: int | None) -> bool:
+        """Return False if the limit allows exactly one call for each record."""
+        return self._limit != records
+
     def take_over(self, reserved: int, adopted: list[AttemptId]) -> None:
         """Resume from a previous master's reservation, and adopt its running attempts."""
         self.charged = self.reserved = self._requested = reserved

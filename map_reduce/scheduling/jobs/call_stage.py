@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -21,6 +22,7 @@ from map_reduce.messages import (
     add_counts,
 )
 from map_reduce.messages.calls import HoldVerdict
+from map_reduce.messages.splits import count_split_records
 from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.jobs.call_tasks import (
@@ -80,6 +82,10 @@ class CallStage:
     def _concurrent_attempts(self) -> int:
         slots = self._nodes.slots_total
         return min(slots, self.limits.concurrency or slots)
+
+    @cached_property
+    def _records(self) -> int:
+        return sum(count_split_records(split) or 0 for split in self._ledger.splits)
 
     @property
     def _can_move(self) -> bool:
@@ -180,6 +186,7 @@ class CallStage:
             moved=tuple(task.moved),
             handovers=task.list_handovers(),
             causes=task.list_causes(),
+            has_spare_calls=self.budget is None or self.budget.has_spare_calls(self._records),
         )
         if (
             self._ledger.stage.has_partial_outputs

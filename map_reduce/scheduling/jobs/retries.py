@@ -321,11 +321,17 @@ class RetryPolicy:
                 return self._make_skip_limit_failure(tally.skipped, [])
             return None
         records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
-        records_skipped -= tally.further_items - ledger.stage.earlier.further_items
+        extra_items = 0
+        if mapped and ledger.stage.calls is not None and ledger.stage.calls.has_batches:
+            # Each record is a batch, which counts by its items.
+            records_skipped += tally.extra_failed - ledger.stage.earlier.extra_failed
+            extra_items = sum(ledger.counts_of(task).extra_items for task in ledger.map_tasks())
+        else:
+            records_skipped -= tally.further_items - ledger.stage.earlier.further_items
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
-        records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
+        records = ledger.stage.step_items or ledger.records + extra_items + ledger.stage.saved_items
         for is_complete, skipped, total, what in (
-            (mapped, records_skipped - tally.records_kept, records, "records"),
+            (mapped, records_skipped, records, "records"),
             (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
             if is_complete and skipped > rules.skips_share_max * total:

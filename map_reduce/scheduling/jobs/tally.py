@@ -57,7 +57,6 @@ class JobTally:
         self.records_skipped = 0
         self.keys_skipped = 0
         self.further_items = 0
-        self.records_kept = 0.0  # excludes earlier stages
         self.unread_bytes = 0
         self._unread_share = 0.0
         # This count is never decreased, because only a whole stage's tally includes defaults.
@@ -66,7 +65,7 @@ class JobTally:
         self._items_lost = 0
         self._separated = 0
         self._file_readers = 0
-        self._extra_failed = 0
+        self.extra_failed = 0
         self._errors: Counter[str] = Counter()
         self._total_loss = ""
         self._has_printed = False
@@ -88,13 +87,13 @@ class JobTally:
     @property
     def skipped(self) -> int:
         """The number of skipped records and keys that count towards the skip limit."""
-        return self.records_skipped - self.further_items + self.keys_skipped
+        return self.records_skipped + self.keys_skipped + self.extra_failed
 
     @property
     def failures(self) -> Failures:
         """The number of failed records and keys, and the first failure that was received."""
         first = next((kept[0].line for kept in self._kept.values()), "")
-        return Failures(self.records_skipped + self.keys_skipped + self._extra_failed, first)
+        return Failures(self.records_skipped + self.keys_skipped + self.extra_failed, first)
 
     def add(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """Add a task's tally, and return the tally to subtract if the task's output is lost.
@@ -113,7 +112,6 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self.further_items += tally.further_items
-        self.records_kept += tally.records_kept
         self.unread_bytes += tally.unread_bytes
         self._unread_share = max(self._unread_share, tally.unread_share)
         self._defaults += tally.defaults
@@ -121,7 +119,7 @@ class JobTally:
         self._items_lost += tally.items_lost
         self._separated += tally.separated
         self._file_readers += tally.file_readers
-        self._extra_failed += tally.extra_failed
+        self.extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
         self._total_loss = self._total_loss or tally.total_loss
         self._has_printed |= tally.has_printed
@@ -174,13 +172,12 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
-        self.records_kept -= tally.records_kept
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost
         self._separated -= tally.separated
         self._file_readers -= tally.file_readers
-        self._extra_failed -= tally.extra_failed
+        self.extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
             self._steps.subtract(tally.steps)
@@ -222,7 +219,7 @@ class JobTally:
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,
-            extra_failed=self._extra_failed,
+            extra_failed=self.extra_failed,
         )
 
     def build_final_tally(self) -> Tally:

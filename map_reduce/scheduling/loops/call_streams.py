@@ -489,6 +489,7 @@ class CallStreamScheduler(LoopScheduler):
                     allowance,
                     label=self._settings.label,
                     can_move=can_move,
+                    has_spare_calls=budget is None or budget.has_spare_calls(self._settings.length),
                 ),
                 self._has_cached_results,
             )

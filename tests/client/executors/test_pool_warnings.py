@@ -1,8 +1,11 @@
-"""``Pool`` warns of lost calls and writes, and falls back to the standard class for locks."""
+"""``Pool`` reports lost calls and writes, and falls back to the standard class for locks."""
 
 import ctypes
 import mmap
 import multiprocessing
+import operator
+import subprocess
+import sys
 import warnings
 from functools import partial
 from multiprocessing.shared_memory import SharedMemory
@@ -11,9 +14,9 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.client.executors.pool_warnings import is_shared_memory_view
 from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning
 from map_reduce.pickling.shared_objects import holds_shared_object
+from map_reduce.pickling.shared_views import is_shared_memory_view
 from map_reduce.session.local_cluster import LocalCluster
 
 numpy = pytest.importorskip("numpy")
@@ -82,23 +85,77 @@ def test_delivered_errors_and_user_exceptions_do_not_warn(server, recorded):
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("error")
-def test_warnings_as_errors_are_printed_and_results_still_finish(server, shared_array, capsys):
+def test_warnings_as_errors_are_printed_and_results_still_finish(server, capsys):
     with server.pool() as pool:
-        results = pool.imap(len, [shared_array, multiprocessing.Lock()])
+        results = pool.imap(len, ["four", multiprocessing.Lock()])
         assert results.next(60) == 4
         with pytest.raises(InputTypeError):
             results.next(60)
-    assert capsys.readouterr().err.count("MapReduceWarning") == 2
+    assert capsys.readouterr().err.count("MapReduceWarning") == 1
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("location", ["global", "argument", "initargs"])
-def test_view_of_shared_memory_warns_once(server, recorded, shared_array, location):
-    function = eval("lambda _: len(array)", {"array": shared_array if location == "global" else ""})
-    with server.pool(1, id, [shared_array if location == "initargs" else None]) as pool:
-        pool.map(function, [shared_array if location == "argument" else None] * 3, 1)
+@pytest.mark.parametrize("length", [4, 1 << 18])
+@pytest.mark.parametrize("location", ["global", "closure", "argument"])
+@pytest.mark.parametrize("door", ["pool", "executor"])
+def test_view_of_shared_memory_can_be_read_but_not_written(
+    server, recorded, door, location, length
+):
+    array = numpy.frombuffer(multiprocessing.RawArray("d", length))
+    array[:] = 2
+
+    def run(method, *arguments):
+        use = operator.methodcaller(method, *arguments)
+        function = {
+            "global": eval("lambda _: use(array)", {"use": use, "array": array}),
+            "closure": lambda _: use(array),
+            "argument": use,
+        }[location]
+        return [*workers.map(function, [array if location == "argument" else None])]
+
+    with getattr(server, door)() as workers:
+        assert run("sum") == [2 * length]
+        with pytest.raises(ValueError, match="read-only") as raised:
+            run("fill", 1)
+    assert "view of shared memory" in str(raised.value.__cause__)
+    assert array.flags.writeable
+    assert list_warnings(recorded) == []
+
+
+@pytest.mark.long
+def test_failed_write_to_shared_memory_warns_if_nobody_reads_its_result(
+    server, recorded, shared_array
+):
+    with server.pool() as pool:
+        pool.apply_async(shared_array.fill, [1]).wait()
     [text] = list_warnings(recorded)
-    assert "view of shared memory" in text
+    assert "read-only" in text
+
+
+@pytest.mark.long
+@pytest.mark.posix
+def test_view_in_initargs_is_shared_by_standard_class(tmp_path):
+    script = tmp_path / "fill.py"
+    script.write_text(
+        """
+import multiprocessing, numpy
+from map_reduce import Pool
+
+def keep(array):
+    global cells
+    cells = array
+
+def square(index):
+    cells[index] = index * index
+
+shared = numpy.frombuffer(multiprocessing.RawArray("d", 4))
+with Pool(2, keep, [shared], context=multiprocessing.get_context("fork")) as pool:
+    pool.map(square, range(4))
+print(shared.tolist())
+"""
+    )
+    output = subprocess.check_output([sys.executable, script], text=True, timeout=120)
+    assert output == "[0.0, 1.0, 4.0, 9.0]\n"
 
 
 def test_writable_views_of_shared_memory_are_detected(shared_array):

@@ -1,6 +1,7 @@
-"""A step with call limits warns if it loses changes to its items, or if its results change."""
+"""A step with call limits fails if it loses changes to its items, and warns if results change."""
 
 import functools
+import re
 import uuid
 import warnings
 from collections import deque
@@ -11,7 +12,8 @@ from types import SimpleNamespace
 import numpy
 import pytest
 
-from map_reduce import Cache, Options
+from map_reduce import Cache, Options, ServerInterface
+from map_reduce.errors import MapError
 from map_reduce.execution.calls.item_changes import has_changed, outline_item
 
 ROWS = [{"id": number, "tags": ["b", "a", str(number)]} for number in range(6)]
@@ -44,7 +46,7 @@ def has_tags(row):
     return bool(sorted(row["tags"]))
 
 
-def list_warnings(run, topic="changes its argument"):
+def list_warnings(run, topic):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         run()
@@ -62,42 +64,87 @@ CHANGING_STEPS = {
 }
 
 
-def test_filter_that_changes_its_row_warns(read):
-    [text] = list_warnings(read(ROWS).filter(mark, retry=1).collect)
-    assert "filter(mark)" in text
-    assert "return the changed item" in text
+def test_filter_that_changes_its_row_fails_before_further_calls(tmp_path):
+    log = tmp_path / "log"
+
+    def log_and_mark(row):
+        with log.open("a") as file:
+            file.write(f"{row['id']}\n")
+        return mark(row)
+
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        rows = server.read([{"id": n} for n in range(50)], options=Options(on_bad_record="skip"))
+        with pytest.raises(MapError, match="return the changed item"):
+            rows.filter(log_and_mark, retry=3).collect()
+    assert log.read_text().split() == [*"01234"]
+
+
+def test_default_does_not_hide_lost_change(read):
+    with pytest.raises(MapError, match="changes its argument"):
+        read(ROWS).with_column("n", sort_tags, "tags", default=None).collect()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", CHANGING_STEPS)
-def test_every_cached_run_warns_once(read, name):
+def test_cached_run_fails_only_if_its_later_steps_see_the_change(read, name):
     options = Options(cache=Cache(values=uuid.uuid4().hex))
-    # The second run reuses whole stages, and the third only the calls.
     for rows in ROWS, ROWS, ROWS[::-1]:
-        [text] = list_warnings(CHANGING_STEPS[name](read(rows, options=options)).collect)
-        assert name in text
+        changed = CHANGING_STEPS[name](read(rows, options=options))
+        assert changed.count() == len(ROWS)
+        assert changed.select("id").collect() == [{"id": row["id"]} for row in rows]
+        with pytest.raises(MapError, match=rf"{re.escape(name)}.* changes its argument"):
+            changed.collect()
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [None, 1])
 @pytest.mark.parametrize("name", CHANGING_STEPS)
-def test_take_warns_once(read, name):
-    assert len(list_warnings(lambda: CHANGING_STEPS[name](read(ROWS)).take(6))) == 1
+@pytest.mark.parametrize(
+    "run",
+    [
+        lambda rows: rows.take(6),
+        lambda rows: rows.drop("id").collect(),
+        lambda rows: rows.map(repr).count(),
+        lambda rows: rows.select(text=repr).collect(),
+        lambda rows: rows.select("id").join(rows, "id").collect(),
+    ],
+)
+def test_change_that_later_steps_can_see_fails(read, name, run, seed):
+    with pytest.raises(MapError, match="changes its argument"):
+        run(CHANGING_STEPS[name](read(ROWS, options=Options(seed=seed))))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "add_step",
+    ("run", "expected"),
     [
-        lambda rows: rows.filter(has_tags, retry=1),
-        lambda rows: rows.map(mark, retry=1),
-        lambda rows: rows.map(mark, default=None),
-        lambda rows: rows.with_column(
-            "n", lambda ids: [ids.pop(0) for _ in ids[:]], "id", batch_size=4
+        (lambda rows: rows.filter(has_tags, retry=1).collect(), ROWS),
+        (lambda rows: rows.map(mark, default=None).collect(), [True] * 6),
+        (
+            lambda rows: rows.filter(lambda row: mark(row) and row["id"] < 4, retry=1).collect(),
+            ROWS[:4],
+        ),
+        (
+            lambda rows: rows.with_column("tags", sort_all_tags, "id", "tags", batch_size=4).take(
+                1
+            ),
+            [{"id": 0, "tags": 3}],
+        ),
+        (
+            lambda rows: rows.with_column("n", sort_tags, "tags").drop("tags").take(1),
+            [{"id": 0, "n": 3}],
+        ),
+        (lambda rows: rows.with_column("n", sort_tags, "tags").count_by("n").collect(), [(3, 6)]),
+        (
+            lambda rows: rows.with_column(
+                "n", lambda ids: [ids.pop(0) for _ in ids[:]], "id", batch_size=4
+            ).collect(),
+            [row | {"n": row["id"]} for row in ROWS],
         ),
     ],
 )
-def test_step_that_loses_no_change_does_not_warn(read, add_step):
-    assert list_warnings(add_step(read(ROWS)).collect) == []
+def test_step_that_loses_no_visible_change_succeeds(read, run, expected):
+    assert run(read(ROWS)) == expected
 
 
 @pytest.mark.parametrize("limits", [{"retry": 1}, {"concurrency": 1}])

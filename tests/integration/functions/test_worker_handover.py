@@ -11,7 +11,7 @@ import pytest
 from waiting import eventually, take_time
 
 from map_reduce import Options, Pool, Retry, ServerInterface, counter, per_worker
-from map_reduce.errors import MapError, WorkerBrokenError
+from map_reduce.errors import CallLimitError, MapError, WorkerBrokenError
 
 pytestmark = [
     pytest.mark.long,
@@ -568,3 +568,64 @@ def test_ring_hands_records_over(local_cluster, name, options, tmp_path):
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server, skips:
         results = RUNS[name](server, function, OPTIONS[options])
     assert results == [number for number in NUMBERS if number not in always]
+
+
+class ChannelError(Exception):
+    pass
+
+
+def send_until_oversized(number):
+    if device():
+        raise ChannelError("connection is closed")
+    if number in (11, 40):
+        device()["is_closed"] = True
+        raise ChannelError("the message is too large")
+    return number
+
+
+@pytest.mark.parametrize("limits", [{}, {"retry": RETRY}, {"concurrency": 1}])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_closed_channel_costs_no_good_record_under_calls_max(server, run, limits):
+    with pytest.warns(UserWarning, match=r"\b2 bad"):
+        results = run(server, send_until_oversized, default=None, calls_max=1000, **limits)
+    assert results == [None if number in (11, 40) else number for number in NUMBERS]
+
+
+@pytest.mark.parametrize("spare", [0, 1])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_closed_channel_fails_run_if_calls_max_allows_no_repeat(run, spare, tmp_path):
+    log = tmp_path / "log"
+
+    def send(number):
+        log_call(log, number)
+        return send_until_oversized(number)
+
+    server = ServerInterface("embedded", slots=1, quiet=True)
+    with server, pytest.raises(CallLimitError):
+        run(server, send, default=None, calls_max=len(NUMBERS) + spare)
+    assert len(read_calls(log)) <= len(NUMBERS) + spare
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [{"retry": RETRY}, {"calls_max": 1000}, {"retry": RETRY, "calls_max": 1000, "concurrency": 8}],
+    ids=["retry", "calls_max", "concurrent"],
+)
+@pytest.mark.parametrize("kind", [ChannelError, sqlite3.OperationalError])
+@pytest.mark.parametrize("run", [run_loop, run_step])
+def test_failover_gives_no_record_the_default(server, run, kind, limits, tmp_path):
+    failover = tmp_path / "failover"
+
+    @per_worker
+    def is_current():
+        return failover.exists()
+
+    def query(number):
+        is_new = is_current()
+        if number == 30:
+            failover.touch()
+        if failover.exists() and not is_new:
+            raise kind("connection already closed")
+        return number
+
+    assert run(server, query, default=None, **limits) == [*NUMBERS]
