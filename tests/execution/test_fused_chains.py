@@ -346,10 +346,10 @@ def test_none_from_a_writing_batch_function_warns_unless_only_counted():
         with collected_warnings() as texts:
             assert check_batch_results(Sink(), writing, [stage])([1]) == []
         assert len(texts) == warnings
-    assert check_batch_results(Sink(), other, [])([1]) is None
     assert check_batch_results(list, writing, [])([1]) == [1]
-    with pytest.raises(TypeError, match="wrote twice"):
-        check_batch_results(len, other, [])([1])
+    for function in len, Sink():
+        with pytest.raises(TypeError, match="instead of a list"):
+            check_batch_results(function, other, [])([1])
 
 
 def test_rows_that_a_join_skips_are_counted_for_the_steps_before_it(lazy):

@@ -28,6 +28,7 @@ from map_reduce import maps, reducers
 from map_reduce.calls import CallPolicy
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.calls.function import FailedItem
+from map_reduce.execution.diagnostics.error_causes import is_rejected_batch
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.outputs import result_writer
 from map_reduce.execution.pipeline import (
@@ -278,7 +279,7 @@ def test_sections_separate_item_steps_batch_steps_and_call_batches():
     assert not build(stage(BATCHES)).map.start_steps(True).packs
 
 
-def test_only_batch_steps_check_for_row_counts():
+def test_only_batch_steps_reject_a_whole_batch():
     label = StepLabel(1, "step 1, map_batches(len)")
     for operation, is_checked in [
         (plan.MapBatches(len, 1, label=label), True),
@@ -287,7 +288,7 @@ def test_only_batch_steps_check_for_row_counts():
     ]:
         with pytest.raises(StepFailure) as caught:
             run_map(build(stage(operation)), ["a"])
-        assert ("wrote twice" in str(caught.value.error)) is is_checked
+        assert is_rejected_batch(caught.value.error) is is_checked
 
 
 def test_items_after_a_boundary_fail_separately(path):

@@ -7,6 +7,7 @@ the steps that follow provably ignore the changed columns.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 
 from map_reduce.execution.calls.item_changes import ChangeRule
 from map_reduce.execution.pipeline import plan
@@ -19,39 +20,46 @@ def make_change_rule(stages: Sequence[plan.PlannedStage], number: int) -> Change
     call = stages[number - 1].call
     if call is None or call.policy.is_dry or not keeps_items(call):
         return None
-    feeds = [(feed, stage.output) for stage in stages for feed in stage.feeds]
+    operations: Sequence[plan.ItemOperation] = ()
     if isinstance(call, plan.CallOnce):
         # With dedupe, the step ends in the last operation that has its label.
-        *_, last = (
-            (feed.operations[at + 1 :], output)
-            for feed, output in feeds
+        *_, (number, operations) = (
+            (own, feed.operations[at + 1 :])
+            for own, stage in enumerate(stages, 1)
+            for feed in stage.feeds
             for at, operation in enumerate(feed.operations)
             if operation.label.number == call.label.number
         )
-        readers = [last]
-    else:
-        readers = [(one.operations, output) for one, output in feeds if one.input.stage == number]
-
-    # No feed reads the last stage, or the broadcast side of a join.
-    is_used_whole = not readers or any(number in feed.input.broadcasts for feed, _ in feeds)
 
     def is_seen(column: str | None) -> bool:
-        if call.rule is not None and column == call.rule.name is not None:
-            return False
-        return is_used_whole or any(_can_read(*reader, column) for reader in readers)
+        is_replaced = column is not None and call.rule is not None and column == call.rule.name
+        return not is_replaced and _can_read(stages, number, operations, column)
 
-    return ChangeRule(call.label.text, call.columns, is_seen)
+    return ChangeRule(call.label.text, call.columns, cache(is_seen))
 
 
 def _can_read(
-    operations: Sequence[plan.ItemOperation], output: plan.StageOutput, column: str | None
+    stages: Sequence[plan.PlannedStage],
+    number: int,
+    operations: Sequence[plan.ItemOperation],
+    column: str | None,
 ) -> bool:
-    """Return whether a feed's results can depend on a column, or on the item if that is None."""
+    """Return whether the rest of a plan, from some operations of a stage on, can read a column.
+
+    None stands for any part of the item.
+    """
     match operations:
+        case [] if type(stages[number - 1].output) is plan.StoreItems:
+            feeds = [(own, feed) for own, stage in enumerate(stages, 1) for feed in stage.feeds]
+            readers = [(own, feed.operations) for own, feed in feeds if feed.input.stage == number]
+            # No feed reads the last stage, or the broadcast side of a join.
+            if not readers or any(number in feed.input.broadcasts for _, feed in feeds):
+                return True
+            return any(_can_read(stages, *reader, column) for reader in readers)
         case []:
-            return not isinstance(output, plan.CountItems)
+            return not isinstance(stages[number - 1].output, plan.CountItems)
         case [plan.MapItems(function=WithoutColumns(names=names)), *rest]:
-            return column not in names and _can_read(rest, output, column)
+            return column not in names and _can_read(stages, number, rest, column)
         case [plan.MapItems(function=SelectColumns(sources=sources)), *_]:
             return _can_include(sources, column)
         case [plan.KeyItems(key=key, purpose="count")]:

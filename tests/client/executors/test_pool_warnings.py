@@ -98,9 +98,7 @@ def test_warnings_as_errors_are_printed_and_results_still_finish(server, capsys)
 @pytest.mark.parametrize("length", [4, 1 << 18])
 @pytest.mark.parametrize("location", ["global", "closure", "argument"])
 @pytest.mark.parametrize("door", ["pool", "executor"])
-def test_view_of_shared_memory_can_be_read_but_not_written(
-    server, recorded, door, location, length
-):
+def test_view_of_shared_memory_is_read_only(server, recorded, door, location, length):
     array = numpy.frombuffer(multiprocessing.RawArray("d", length))
     array[:] = 2
 

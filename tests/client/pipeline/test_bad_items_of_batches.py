@@ -52,10 +52,12 @@ def embed(read, tmp_path):
         ),
     ],
 )
-def test_bad_items_in_same_batch_count_once_toward_limit(embed, arguments):
+def test_each_bad_item_of_batch_counts_toward_limit(embed, arguments):
     bad = [0, 5, 6, 63]
     good = [number for number in NUMBERS if number not in bad]
-    step = embed(bad, "skip:2", **arguments)
+    with pytest.raises(BadRecordsError):
+        embed(bad, "skip:3", **arguments).collect()
+    step = embed(bad, "skip:4", **arguments)
     job = step.start()
     assert list(job.result()) == good
     assert job.counters["items"] == 60
@@ -103,7 +105,7 @@ def test_outage_with_unknown_error_causes_few_extra_calls(embed, sent):
 
 
 def test_failed_batch_is_not_split_if_that_would_exceed_calls_max(embed):
-    with pytest.warns(Warning, match="a batch of 16 items failed as a whole"):
+    with pytest.warns(Warning, match="16 bad records"):
         assert embed([1], calls_max=4).collect() == NUMBERS[16:]
 
 
@@ -142,8 +144,8 @@ def test_changes_of_failed_call_do_not_reach_the_results(read, seed, arguments):
 def test_changes_of_failed_call_do_not_reach_a_new_column(read):
     rows = [{"order": {"id": number, "price": 1}} for number in range(1, 9)]
     table = read(rows, options=Options(on_bad_record="skip"))
-    converted = table.with_column("cents", to_cents, "order", batch_size=8).collect()
-    assert [row["cents"]["price"] for row in converted] == [100] * 6
+    converted = table.with_column("order", to_cents, "order", batch_size=8).collect()
+    assert [row["order"]["price"] for row in converted] == [100] * 6
 
 
 class Scan:

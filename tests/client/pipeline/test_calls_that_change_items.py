@@ -131,8 +131,8 @@ def test_change_that_later_steps_can_see_fails(read, name, run, seed):
             [{"id": 0, "tags": 3}],
         ),
         (
-            lambda rows: rows.with_column("n", sort_tags, "tags").drop("tags").take(1),
-            [{"id": 0, "n": 3}],
+            lambda rows: rows.with_column("n", sort_tags, "tags").drop("tags").collect(),
+            [{"id": number, "n": 3} for number in range(6)],
         ),
         (lambda rows: rows.with_column("n", sort_tags, "tags").count_by("n").collect(), [(3, 6)]),
         (

@@ -65,11 +65,8 @@ def test_functions_that_only_return_none_are_detected(function):
     assert returns_only_none(function) == (function in WITHOUT_RESULTS)
 
 
-@pytest.mark.parametrize(
-    "result",
-    [None, True, 429, "busy", OSError(), {"error": "busy"}, [{"error": "busy"}], ["busy"], [-1]],
-)
-def test_transient_invalid_batch_result_loses_no_rows(worker_server, tmp_path, result):
+@pytest.mark.parametrize("result", [[{"error": "busy"}], ["busy"], [-1]])
+def test_transient_invalid_item_of_batch_loses_no_rows(worker_server, tmp_path, result):
     def fail_once(rows):
         if (tmp_path / "failed").exists():
             return rows
@@ -82,9 +79,6 @@ def test_transient_invalid_batch_result_loses_no_rows(worker_server, tmp_path, r
 ROWS = [{"a": 1}]
 
 REJECTIONS = {
-    "flat_map": (lambda rows, f: rows.flat_map(f), 1, TypeError),
-    "frame": (lambda rows, f: rows.map_batches(f, format="arrow"), 429, TypeError),
-    "after a group": (lambda rows, f: rows.group_by("a").flat_map(f), 2, TypeError),
     "not a row": (lambda rows, f: rows.map(f).assign(b=str), 3, TypeError),
     "not a cell": (
         lambda rows, f: rows.map(f).map_batches(list, format="arrow"),
@@ -98,7 +92,7 @@ REJECTIONS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize(("build", "result", "error"), REJECTIONS.values(), ids=REJECTIONS)
-def test_rejected_result_is_retried(worker_server, calls, build, result, error):
+def test_invalid_item_is_retried(worker_server, calls, build, result, error):
     pipeline = build(worker_server.read(ROWS), calls.wrap("call", lambda _: result))
     with pytest.raises(error) as caught:
         pipeline.collect()
@@ -121,18 +115,12 @@ def test_invalid_pair_is_not_retried(worker_server, calls):
     assert calls.count("call") == 1
 
 
-@pytest.mark.parametrize("size", [1, 2, 500])
-def test_error_code_that_equals_the_batch_length_is_retried(worker_server, calls, size):
-    batches = worker_server.read([size]).flat_map(range)
-    with pytest.raises(TypeError, match=f"returned {size} instead of a list"):
-        batches.map_batches(calls.wrap("call", len), size=size).collect()
-    assert calls.count("call") == 2
-
-
-def test_error_for_int_warns_of_repeated_call(worker_server, calls):
-    with pytest.raises(TypeError, match=r"returned -1 instead of a list.*calls the function again"):
-        worker_server.read(ROWS).map_batches(calls.wrap("call", lambda _: -1)).collect()
-    assert calls.count("call") == 2
+@pytest.mark.parametrize("result", [1, True, OSError(), {"error": "busy"}])
+def test_result_for_frame_that_has_no_items_is_not_retried(worker_server, calls, result):
+    function = calls.wrap("call", lambda _: result)
+    with pytest.raises(TypeError, match="the function returned"):
+        worker_server.read(ROWS).map_batches(function, format="arrow").collect()
+    assert calls.count("call") == 1
 
 
 def test_numpy_scalar_is_rejected_unless_it_is_iterable(read):
@@ -163,9 +151,3 @@ def test_batch_function_with_missing_return_warns(read):
         assert read([1]).map_batches(store).collect() == []
     with pytest.warns(MapReduceWarning, match="returned None"):
         assert read([1]).map_batches(store).filter(bool).count() == 0
-
-
-def test_none_result_caused_by_bad_item_skips_only_that_item(read):
-    numbers = read(range(6), options=Options(on_bad_record="skip"))
-    with pytest.warns(MapReduceWarning, match="1 bad record"):
-        assert numbers.map_batches(lambda some: some if 2 not in some else None).count() == 5

@@ -1,4 +1,4 @@
-"""A call that has succeeded is not repeated, even if its result is rejected or another one fails."""
+"""A call that has succeeded is not repeated, even if its result is rejected or another fails."""
 
 from collections import Counter
 from functools import partial
@@ -119,9 +119,9 @@ def test_failed_batch_counts_by_its_items(read, name, too_low, enough):
         return FAILING_BATCHES[name](read(range(10), options=Options(on_bad_record=limit))).start()
 
     with pytest.raises(BadRecordsError):
-        start(too_low).collect()
+        start(too_low).result()
     run = start(enough)
     with pytest.warns(UserWarning, match="8 bad records"):
-        assert run.collect() == [8, 9]
+        assert run.result() == [8, 9]
     assert run.skipped_total == 8
     assert [bad.record for bad in run.bad_records()] == [[*range(8)]]

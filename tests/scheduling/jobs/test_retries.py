@@ -436,8 +436,8 @@ def test_fractional_skip_limit_counts_only_the_current_stage(earlier):
         return check_skip_limits(Tally(**own), earlier=earlier)
 
     assert check(records_skipped=10, keys_skipped=10) is None
-    assert check(records_skipped=15, further_items=3, records_kept=2.0) is None
-    assert check(records_skipped=16, further_items=3, records_kept=2.0).startswith("11 of 100 rec")
+    assert check(records_skipped=13, further_items=3) is None
+    assert check(records_skipped=14, further_items=3).startswith("11 of 100 rec")
     assert check(keys_skipped=11).startswith("11 of 101 keys (10.9 %)")
 
 

@@ -67,15 +67,15 @@ def test_subtracting_a_lost_tally_restores_every_sum():
     def make(name, n):
         sums = {"uncertain": 7 * n, "items_lost": 8 * n, "extra_failed": 9 * n, "unread_bytes": n}
         steps = (StepFigures("step", 0, "map", n, 2 * n, float(n)),)
-        tally = replace(make_tally(name, n), records_kept=n / 2, steps=steps, **sums)
+        tally = replace(make_tally(name, n), steps=steps, **sums)
         return replace(tally, warnings=(), defaults=0, unread_share=0.0)
 
     tally, first = JobTally(), make("a", 1)
     tally.add("map", (0, 0), first)
     tally.subtract("map", (1, 0), tally.add("map", (1, 0), make("b", 2)))
-    assert tally.build_final_tally() == replace(first, unread_bytes=0, records_kept=0.0)
-    assert (tally.unread_bytes, tally.records_kept) == (1, 0.5)
-    assert (tally.skipped, tally.failures.count) == (2, 13)
+    assert tally.build_final_tally() == replace(first, unread_bytes=0)
+    assert tally.unread_bytes == 1
+    assert (tally.skipped, tally.failures.count) == (13, 13)
 
 
 def test_job_progress_sums_stages_but_excludes_data_passed_between_them():
