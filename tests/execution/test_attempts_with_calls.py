@@ -247,15 +247,13 @@ def test_lasting_failures_of_any_kind_stop_the_attempt(stage, monkeypatch):
     assert "13 records in a row" in stage.run("x" * 15, skipping=Skipping()).failure.message
 
 
-def test_partly_failed_batch_reports_its_share_of_good_items(stage):
+def test_only_batch_that_fails_as_a_whole_reports_extra_items(stage):
     stage.managed.per_item = True
     stage.managed.skip_item = lambda *_: True
     stage.errors = {"b": [ValueError()] * 9, "x": [HttpError(503)]}
     limits = CallLimits(has_batches=True)
     tally = stage.run([[*"abcd"], [*"xyz"], [*"ef"]], limits, skipping=Skipping()).tally
     assert_fields(tally, extra_failed=2, records_skipped=1)
-    assert "a batch of 3 items" in dict(tally.warnings)["a whole batch"]
-    assert "not searched" in dict(tally.warnings)["a whole batch"]
 
 
 def test_calls_are_seeded_unless_they_overlap(stage, monkeypatch):

@@ -23,8 +23,8 @@ def _holds_values(monkeypatch):
     monkeypatch.setattr(PROCESS, "holds_values", True)
 
 
-def begin_attempt(worker=WorkerChoice.ANY, *, skips=True, calls_max=None):
-    work = LaneWork(CallWork(CallLimits(calls_max=calls_max), Allowance()), False)
+def begin_attempt(worker=WorkerChoice.ANY, *, skips=True, has_spare_calls=True):
+    work = LaneWork(CallWork(CallLimits(), Allowance(), has_spare_calls=has_spare_calls), False)
     skipping = Skipping() if skips else None
     order = StartAttempt(None, 1, None, None, work, TaskRules(), False, skipping, worker=worker)
     health = WorkerHealth()
@@ -105,8 +105,8 @@ def test_ambiguous_errors_alone_restart_no_task(circumstances, earlier, expected
         ({}, RuntimeError(CLOSED), True),
         ({"skips": False}, RuntimeError(CLOSED), False),
         ({"worker": WorkerChoice.FINAL}, sqlite3.OperationalError(CLOSED), False),
-        ({"calls_max": 100}, RuntimeError(CLOSED), False),
-        ({"calls_max": 100}, sqlite3.OperationalError(CLOSED), True),
+        ({"has_spare_calls": False}, RuntimeError(CLOSED), False),
+        ({"has_spare_calls": False}, sqlite3.OperationalError(CLOSED), True),
         ({}, WorkerBrokenError(CLOSED), False),
     ],
 )

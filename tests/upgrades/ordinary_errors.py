@@ -344,7 +344,9 @@ def run_case(server: Any, case: Case, url: str, log: Path) -> dict[str, Any]:
         return number
 
     skips = not case.is_transient and "default" not in case.arguments
-    options = Options(on_bad_record=f"skip:{len(case.errors)}") if skips else Options()
+    # With call limits, a batch can fail as a whole, and then counts with its four items.
+    limit = len(case.errors) * (4 if case.shape == "batches" and case.arguments else 1)
+    options = Options(on_bad_record=f"skip:{limit}") if skips else Options()
     log.touch()
     try:
         results = SHAPES[case.shape](server, function, options, **case.arguments)

@@ -335,9 +335,9 @@ def test_repeated_task_that_finds_connection_lost_too_gets_additional_call(serve
     assert run(server, call, retry=RETRY) == [*NUMBERS]
 
 
-@pytest.mark.parametrize(("options", "calls"), [("plain", [3, 1]), ("skipping", [3])])
+@pytest.mark.parametrize("options", ["plain", "skipping"])
 @pytest.mark.parametrize("run", [run_loop, run_step])
-def test_only_run_that_would_stop_makes_additional_call(server, run, options, calls, tmp_path):
+def test_closed_connection_earns_one_additional_call(server, run, options, tmp_path):
     log = tmp_path / "log"
     query = make_query(log, lambda number, _: number == 37)
     expected = (
@@ -348,7 +348,7 @@ def test_only_run_that_would_stop_makes_additional_call(server, run, options, ca
     with expected:
         run(server, query, OPTIONS[options], retry=Retry(attempts=3, backoff_s=0.001))
     processes = [pid for number, pid in read_calls(log) if number == 37]
-    assert [*Counter(processes).values()] == calls
+    assert [*Counter(processes).values()] == [3, 1]
 
 
 @pytest.mark.parametrize("run", [run_loop, run_step])
