@@ -166,6 +166,8 @@ class WorkerHealth:
         self._state = WorkerState.HEALTHY
         self._is_replaceable = False
         self._has_spare_calls = True
+        self._has_call_limits = self._is_searching = False
+        self._has_succeeded = self._has_attempt_succeeded = False
         # The class of the last call's error, or None if that call has succeeded.
         self._last_error_class: type | None = None
         self._inconclusive: list[BaseException | None] = []
@@ -178,6 +180,9 @@ class WorkerHealth:
         self._has_spare_calls = calls is None or calls.has_spare_calls
         self.is_tracked = self._is_replaceable and order.skipping is not None
         self.handover = order.handover
+        self._has_call_limits = calls is not None
+        self._is_searching = order.skipping is not None and order.skipping.broken_workers > 0
+        self._has_attempt_succeeded = False
 
     @property
     def needs_replacement(self) -> bool:
@@ -237,6 +242,8 @@ class WorkerHealth:
         if aborted and has_rolled_back and self._state is _TAINTED:
             self._state = _HEALTHY
         blame = self._advance(symptom)
+        if _is_closed(error, symptom) and self._can_be_stale(can_move):
+            blame = _Blame.WORKER
         self.failures += 1
         self._last_error_class = type(error)
         is_inconclusive = {
@@ -252,6 +259,17 @@ class WorkerHealth:
             from map_reduce.execution.diagnostics.rollback_watch import RollbackWatch
 
             self._rollback_watch = RollbackWatch(aborted, partial(self._advance, _Event.ROLLBACK))
+
+    def _can_be_stale(self, can_move: bool) -> bool:
+        """Return whether to repeat a call that a failover can have failed in a healthy worker.
+
+        The repeats end in a worker without an earlier success. With call limits, the record is
+        handed over instead.
+        """
+        if self._has_call_limits or not self._has_succeeded:
+            return False
+        # Restarting a task would repeat its successful calls.
+        return not self._has_attempt_succeeded or (can_move and not self._is_searching)
 
     def _find_aborted(self, error: BaseException | None) -> list[Callable[[], bool]]:
         # Imported lazily, because few errors concern a connection.
@@ -291,6 +309,7 @@ class WorkerHealth:
 
     def record_success(self, earlier_failures: int) -> None:
         """Record a successful call, given the value of ``failures`` when it started."""
+        self._has_succeeded = self._has_attempt_succeeded = True
         if earlier_failures and earlier_failures == self.failures:
             self._advance(_Event.SUCCESS)
             self._last_error_class = None
@@ -341,11 +360,15 @@ class WorkerHealth:
             symptom = self._diagnose(error).symptom
             # An inconclusive failure is repeated anyway.
             _, blame = _TRANSITIONS[self._state].get(symptom, (None, _Blame.RECORD))
-            is_closed = symptom is Symptom.UNUSABLE and not is_aborted_transaction(error)
             is_lost = symptom is Symptom.AMBIGUOUS and was_retried
-            return (is_closed or is_lost) and blame is not _Blame.WORKER
+            return (_is_closed(error, symptom) or is_lost) and blame is not _Blame.WORKER
         symptom, is_weak = diagnose(error)
         return symptom not in (Symptom.NONE, Symptom.JUST_LOST) and not is_weak
+
+
+def _is_closed(error: BaseException | None, symptom: Symptom) -> bool:
+    """Return whether a call has found its connection closed, which no bad data explains."""
+    return symptom is Symptom.UNUSABLE and not is_aborted_transaction(error)
 
 
 HEALTH = WorkerHealth()

@@ -608,12 +608,17 @@ def test_closed_channel_fails_run_if_calls_max_allows_no_repeat(run, spare, tmp_
 
 @pytest.mark.parametrize(
     "limits",
-    [{"retry": RETRY}, {"calls_max": 1000}, {"retry": RETRY, "calls_max": 1000, "concurrency": 8}],
-    ids=["retry", "calls_max", "concurrent"],
+    [
+        pytest.param({"options": SKIP}, id="skipping"),
+        pytest.param({"default": None}, id="default"),
+        pytest.param({"default": None, "retry": RETRY}, id="retry"),
+        pytest.param({"default": None, "calls_max": 1000}, id="calls_max"),
+        pytest.param({"options": SKIP, "retry": RETRY, "concurrency": 8}, id="concurrent"),
+    ],
 )
 @pytest.mark.parametrize("kind", [ChannelError, sqlite3.OperationalError])
 @pytest.mark.parametrize("run", [run_loop, run_step])
-def test_failover_gives_no_record_the_default(server, run, kind, limits, tmp_path):
+def test_failover_costs_no_record(server, run, kind, limits, tmp_path):
     failover = tmp_path / "failover"
 
     @per_worker
@@ -628,4 +633,4 @@ def test_failover_gives_no_record_the_default(server, run, kind, limits, tmp_pat
             raise kind("connection already closed")
         return number
 
-    assert run(server, query, default=None, **limits) == [*NUMBERS]
+    assert run(server, query, **limits) == [*NUMBERS]
