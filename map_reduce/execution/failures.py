@@ -197,6 +197,7 @@ class UserCodeFailure(Exception):
             or not isinstance(error, Exception)
             or isinstance(error, DETERMINISTIC_ERRORS)
             or is_rejected_result(error)
+            or PROCESS.is_lost_write(error)
         )
         return not self.is_final and (self.fault is not Fault.RECORD or not is_deterministic)
 
@@ -208,7 +209,7 @@ class UserCodeFailure(Exception):
         if isinstance(self.original, SetUpAborted) or is_inline_interruption(self.original):
             return True
         # The function used a value that could not be sent to the worker.
-        if isinstance(self.original, FunctionError):
+        if isinstance(self.original, FunctionError) or PROCESS.is_lost_write(self.original):
             return True
         if HEALTH.is_declared(self.original) or is_rejected_batch(self.original):
             return True

@@ -188,6 +188,13 @@ class ProcessState:
             module = importlib.import_module(name)
         return module if getattr(module, "__file__", None) == file else None
 
+    def is_lost_write(self, error: BaseException | None) -> bool:
+        """Return whether an error can be due to a write to the copy of a view of shared memory."""
+        if not (self.has_read_only_views and isinstance(error, ValueError)):
+            return False
+        texts = (part.replace("-", "") for part in error.args if type(part) is str)
+        return any("readonly" in text for text in texts)
+
     def explain(self, error: BaseException | None) -> str:
         """Return a hint if an error could be due to something missing on this node, or ""."""
         has_variables = self.is_private or is_in_script()

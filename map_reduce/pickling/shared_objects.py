@@ -28,18 +28,11 @@ MANAGER_OBJECT = (
 def holds_shared_object(root: object) -> bool:
     """Return whether an object is or contains a shared lock, queue or value, ignoring globals."""
     # Every shared multiprocessing object contains a semaphore or a block of the shared heap.
-    return any(type(value).__name__ in ("SemLock", "BufferWrapper") for value in _iter_parts(root))
+    return any(type(value).__name__ in ("SemLock", "BufferWrapper") for value in iter_parts(root))
 
 
-def holds_shared_view(root: object) -> bool:
-    """Return whether an object is or contains a writable NumPy view of shared memory."""
-    from map_reduce.pickling.pickler import is_array_view
-    from map_reduce.pickling.shared_views import is_shared_memory_view
-
-    return any(map(is_shared_memory_view, filter(is_array_view, _iter_parts(root))))
-
-
-def _iter_parts(root: object) -> Iterator[Any]:
+def iter_parts(root: object) -> Iterator[Any]:
+    """Yield an object and the objects that it contains, except for strings and numbers."""
     pending = [root]
     seen: set[int] = set()
     while pending:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from map_reduce.pickling.pickler import is_writable_memmap
+from map_reduce.pickling.pickler import is_array_view, is_writable_memmap
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.pickling.shared_objects import iter_parts
 
 SHARED_VIEW_HINT = (
     "Workers get a read-only copy of an array that is a view of shared memory, because their "
@@ -41,7 +42,13 @@ def is_shared_memory_view(array: Any) -> bool:
     return False
 
 
+def holds_shared_view(root: object) -> bool:
+    """Return whether an object is or contains a writable NumPy view of shared memory."""
+    return any(map(is_shared_memory_view, filter(is_array_view, iter_parts(root))))
+
+
 def reduce_shared_view(array: Any) -> Any:
+    """Reduce a view of shared memory to a read-only copy."""
     view = array.view()
     view.flags.writeable = False
     return load_read_only, (view,)
@@ -52,10 +59,3 @@ def load_read_only(array: Any) -> Any:
     PROCESS.has_read_only_views = True
     array.flags.writeable = False
     return array
-
-
-def explain_read_only(error: BaseException) -> str:
-    """Return a hint if an error can be due to a write to such a copy, or ""."""
-    texts = (part for part in error.args if type(part) is str)
-    is_write = any("read-only" in text or "readonly" in text for text in texts)
-    return SHARED_VIEW_HINT if is_write else ""

@@ -83,7 +83,7 @@ def _needs_fork(
     """Return whether the standard class would share a NumPy view in ``initargs`` with workers."""
     if "numpy" not in sys.modules or context.session.inline is not None:
         return False
-    from map_reduce.pickling.shared_objects import holds_shared_view
+    from map_reduce.pickling.shared_views import holds_shared_view
 
     # Asking for the default method would prevent the script from setting another one later.
     method = (mp_context or multiprocessing).get_start_method(allow_none=True)

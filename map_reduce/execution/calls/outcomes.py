@@ -25,7 +25,7 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.messages.call_cache import NamedFile
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord, Handover
-from map_reduce.pickling import PROTOCOL, dumps
+from map_reduce.pickling import PROCESS, PROTOCOL, dumps
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.util.environment import known_secrets
@@ -236,6 +236,7 @@ def is_job_wide_error(error: BaseException) -> bool:
         or classify(error) is Fault.NODE
         or is_inline_interruption(error)
         or HEALTH.is_inconclusive(error)
+        or PROCESS.is_lost_write(error)
     ):
         return True
     kinds = FunctionError, CounterError, MemoryError

@@ -167,11 +167,10 @@ def explain_limit(error: BaseException | None) -> str:
             return get_memory_hint(PROCESS.memory_mb_max)
         if isinstance(cause, OSError) and type(number := getattr(cause, "errno", None)) is int:
             return PROCESS.file_limits.get(number, "")
-        if PROCESS.has_read_only_views:
-            from map_reduce.pickling.shared_views import explain_read_only
+        if PROCESS.is_lost_write(cause):
+            from map_reduce.pickling.shared_views import SHARED_VIEW_HINT
 
-            if hint := explain_read_only(cause):
-                return hint
+            return SHARED_VIEW_HINT
     return ""
 
 

@@ -121,6 +121,13 @@ def test_view_of_shared_memory_is_read_only(server, recorded, door, location, le
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("limits", [{}, {"retry": 3}])
+def test_default_does_not_hide_write_to_shared_memory(server, shared_array, limits):
+    with pytest.raises(ValueError, match="view of shared memory"):
+        list(server.map(lambda n: shared_array.fill(n), [1, 2], default=None, **limits))
+
+
+@pytest.mark.long
 def test_failed_write_to_shared_memory_warns_if_nobody_reads_its_result(
     server, recorded, shared_array
 ):
