@@ -21,7 +21,7 @@ from map_reduce.execution.calls.batch_search import (
     check_failed_batch,
 )
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
-from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.function import FailedItem, ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.item_changes import ResultWatch
@@ -279,7 +279,8 @@ class Dispatcher(CallRunner):
             self._journal.add(row)
         # The result is journaled first, because its call has been paid for.
         if call.error is None and self._managed.changes is not None:
-            call.error = self._managed.changes.find_lost_change(call)
+            good = (one for one in call.list_items() if type(one.result) is not FailedItem)
+            call.error = self._managed.changes.find_lost_change(good)
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._fatal_number = max(self._fatal_number, call.number)
         if not isinstance(call.error, CallsMovedError | CallsHandedOverError):

@@ -12,12 +12,11 @@ it returns, later steps get that object's last state, although the cache has the
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any, NamedTuple
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations.outlines import OBJECTS_MAX, differ, is_plain, read_content
@@ -92,9 +91,9 @@ class ChangeRule(NamedTuple):
         elif changed:
             call.changes_item = (*(call.changes_item or ()), *changed)
 
-    def find_lost_change(self, call: RecordCall) -> FunctionError | None:
+    def find_lost_change(self, calls: Iterable[RecordCall]) -> FunctionError | None:
         """Return the error for a successful call whose change would have been visible, or None."""
-        if not any(map(self._loses_change, call.list_items())):
+        if not any(map(self._loses_change, calls)):
             return None
         error = FunctionError(
             f"{self.step}: the function changes its argument, but this step calls it with a copy, "
@@ -105,7 +104,7 @@ class ChangeRule(NamedTuple):
 
     def _loses_change(self, call: RecordCall) -> bool:
         changes = call.changes_item
-        if not changes or type(call.result) is FailedItem:
+        if not changes:
             return False
         try:
             is_kept = self.columns is not None or bool(call.result)
