@@ -73,6 +73,8 @@ class ProcessState:
         """Memory limit of the current attempt in MiB, or 0 for no limit."""
         self.file_limits: dict[int, str] = {}
         """Descriptions of the worker's file limits, by the ``errno`` that each limit causes."""
+        self.has_read_only_views = False
+        """Whether this process has loaded the copy of a view of shared memory."""
         self.holds_values = False
         """Whether a ``per_worker`` function has been called in this process."""
         self.containers_by_maker: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
@@ -185,6 +187,13 @@ class ProcessState:
                 return None
             module = importlib.import_module(name)
         return module if getattr(module, "__file__", None) == file else None
+
+    def is_lost_write(self, error: BaseException | None) -> bool:
+        """Return whether an error can be due to a write to the copy of a view of shared memory."""
+        if not (self.has_read_only_views and isinstance(error, ValueError)):
+            return False
+        texts = (part.replace("-", "") for part in error.args if type(part) is str)
+        return any("readonly" in text for text in texts)
 
     def explain(self, error: BaseException | None) -> str:
         """Return a hint if an error could be due to something missing on this node, or ""."""

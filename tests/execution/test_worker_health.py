@@ -23,8 +23,8 @@ def _holds_values(monkeypatch):
     monkeypatch.setattr(PROCESS, "holds_values", True)
 
 
-def begin_attempt(worker=WorkerChoice.ANY, *, skips=True, calls_max=None):
-    work = LaneWork(CallWork(CallLimits(calls_max=calls_max), Allowance()), False)
+def begin_attempt(worker=WorkerChoice.ANY, *, skips=True, has_spare_calls=True):
+    work = LaneWork(CallWork(CallLimits(), Allowance(), has_spare_calls=has_spare_calls), False)
     skipping = Skipping() if skips else None
     order = StartAttempt(None, 1, None, None, work, TaskRules(), False, skipping, worker=worker)
     health = WorkerHealth()
@@ -105,8 +105,8 @@ def test_ambiguous_errors_alone_restart_no_task(circumstances, earlier, expected
         ({}, RuntimeError(CLOSED), True),
         ({"skips": False}, RuntimeError(CLOSED), False),
         ({"worker": WorkerChoice.FINAL}, sqlite3.OperationalError(CLOSED), False),
-        ({"calls_max": 100}, RuntimeError(CLOSED), False),
-        ({"calls_max": 100}, sqlite3.OperationalError(CLOSED), True),
+        ({"has_spare_calls": False}, RuntimeError(CLOSED), False),
+        ({"has_spare_calls": False}, sqlite3.OperationalError(CLOSED), True),
         ({}, WorkerBrokenError(CLOSED), False),
     ],
 )
@@ -129,7 +129,7 @@ def test_attempt_decides_which_guesses_count(rules, error, expected):
     ],
 )
 def test_last_retry_needs_new_worker_if_driver_finds_connection_unusable(error, expected):
-    verdict = begin_attempt(skips=False).judge(error, is_owed_new_worker=True)
+    verdict = begin_attempt(skips=False).judge(error, calls_failed_here=2)
     assert (verdict is Verdict.HAND_OVER) is expected
 
 
@@ -147,7 +147,7 @@ def test_wrapped_declaration_counts_until_it_is_accepted():
 def test_process_that_is_not_replaced_hands_nothing_over(health):
     assert health.judge(WorkerBrokenError()) is Verdict.BLAME_RECORD
     error = sqlite3.OperationalError(CLOSED)
-    assert health.judge(error, is_owed_new_worker=True) is Verdict.BLAME_RECORD
+    assert health.judge(error, calls_failed_here=2) is Verdict.BLAME_RECORD
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ def status_to_past_job(status: JobStatus) -> PastJob:
         ended_at_s=0.0,
         epoch=status.epoch,
         progress=status.progress,
-        skipped=tally.records_skipped + tally.keys_skipped,
+        skipped=tally.records_skipped + tally.keys_skipped + tally.extra_failed,
         failure=status.failure,
         tally=tally,
         figures=status.figures,

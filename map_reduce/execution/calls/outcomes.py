@@ -25,7 +25,7 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.messages.call_cache import NamedFile
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord, Handover
-from map_reduce.pickling import PROTOCOL, dumps
+from map_reduce.pickling import PROCESS, PROTOCOL, dumps
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.util.environment import known_secrets
@@ -49,7 +49,7 @@ class RecordCall:
         digest: the record's digest, if the job has a cache.
         has_origin: false if ``origin`` is only the record's position in the stage's input.
         needs_origin: whether the function has queried the record's origin.
-        changes_item: whether a call is known to have changed the item (``item_changes.py``).
+        changes_item: the columns that a call has changed, or True if they are unknown.
         files: the files whose edits invalidate the result (``named_files.py``).
         is_cached: whether the outcome comes from an earlier run.
         is_restored: whether the outcome comes from an earlier run or attempt, so no call is needed.
@@ -90,7 +90,7 @@ class RecordCall:
     first_error: str = ""
     is_rejected: bool = False
     earlier_causes: tuple[str, ...] = ()
-    changes_item: bool = False
+    changes_item: bool | tuple[str, ...] = False
     files: tuple[NamedFile, ...] = ()
 
     def resume(self, handover: Handover | None) -> None:
@@ -238,6 +238,7 @@ def is_job_wide_error(error: BaseException) -> bool:
         or classify(error) is Fault.NODE
         or is_inline_interruption(error)
         or HEALTH.is_inconclusive(error)
+        or PROCESS.is_lost_write(error)
     ):
         return True
     kinds = FunctionError, CounterError, MemoryError

@@ -161,12 +161,16 @@ def get_memory_hint(memory_mb_max: int) -> str:
 
 
 def explain_limit(error: BaseException | None) -> str:
-    """Describe the worker's resource limit that may have caused the error, or return ""."""
+    """Describe the limitation of workers that may have caused the error, or return ""."""
     for cause in exception_chain(error):
         if isinstance(cause, MemoryError):
             return get_memory_hint(PROCESS.memory_mb_max)
         if isinstance(cause, OSError) and type(number := getattr(cause, "errno", None)) is int:
             return PROCESS.file_limits.get(number, "")
+        if PROCESS.is_lost_write(cause):
+            from map_reduce.pickling.shared_views import SHARED_VIEW_HINT
+
+            return SHARED_VIEW_HINT
     return ""
 
 

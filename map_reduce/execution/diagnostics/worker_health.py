@@ -15,8 +15,8 @@ inconclusive failure repeats a call, which can be paid. The loss of a connection
 enough: the function might reconnect, or open a connection for each call.
 
 A record is *handed over* if its next call must run in a new process: either its function has
-*declared* the worker broken by raising ``WorkerBrokenError``, or its last retry has found its
-connection or device still unusable, and the run would otherwise stop.
+*declared* the worker broken by raising ``WorkerBrokenError``, or its last call has found its
+connection unusable, and the record would otherwise be skipped or stop the run.
 
 Each loop that calls user code passes a failure to :meth:`WorkerHealth.judge`, and matches on the
 :class:`Verdict`. Code that only reports or forwards an error uses the read-only queries.
@@ -37,6 +37,7 @@ from map_reduce.execution.diagnostics.symptoms import (
     diagnose,
     diagnose_wrapped,
     find_declaration,
+    is_aborted_transaction,
 )
 from map_reduce.messages.tally import Handover
 from map_reduce.messages.work import LaneWork, MapWork, StartAttempt, WorkerChoice
@@ -164,7 +165,11 @@ class WorkerHealth:
         self.per_worker_values: object = None
         self._state = WorkerState.HEALTHY
         self._is_replaceable = False
-        self._has_call_budget = False
+        self._has_spare_calls = True
+        self._has_call_limits = self._is_searching = False
+        self._has_succeeded = self._has_attempt_succeeded = False
+        # The class of the last call's error, or None if that call has succeeded.
+        self._last_error_class: type | None = None
         self._inconclusive: list[BaseException | None] = []
         self._rollback_watch: RollbackWatch | None = None
 
@@ -172,9 +177,12 @@ class WorkerHealth:
         """Adopt the rules of the worker's next attempt."""
         calls = order.work.calls if isinstance(order.work, MapWork | LaneWork) else None
         self._is_replaceable = order.worker is not WorkerChoice.FINAL
-        self._has_call_budget = calls is not None and calls.limits.calls_max is not None
+        self._has_spare_calls = calls is None or calls.has_spare_calls
         self.is_tracked = self._is_replaceable and order.skipping is not None
         self.handover = order.handover
+        self._has_call_limits = calls is not None
+        self._is_searching = order.skipping is not None and order.skipping.broken_workers > 0
+        self._has_attempt_succeeded = False
 
     @property
     def needs_replacement(self) -> bool:
@@ -197,7 +205,7 @@ class WorkerHealth:
         is_alone: bool = True,
         can_move: bool = True,
         is_last_chance: bool = False,
-        is_owed_new_worker: bool = False,
+        calls_failed_here: int = 0,
     ) -> Verdict:
         """Return the verdict on a failed call, and update the worker's state.
 
@@ -209,14 +217,14 @@ class WorkerHealth:
             can_move: whether another worker can take the record without restarting the task.
             is_last_chance: whether the record has already declared a worker broken, and has no
                 retry left.
-            is_owed_new_worker: whether the record's retries have all failed in this worker, and
-                the run would stop.
+            calls_failed_here: the number of the record's calls, if they have all failed in this
+                worker, and the record may have one more in a new worker.
         """
         if self.is_declared(error):
             if not is_last_chance:
                 return Verdict.HAND_OVER
             self._accept_declaration(error)
-        elif is_owed_new_worker and self._needs_new_worker(error):
+        elif calls_failed_here and self._needs_new_worker(error, calls_failed_here > 1):
             return Verdict.HAND_OVER
         if is_fatal:
             return Verdict.FAIL
@@ -234,7 +242,10 @@ class WorkerHealth:
         if aborted and has_rolled_back and self._state is _TAINTED:
             self._state = _HEALTHY
         blame = self._advance(symptom)
+        if _is_closed(error, symptom) and self._can_be_stale(can_move):
+            blame = _Blame.WORKER
         self.failures += 1
+        self._last_error_class = type(error)
         is_inconclusive = {
             _Blame.RECORD: False,
             _Blame.RECORD_IF_ALONE: not is_alone,
@@ -248,6 +259,17 @@ class WorkerHealth:
             from map_reduce.execution.diagnostics.rollback_watch import RollbackWatch
 
             self._rollback_watch = RollbackWatch(aborted, partial(self._advance, _Event.ROLLBACK))
+
+    def _can_be_stale(self, can_move: bool) -> bool:
+        """Return whether to repeat a call that a failover can have failed in a healthy worker.
+
+        The repeats end in a worker without an earlier success. With call limits, the record is
+        handed over instead.
+        """
+        if self._has_call_limits or not self._has_succeeded:
+            return False
+        # Restarting a task would repeat its successful calls.
+        return not self._has_attempt_succeeded or (can_move and not self._is_searching)
 
     def _find_aborted(self, error: BaseException | None) -> list[Callable[[], bool]]:
         # Imported lazily, because few errors concern a connection.
@@ -273,8 +295,9 @@ class WorkerHealth:
         if not self.is_tracked or find_declaration(error):
             return Diagnosis(Symptom.NONE)
         diagnosis = diagnose_wrapped(error, self.per_worker_values)
-        # The repeated calls of a false alarm could exhaust calls_max, which fails the run.
-        if diagnosis.is_weak and self._has_call_budget:
+        # Without a spare call, a false alarm would fail the run, so the error has to recur first.
+        is_confirmed = self._has_spare_calls or type(error) is self._last_error_class
+        if diagnosis.is_weak and not is_confirmed:
             return Diagnosis(Symptom.NONE)
         return diagnosis
 
@@ -286,8 +309,10 @@ class WorkerHealth:
 
     def record_success(self, earlier_failures: int) -> None:
         """Record a successful call, given the value of ``failures`` when it started."""
+        self._has_succeeded = self._has_attempt_succeeded = True
         if earlier_failures and earlier_failures == self.failures:
             self._advance(_Event.SUCCESS)
+            self._last_error_class = None
 
     def is_inconclusive(self, error: BaseException | None) -> bool:
         """Return whether another record can have caused this recorded error."""
@@ -327,12 +352,23 @@ class WorkerHealth:
         """Record that a record is handed over to a new worker."""
         self._advance(_Event.HANDOVER)
 
-    def _needs_new_worker(self, error: BaseException | None) -> bool:
-        """Return whether the error of a record's last retry can be due to this worker."""
+    def _needs_new_worker(self, error: BaseException | None, was_retried: bool) -> bool:
+        """Return whether the error of a record's last call can be due to this worker."""
         if not self._is_replaceable or is_in_script():
             return False
+        if self.is_tracked:
+            symptom = self._diagnose(error).symptom
+            # An inconclusive failure is repeated anyway.
+            _, blame = _TRANSITIONS[self._state].get(symptom, (None, _Blame.RECORD))
+            is_lost = symptom is Symptom.AMBIGUOUS and was_retried
+            return (_is_closed(error, symptom) or is_lost) and blame is not _Blame.WORKER
         symptom, is_weak = diagnose(error)
         return symptom not in (Symptom.NONE, Symptom.JUST_LOST) and not is_weak
+
+
+def _is_closed(error: BaseException | None, symptom: Symptom) -> bool:
+    """Return whether a call has found its connection closed, which no bad data explains."""
+    return symptom is Symptom.UNUSABLE and not is_aborted_transaction(error)
 
 
 HEALTH = WorkerHealth()
