@@ -12,7 +12,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import _lru_cache_wrapper, partial
 from typing import TYPE_CHECKING, Any, NoReturn, TextIO, cast, overload
 
 from map_reduce.client.bootstrap import (
@@ -907,6 +907,20 @@ def _choose_submit(job: job_api.Job) -> launch.Submit:
     from map_reduce.client.pipeline.staged_jobs import submit_in_stages
 
     return submit_in_stages
+
+
+@atexit.register
+def _release_user_classes() -> None:
+    """Empty this package's caches, because many have the script's classes as their keys.
+
+    These would keep the script's globals alive until Python has emptied the standard modules, and
+    the finalizers of those globals could then no longer write their data.
+    """
+    for name, module in [*sys.modules.items()]:
+        if name.startswith("map_reduce."):
+            for value in [*vars(module).values()]:
+                if type(value) is _lru_cache_wrapper:
+                    value.cache_clear()
 
 
 def _at_exit(

@@ -34,7 +34,7 @@ from map_reduce.engines import input_cache
 from map_reduce.engines.network_disk import copy_split
 from map_reduce.engines.stage_parts import make_lost_part_failure
 from map_reduce.engines.stored_objects import is_intact, running_checksums
-from map_reduce.errors import ClusterError
+from map_reduce.errors import ClusterError, FunctionError
 from map_reduce.messages import (
     AttemptId,
     Failed,
@@ -42,6 +42,7 @@ from map_reduce.messages import (
     FileStamp,
     MapOutput,
     Outcome,
+    ReduceOutput,
     ReduceWork,
     SampleWork,
     Source,
@@ -54,9 +55,12 @@ from map_reduce.pickling.working_folder import current_folder
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
 from map_reduce.util.hints import ORIGIN_VARIABLE
+from map_reduce.workers.clean_up_log import CLEAN_UPS
 from map_reduce.workers.interface import Assignment, OutputData
 
 IDLE_S = 60.0
+
+CLEAN_UP_POLL_S = 0.005
 
 HOLD_S = 0.05
 """Time that a no-op call sleeps, so that the engine sends further calls to other workers."""
@@ -198,6 +202,7 @@ class AttemptHost:
                     ended=lambda outcome, produced: future.set_result((outcome, produced)),
                     wrote=lines.extend,
                     made_entry=partial(_keep_side_file, files),
+                    may_hold_data=False,
                 )
             )
             # Ray cancels a call with an interrupt, which cannot wake a blocked thread.
@@ -205,6 +210,8 @@ class AttemptHost:
                 wait([future], HOLD_S)
             outcome, produced = future.result()
             output = _consume_output(produced)
+            if isinstance(outcome, MapOutput | ReduceOutput) and outcome.tally.clean_ups:
+                outcome = _await_clean_up(hosted.order.attempt.job_id, outcome)
             contents = tuple((name, _consume_output(path)) for name, path in files.items())
         except BaseException:  # For example, the attempt was cancelled by stop() or by the engine.
             workers.pool.stop(*msgspec.structs.astuple(hosted.order.attempt))
@@ -278,6 +285,16 @@ class AttemptHost:
             workers.close()
         self._workers.clear()
         self._changed.notify_all()
+
+
+def _await_clean_up(job_id: str, outcome: MapOutput | ReduceOutput) -> Outcome:
+    """Wait for the clean-up of a worker that held data, and return the attempt's final outcome."""
+    # The pool kills a worker whose clean-up takes too long, so this wait is bounded.
+    while (status := CLEAN_UPS.get_status(job_id)).pending:
+        time.sleep(CLEAN_UP_POLL_S)
+    if status.failure:
+        return Failed(Failure(FunctionError.__name__, status.failure), retry=False)
+    return replace(outcome, tally=replace(outcome.tally, clean_ups=()))
 
 
 def _configured_slot_limit() -> int:

@@ -38,6 +38,9 @@ def end_job(job_id: str = "") -> None:
     """Clean up an inline job's ``per_worker`` values, and discard the job's state.
 
     If possible, call this in the thread that ran the job's attempts. Unknown jobs are ignored.
+
+    Raises:
+        FunctionError: a clean-up has failed.
     """
     if (job := _jobs.pop(job_id, None)) is not None:
         with _enter_inline_job(job), job.after_attempt:

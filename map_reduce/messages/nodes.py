@@ -73,20 +73,18 @@ class RepeatedImports(Response, frozen=True):
 class CleanUpWorkers(ClientRequest, frozen=True):
     """Retire a finished job's workers, and ask how their clean-up went. Response: CleanUpStatus.
 
-    Only the nodes that have reported ``values_ids`` get this request, so older nodes never do.
     See ``workers/clean_up_log.py``.
     """
 
     job_id: str
-    values_ids: tuple[str, ...]
 
 
 class CleanUpStatus(Response, frozen=True):
-    """The numbers of pending and lost clean-ups, and the error of one that has failed, or ""."""
+    """The number of pending clean-ups, the first failure or "", and the id of the node's log."""
 
     pending: Count = 0
-    lost: Count = 0
     failure: str = ""
+    log_id: str = ""
 
 
 class GetPackages(ClientRequest, frozen=True):

@@ -242,6 +242,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
             their record continued.
         file_readers: the number of tasks whose items name files that no cache entry's note lists.
             A run that caches by item does not reuse their stage, since it cannot check these files.
+        clean_ups: a (node, log id) pair for the workers that need a clean-up. The id is "" unless
+            they hold data (``workers/clean_up_log.py``).
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -268,6 +270,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     extra_failed: int = 0
     separated: int = 0
     file_readers: int = 0
+    clean_ups: tuple[tuple[str, str], ...] = ()
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

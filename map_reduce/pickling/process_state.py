@@ -77,11 +77,8 @@ class ProcessState:
         """Whether a ``per_worker`` function has been called in this process."""
         self.containers_by_maker: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         """The ``per_worker`` values that are state unless they are empty, by their function."""
-        self.get_values_id: Callable[[], str] = lambda: ""
-        """Callback that returns the id of the ``per_worker`` values, or "" if none needs it.
-
-        A value of a ``write`` needs it until its clean-up has succeeded.
-        """
+        self.has_write_values: Callable[[], bool] = lambda: False
+        """Callback that returns whether a ``write`` has used a ``per_worker`` generator."""
         self.defers_imports = False
         """Whether an initializer can run before the script's imports (``script_imports.py``)."""
         self.warning_filters: tuple[tuple[Any, ...], ...] = ()

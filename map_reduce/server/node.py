@@ -410,10 +410,10 @@ class Node:
         }
 
     def _clean_up_workers(self, request: CleanUpWorkers) -> CleanUpStatus:
-        # Imported lazily, because few jobs have values to clean up.
+        # Imported lazily, because few jobs need a clean-up.
         from map_reduce.workers.clean_up_log import CLEAN_UPS
 
-        status = CLEAN_UPS.summarize(request.values_ids)
+        status = CLEAN_UPS.get_status(request.job_id)
         # The master's EndJob has the same effect, but it can be late or lost.
         if status.pending:
             self._parts.local.pool.stop(request.job_id)

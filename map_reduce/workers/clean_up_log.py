@@ -1,61 +1,63 @@
-"""Records how the clean-up of each worker's ``per_worker`` values has ended, for ``write``.
+"""Records, for each job, how the clean-ups of its workers in this process have ended.
 
-A worker whose values have clean-up code has a random *values id*. It reports the id to its node,
-and stores it with the receipts of a ``write``. The script then queries the node for these ids
-(``client/pipeline/writer_clean_up.py``)::
+If a worker needs a clean-up (``child/clean_up.py``), its node marks the tallies of its results, and
+counts the clean-up as pending. When the job has finished, the script queries the nodes that its
+tally names (``client/cluster/clean_ups.py``).
 
-    pending ──▶ done      the clean-up code of the write function's values has returned
-            ──▶ failed    it raised an exception, timed out, or crashed the worker
-            ──▶ lost      the worker died or hung first, or only another thread can close a value
+A worker *holds data* if its results are complete only after its clean-up. The mark then includes
+the id of this log, so that the script notices if the node has been restarted.
 """
 
 from __future__ import annotations
 
+import os
 import threading
-from collections.abc import Iterable
+from collections import Counter
 
 from map_reduce.errors import shortened
 from map_reduce.messages.nodes import CleanUpStatus
 
-ENDED_MAX = 10_000
-"""Maximum number of finished clean-ups that are kept. Older ones are reported as lost."""
+FAILURES_MAX = 10_000
+"""Maximum number of jobs whose failures are kept."""
 
 FAILURE_CHARACTERS_MAX = 4000
 
 
 class CleanUpLog:
-    """The clean-ups of the workers and inline jobs in this process, by values id. Thread-safe."""
+    """The clean-ups of the workers and inline jobs in this process, by job id. Thread-safe."""
 
     def __init__(self) -> None:
+        self.id = os.urandom(8).hex()
         self._lock = threading.Lock()
-        self._pending: set[str] = set()
-        # The error of each finished clean-up, or "" if it has succeeded. The oldest is first.
-        self._ended: dict[str, str] = {}
+        self._pending: Counter[str] = Counter()
+        self._failures: dict[str, str] = {}  # the first failure of each job; the oldest is first
 
-    def add_pending(self, values_id: str) -> None:
+    def add_pending(self, job_id: str) -> None:
         with self._lock:
-            self._pending.add(values_id)
+            self._pending[job_id] += 1
 
-    def add_ended(self, values_id: str, failure: str) -> None:
+    def add_ended(self, job_id: str, failure: str) -> None:
         """Record that a clean-up has finished. ``failure`` is "" if it has succeeded."""
         with self._lock:
-            self._pending.discard(values_id)
-            self._ended[values_id] = shortened(failure, FAILURE_CHARACTERS_MAX)
-            if len(self._ended) > ENDED_MAX:
-                del self._ended[next(iter(self._ended))]
+            self._pending -= Counter([job_id])
+            if failure:
+                self._failures.setdefault(job_id, shortened(failure, FAILURE_CHARACTERS_MAX))
+            if len(self._failures) > FAILURES_MAX:
+                del self._failures[next(iter(self._failures))]
 
-    def add_lost(self, values_id: str) -> None:
+    def get_status(self, job_id: str) -> CleanUpStatus:
         with self._lock:
-            self._pending.discard(values_id)
+            return CleanUpStatus(self._pending[job_id], self._failures.get(job_id, ""), self.id)
 
-    def summarize(self, values_ids: Iterable[str]) -> CleanUpStatus:
-        """Return the combined status of several clean-ups. An unknown id counts as lost."""
-        wanted = {*values_ids}
-        with self._lock:
-            pending = len(wanted & self._pending)
-            ended = [self._ended[one] for one in sorted(wanted) if one in self._ended]
-        lost = len(wanted) - pending - len(ended)
-        return CleanUpStatus(pending, lost, failure=next(filter(None, ended), ""))
+
+def describe_loss(subject: str) -> str:
+    """Return the failure for a worker that held data, or for its node, if it has died."""
+    return (
+        f"{subject} died or stopped responding before its clean-up. It held a compressed file or "
+        "a similar writer, or a per_worker generator of write(), whose buffered data is lost. Run "
+        "the action again. To survive this, complete the output in each call, and return "
+        "per_worker values instead of yielding them"
+    )
 
 
 CLEAN_UPS = CleanUpLog()

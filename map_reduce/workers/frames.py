@@ -46,7 +46,7 @@ REPORT_INTERVAL_S = 0.2
 """Interval between a worker's progress reports."""
 
 CLEAN_UP_S_MAX = 10.0
-"""Time limit for a worker to clean up its ``per_worker`` values."""
+"""Time limit for a worker to clean up (``child/clean_up.py``)."""
 
 _LENGTH_BYTES = 4
 
@@ -68,10 +68,11 @@ class Run(_Frame, frozen=True):
     threads: int = 0  # number of processors that the worker can use; 0 means all
     gpus: tuple[str, ...] = ()  # GPUs reserved for the worker
     worker_number: int = 1  # unique among the node's live workers
+    may_hold_data: bool = True  # if false, a worker that holds data is replaced after the attempt
 
 
 class CleanUp(_Frame, frozen=True):
-    """Instructs a worker to stop user code, clean up its ``per_worker`` values, and exit."""
+    """Instructs a worker to stop user code, clean up, and exit."""
 
 
 class Recall(_Frame, frozen=True):
@@ -217,7 +218,6 @@ class SetUpEnded(_Frame, frozen=True):
 
     number: int
     needs_clean_up: bool  # whether any value in this worker has clean-up code
-    values_id: str = ""  # see clean_up_log.py; only set with ``needs_clean_up``
 
 
 class SetUpFailed(_Frame, frozen=True):
@@ -227,23 +227,27 @@ class SetUpFailed(_Frame, frozen=True):
     is_local: bool = False  # whether a retry on another node might succeed
 
 
-class CleanUpStarted(_Frame, frozen=True):
-    """Reports that the worker starts the clean-up of a value."""
+class NeedsCleanUp(_Frame, frozen=True):
+    """Reports that the worker must clean up before it is killed. It precedes the results."""
 
-    is_for_write: bool  # whether the function of a ``write`` uses the value
+    holds_data: bool  # see clean_up_log.py
+
+
+class CleanUpStarted(_Frame, frozen=True):
+    """Reports that the worker starts its clean-up."""
+
+    is_healthy: bool  # False if its last attempt has failed or was interrupted
 
 
 class CleanUpEnded(_Frame, frozen=True):
-    """Reports that no value of a ``write`` is left to clean up. Other values can follow."""
-
-    is_complete: bool  # False if a value could not be closed outside the thread that created it
+    """Reports that all steps of the clean-up have run."""
 
 
 class CleanUpFailed(_Frame, frozen=True):
-    """Reports an error in the clean-up of a ``per_worker`` value. The node logs it as a warning."""
+    """Reports an error in a step of the clean-up."""
 
     text: str
-    fails_write: bool = False
+    is_wrong_thread: bool = False  # whether only the thread that created a value can close it
 
 
 class Recalled(_Frame, frozen=True):
@@ -286,9 +290,8 @@ ToWorker = (
     | SecondTryReply
     | CleanUp
 )
-_AboutValues = (
-    SetUpStarted | SetUpEnded | SetUpFailed | CleanUpStarted | CleanUpEnded | CleanUpFailed
-)
+_AboutValues = SetUpStarted | SetUpEnded | SetUpFailed
+_AboutCleanUp = NeedsCleanUp | CleanUpStarted | CleanUpEnded | CleanUpFailed
 _AboutAttempt = (
     Report
     | ReturnRecords
@@ -301,7 +304,7 @@ _AboutAttempt = (
     | Recalled
     | Ended
 )
-FromWorker = _AboutValues | _AboutAttempt | Ready | Imported | RestartTimeout
+FromWorker = _AboutValues | _AboutCleanUp | _AboutAttempt | Ready | Imported | RestartTimeout
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 

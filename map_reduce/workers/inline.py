@@ -41,6 +41,7 @@ from map_reduce.pickling.own_objects import TOKEN_BYTES, tracking_original_error
 from map_reduce.system.files import remove_tree, replace_file
 from map_reduce.workers.attempts import add_started_call_count, find_call_status, run_order
 from map_reduce.workers.call_channel import CallLink, CallStreamLink, ReplyLink
+from map_reduce.workers.clean_up_log import CLEAN_UPS
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import (
@@ -164,7 +165,10 @@ class InlinePool:
             self._started_jobs.discard(job_id)
             self._guards.pop(job_id, None)
         remove_tree(downloads_folder(self._scratch, job_id))
-        inline.end_job(job_id)
+        try:
+            inline.end_job(job_id)
+        except FunctionError as error:
+            CLEAN_UPS.add_ended(job_id, str(error))
 
     def submit(self, task: Assignment) -> None:
         with self._lock:

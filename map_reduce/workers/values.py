@@ -8,17 +8,18 @@ hide it by catching the exception.
 In a script, a failure is just an exception, and the next call retries the set-up. A job that runs
 inside the script has its own values, as it would in a worker.
 
-Values are cleaned up newest first. The exception are the values that the function of a ``write``
-has fetched, with their dependencies. The script waits for them, so they precede the other values.
+Values are cleaned up newest first: a generator runs to its end, and a value with a finalizer is
+released. A generator that the function of a ``write`` has fetched, directly or through another
+value, can hold data (``clean_up_log.py``).
 """
 
 from __future__ import annotations
 
 import atexit
 import inspect
+import io
 import itertools
 import logging
-import os
 import re
 import sys
 import threading
@@ -50,12 +51,11 @@ from map_reduce.system import processes
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.record_clock import task_setup
-from map_reduce.util.write_calls import is_writing, writing
+from map_reduce.util.write_calls import is_writing
+from map_reduce.workers.child.open_files import has_finalizer
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
-    CleanUpEnded,
     CleanUpFailed,
-    CleanUpStarted,
     SetUpEnded,
     SetUpFailed,
     SetUpStarted,
@@ -98,7 +98,7 @@ class _Value:
         # The values that the set-up has fetched.
         self._dependencies: set[_Value] = set()
         self.is_for_write = False
-        self.is_for_steps = False
+        self.is_generator = False
 
     def record_use(self) -> None:
         """Record on whose behalf the caller fetches this value."""
@@ -106,14 +106,6 @@ class _Value:
             set_ups[-1]._dependencies.add(self)
         if is_writing() or (set_ups and set_ups[-1].is_for_write):
             self._assign_to_write()
-        else:
-            self._assign_to_steps()
-
-    def _assign_to_steps(self) -> None:
-        if not self.is_for_steps:
-            self.is_for_steps = True
-            for dependency in [*self._dependencies]:
-                dependency._assign_to_steps()
 
     def _assign_to_write(self) -> None:
         if not self.is_for_write:
@@ -165,54 +157,47 @@ class _Value:
                 self.future.set_result(_NONE)
 
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
-        if clean_up is not None:
-            self._store.clean_ups[self] = clean_up
+        self.is_generator = clean_up is not None
+        if clean_up is not None or has_finalizer(type(result)):
+            self._store.clean_ups[self] = clean_up or self._release
         if _can_hold_state(result):
             PROCESS.containers_by_maker[self.maker] = result
         self._report_end_of_set_up()
         self.future.set_result(result)
 
     def _report_end_of_set_up(self) -> None:
-        needs_clean_up = bool(self._store.clean_ups)
-        values_id = self._store.id if needs_clean_up else ""
-        PROCESS.notify_node(SetUpEnded(self.number, needs_clean_up, values_id))
+        PROCESS.notify_node(SetUpEnded(self.number, needs_clean_up=bool(self._store.clean_ups)))
+
+    def _release(self) -> None:
+        """Drop the value, so that Python finalizes it unless something else refers to it."""
+        if issubclass(type(self.future.result()), io.IOBase) and PROCESS.is_worker:
+            # The worker closes all files itself, because their finalizers hide errors.
+            return
+        self.forget()
+        errors: list[BaseException | None] = []
+        hook = sys.unraisablehook
+        with self.cleaning_up():
+            sys.unraisablehook = lambda unraisable: errors.append(unraisable.exc_value)
+            try:
+                self.future = Future()
+                self.future.set_result(_NONE)
+            finally:
+                sys.unraisablehook = hook
+            for error in filter(None, errors):
+                raise error
 
     def forget(self) -> None:
         self._store.values.pop((self.maker, self.loop), None)
         self._store.clean_ups.pop(self, None)
 
-    @contextmanager
-    def cleaning_up(self) -> Iterator[None]:
-        """Log clean-up errors instead of raising them, so that other clean-ups still run."""
-        try:
-            yield
-        except Exception as error:  # noqa: BLE001  user code can raise anything
-            text = _describe(f"{self.name} failed to clean up", error)
-            fails_write = self.is_for_write and not self._is_in_wrong_thread(error)
-            if fails_write:
-                self._store.failure = self._store.failure or text
-            elif self.is_for_write:
-                self._store.is_complete = False
-            if PROCESS.is_worker:
-                PROCESS.notify_node(CleanUpFailed(text, fails_write))
-            else:
-                log.warning("%s", text)
-
-    def _is_in_wrong_thread(self, error: Exception) -> bool:
-        """Return whether a clean-up has failed because another thread has run the set-up."""
-        is_other_thread = threading.current_thread() is not self._thread
-        return is_other_thread and re.search(_WRONG_THREAD, format_error(error)) is not None
+    def cleaning_up(self) -> AbstractContextManager[None]:
+        return reporting_clean_up_errors(self.name, self._thread, self._store)
 
     def _report_timeout(self, get_stack: Callable[[], traceback.StackSummary]) -> None:
         own = [frame for frame in get_stack() if not frame.filename.startswith(PACKAGE_FOLDER)]
         began = SetUpStarted(self.number, self.name, self.maker.timeout_s)
         text = f"{began.describe_timeout()}\n{''.join(traceback.format_list(own))}"
         PROCESS.notify_node(SetUpFailed(sanitize_text(text.rstrip())))
-
-
-def _new_values_id() -> str:
-    """Return a values id (``clean_up_log.py``) that is unique in the cluster."""
-    return os.urandom(8).hex()
 
 
 class _Store:
@@ -222,47 +207,21 @@ class _Store:
         self.values: dict[tuple[PerWorkerFunction, asyncio.AbstractEventLoop | None], _Value] = {}
         # Clean-up functions, in the order in which their set-ups finished.
         self.clean_ups: dict[_Value, Callable[[], None]] = {}
-        # The first error in the clean-up of a write's values.
+        # The first error in a clean-up that has run in the script.
         self.failure = ""
-        # False if a write's value could not be closed outside the thread that created it.
-        self.is_complete = True
-        self.id = _new_values_id()
 
-    def get_id_if_needed(self) -> str:
-        """Return the values id if a write's clean-up is outstanding or unsuccessful, or else ""."""
-        is_outstanding = any(value.is_for_write for value in [*self.clean_ups])
-        return self.id if is_outstanding or self.failure or not self.is_complete else ""
-
-    def _clean_up_for_write(self) -> None:
-        while (value := self._choose_next_for_write()) is not None:
-            PROCESS.notify_node(CleanUpStarted(value.is_for_write))
-            # An async value can have cleaned itself up in the meantime.
-            if (clean_up := self.clean_ups.pop(value, None)) is not None:
-                with writing() if value.is_for_write else nullcontext():
-                    clean_up()
-        PROCESS.notify_node(CleanUpEnded(self.is_complete))
-
-    def _choose_next_for_write(self) -> _Value | None:
-        values = [*self.clean_ups]
-        own = [value for value in values if value.is_for_write]
-        # If the steps share a value with the write, the clean-up of any newer value can need it.
-        if any(value.is_for_steps for value in own):
-            return values[-1]
-        return own[-1] if own else None
+    def has_write_values(self) -> bool:
+        return any(value.is_for_write and value.is_generator for value in [*self.clean_ups])
 
     def clean_up(self) -> None:
-        self._clean_up_for_write()
         while self.clean_ups:
             self.clean_ups.popitem()[1]()
 
     def end_inline_job(self) -> None:
-        """Clean up, and record the outcome as a node does for a worker."""
-        # Imported lazily, because workers do not need it.
-        from map_reduce.workers.clean_up_log import CLEAN_UPS
-
+        """Clean up, and raise FunctionError if that has failed."""
         self.clean_up()
-        if self.failure or self.is_complete:
-            CLEAN_UPS.add_ended(self.id, self.failure)
+        if self.failure:
+            raise FunctionError(self.failure)
 
 
 _NONE = object()
@@ -298,8 +257,27 @@ def get(maker: PerWorkerFunction) -> Any:
 
 
 def clean_up() -> None:
-    """Run the code after the ``yield`` of each ``per_worker`` generator."""
+    """Run the ends of the ``per_worker`` generators, and release the values with finalizers."""
     _stores.get().clean_up()
+
+
+@contextmanager
+def reporting_clean_up_errors(
+    name: str, creator: threading.Thread | None = None, store: _Store | None = None
+) -> Iterator[None]:
+    """Report an error of a clean-up instead of raising it, so that other clean-ups still run."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001  user code can raise anything
+        text = _describe(f"{name} failed to clean up", error)
+        is_other_thread = creator not in (None, threading.current_thread())
+        is_wrong_thread = is_other_thread and bool(re.search(_WRONG_THREAD, format_error(error)))
+        if PROCESS.is_worker:
+            PROCESS.notify_node(CleanUpFailed(text, is_wrong_thread))
+            return
+        log.warning("%s", text)
+        if store is not None and not is_wrong_thread:
+            store.failure = store.failure or text
 
 
 def _can_hold_state(value: Any) -> bool:
@@ -460,11 +438,9 @@ def _reset_after_fork() -> None:
     store.values.clear()
     store.clean_ups.clear()
     store.failure = ""
-    store.is_complete = True
-    store.id = _new_values_id()
     PROCESS.notify_node = lambda message: None
 
 
-PROCESS.get_values_id = lambda: _stores.get().get_id_if_needed()
+PROCESS.has_write_values = lambda: _stores.get().has_write_values()
 processes.at_fork(after_in_child=_reset_after_fork)
 atexit.register(clean_up)

@@ -351,7 +351,7 @@ class CallDispatcher(BaseDispatcher):
                     self._receive(run)
             except Exception as error:  # noqa: BLE001  every future must be completed
                 self._abort_run(run, error)
-        if run is not None and (state := run.finish()) is not None:
+        if run is not None and (state := self._finish(run)) is not None:
             # Do not warn about skipped calls, because their futures already hold the errors.
             self._context.report_end(state, {skipped_warning_subject(run.id)}, self._warn)
 

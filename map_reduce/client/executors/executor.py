@@ -224,6 +224,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         dispatcher.close(cancels=cancel_futures)
         if wait:
             dispatcher.wait()
+            dispatcher.check_clean_up()
 
     def kill_workers(self) -> None:
         """Shut down immediately.

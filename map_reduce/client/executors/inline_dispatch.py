@@ -52,7 +52,7 @@ class InlineDispatcher(BaseDispatcher):
         """Stop accepting calls, and finish the idle runs."""
         self.is_open = False
         while (run := self._take_idle_run()) is not None:
-            state = run.finish()
+            state = self._finish(run)
             run.close()
             if state is not None:
                 self._context.report_end(state, set())

@@ -189,6 +189,7 @@ class ServerPool(multiprocessing.pool.Pool):
         else:
             self._state = TERMINATE
             self._taskqueue.terminate()
+            self._taskqueue.check_clean_up()
 
     def join(self) -> None:
         """Wait for all calls and their callbacks, after :meth:`close` or :meth:`terminate`.
@@ -207,3 +208,4 @@ class ServerPool(multiprocessing.pool.Pool):
             self._taskqueue.terminate()
         else:
             self._taskqueue.join()
+            self._taskqueue.check_clean_up()

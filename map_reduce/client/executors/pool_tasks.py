@@ -171,6 +171,9 @@ class PoolTasks:
         with self._ending:
             self.owned.close()
 
+    def check_clean_up(self) -> None:
+        self._dispatcher.check_clean_up()
+
     def _feed(
         self,
         recipient: _ResultRecipient,

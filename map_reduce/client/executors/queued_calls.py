@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent import futures
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from map_reduce.client.reporting.tracebacks import (
     USER_ERRORS,
@@ -17,10 +17,14 @@ from map_reduce.client.reporting.tracebacks import (
     replace_cell_file_names,
     with_short_traceback,
 )
-from map_reduce.errors import UserCodeError
+from map_reduce.errors import FunctionError, UserCodeError
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, SerializedCall
 from map_reduce.shipping.items import unpickle
 from map_reduce.system import signals
+
+if TYPE_CHECKING:
+    from map_reduce.client.loops.run import LoopRun
+    from map_reduce.messages.history import PastJob
 
 
 class BaseDispatcher:
@@ -32,6 +36,21 @@ class BaseDispatcher:
     """
     _threads: Sequence[threading.Thread] = ()
     _broken: Exception | None = None
+    _clean_up_error: FunctionError | None = None
+
+    def check_clean_up(self) -> None:
+        """Raise FunctionError, once, if the clean-up of a worker has failed."""
+        if (error := self._clean_up_error) is not None:
+            self._clean_up_error = None
+            raise error
+
+    def _finish(self, run: LoopRun) -> PastJob | None:
+        """Finish a run, and keep the error of a clean-up for :meth:`check_clean_up`."""
+        try:
+            return run.finish()
+        except FunctionError as error:
+            self._clean_up_error = error
+            return None
 
     @property
     def in_dispatcher_thread(self) -> bool:

@@ -26,7 +26,7 @@ from map_reduce.client.reporting.failures import mention_unread_columns, to_exce
 from map_reduce.client.reporting.task_output import print_stored_output_notice
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.client.results.fetch import fetch_result
-from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
+from map_reduce.errors import FunctionError, JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX
@@ -105,6 +105,8 @@ class JobControl(StoredInput):
         )
         self._reader = ResultReader(access, self.id, self._monitor)
         self._keeper = keeper
+        self._is_own = began_s is not None
+        self._is_cleaned_up = False
         self._combines = combines
         self._inferred_types = submitted.inferred_types
         self._suggests_per_item = submitted.suggests_per_item
@@ -447,11 +449,25 @@ class JobControl(StoredInput):
         if status.failure is not None:
             self._finish()
             raise to_exception(mention_unread_columns(status.failure, self._unread_columns))
+        self._await_clean_ups(status.tally)
         if warns and (status.tally.warnings or self.skipped_total):
             from map_reduce.client.reporting import job_warnings
 
             self._warn(job_warnings.list_warnings(self.id, status.tally, self._session.flags))
         return status
+
+    def _await_clean_ups(self, tally: Tally) -> None:
+        """Wait for the workers' clean-ups. If one has failed, delete the job's data and raise."""
+        if self._is_cleaned_up or not (tally.clean_ups or self._session.inline):
+            return
+        from map_reduce.client.cluster.clean_ups import await_clean_ups
+
+        try:
+            await_clean_ups(self._session, self.id, tally, is_own=self._is_own)
+        except FunctionError:
+            self.release()
+            raise
+        self._is_cleaned_up = True
 
     def _warn(self, warnings: Iterable[tuple[str, str]]) -> None:
         for subject, text in warnings:

@@ -363,9 +363,17 @@ class LoopRun:
     def finish(self) -> PastJob | None:
         """Mark the loop as done and return its final state, or None if it had already stopped.
 
-        Like :meth:`fail`, this method waits until the call results are cached.
+        Like :meth:`fail`, this method waits until the call results are cached. It also waits
+        for the workers' clean-ups, and raises FunctionError if one has failed.
         """
-        return self._end("done", None)
+        state = self._end("done", None)
+        if state is None or state.failure is not None:
+            return state
+        if state.tally.clean_ups or self.is_inline:
+            from map_reduce.client.cluster.clean_ups import await_clean_ups
+
+            await_clean_ups(self.session, self.id, state.tally)
+        return state
 
     def close(self) -> None:
         """Cancel the loop, unless it has already stopped.

@@ -63,9 +63,6 @@ class PipelineHandle(JobControl, Generic[T]):
     _find_metadata: Callable[[], SourceMetadata | None] = staticmethod(lambda: None)
     """A function that returns the input's metadata for Parquet files. It may read file footers."""
 
-    _load_next: Callable[[BinaryIO], Any] = staticmethod(unpickle_next)
-    """The function that unpickles each chunk of the items."""
-
     _seed_path_basis: SeedPathBasis = "position"
     """What identifies the items on any cluster, if this job has run for a ``persist``."""
 
@@ -373,7 +370,7 @@ class PipelineHandle(JobControl, Generic[T]):
 
     def _read_batches(self, parts: Iterable[OutputPart]) -> Iterator[Iterable[Any]]:
         for part in parts:
-            for keys, values in read_part_lists(part, self._session, self.id, self._load_next):
+            for keys, values in read_part_lists(part, self._session, self.id, unpickle_next):
                 # If a part has keys, as after a reduce, its items are pairs.
                 yield zip(keys, values, strict=True) if keys else values
 

@@ -2,9 +2,6 @@
 
 Receipts are the ordinary output of the job's last stage. Exactly one attempt counts for each range
 of records, so the receipts cover each item once, whichever attempts have failed or were lost.
-
-If the function's ``per_worker`` values still need a clean-up, the worker signs its receipts, so
-that the script can wait for that clean-up (``client/pipeline/writer_clean_up.py``).
 """
 
 from __future__ import annotations
@@ -15,9 +12,7 @@ from typing import Any
 
 from map_reduce.errors import FunctionError, with_article
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.outputs import ItemWriter
-from map_reduce.execution.shuffle.serialization import dumps, pickling_error
-from map_reduce.pickling import PROCESS
+from map_reduce.execution.shuffle.serialization import pickling_error
 from map_reduce.util.write_calls import writing
 
 
@@ -33,29 +28,8 @@ class KeepReceipt(plan.PlanFunction, frozen=True):
         return [receipt]
 
 
-class SigningWriter(ItemWriter):
-    """Writes receipts. If the function's values need a clean-up, each chunk has a signature."""
-
-    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        receipts = super()._encode(keys, values)
-        values_id = PROCESS.get_values_id()
-        if not values_id:
-            return receipts
-        return dumps(([], _Signature(PROCESS.node, values_id))) + receipts
-
-
-class _Signature:
-    """Identifies a worker's ``per_worker`` values. Its pickle calls :func:`load_signature`."""
-
-    def __init__(self, node: str, values_id: str) -> None:
-        self._arguments = node, values_id
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return load_signature, self._arguments
-
-
 def load_signature(node: str, values_id: str) -> list[Any]:
-    """Load a signature as an empty chunk of receipts. ``write`` replaces this function."""
+    """Load a worker's signature, which stored receipts of 0.11.0 contain, as an empty chunk."""
     return []
 
 

@@ -68,6 +68,7 @@ class JobTally:
         self._file_readers = 0
         self._extra_failed = 0
         self._errors: Counter[str] = Counter()
+        self._clean_ups: Counter[tuple[str, str]] = Counter()
         self._total_loss = ""
         self._has_printed = False
         self.warnings: Warnings = ()
@@ -123,6 +124,7 @@ class JobTally:
         self._file_readers += tally.file_readers
         self._extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
+        self._clean_ups.update(tally.clean_ups)
         self._total_loss = self._total_loss or tally.total_loss
         self._has_printed |= tally.has_printed
         if tally.warnings:
@@ -182,6 +184,7 @@ class JobTally:
         self._file_readers -= tally.file_readers
         self._extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
+        self._clean_ups.subtract(tally.clean_ups)
         if self._steps is not None:
             self._steps.subtract(tally.steps)
         # Forget the used call results, since the rerun task will report the same ones again.
@@ -223,6 +226,7 @@ class JobTally:
             has_printed=self._has_printed,
             defaults=self._defaults,
             extra_failed=self._extra_failed,
+            clean_ups=tuple(sorted(+self._clean_ups)),
         )
 
     def build_final_tally(self) -> Tally:

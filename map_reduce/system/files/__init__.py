@@ -60,6 +60,7 @@ make_private_command = _system.make_private_command
 
 CAN_SEE_WRITERS = _system.CAN_SEE_WRITERS
 has_other_writer = _system.has_other_writer
+list_written_files = _system.list_written_files
 await_write = _system.await_write
 is_pipe_empty = _system.is_pipe_empty
 

@@ -5,11 +5,15 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from collections.abc import Callable, Iterator
+import stat
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from map_reduce.system import IS_LINUX, IS_MACOS
 from map_reduce.system.paths import AnyPath
+
+_DESCRIPTORS_FOLDER = "/proc/self/fd" if IS_LINUX else "/dev/fd"
+_PROBED_DESCRIPTORS = 1024
 
 DELETABLE: Callable[[str, int], int] | None = None
 """The ``opener`` argument that lets a file be renamed or deleted while it is open."""
@@ -262,13 +266,23 @@ def has_other_writer(descriptor: int) -> bool:
 
 def _is_open_for_writing_by_self(status: os.stat_result) -> bool:
     """Return whether this process has the file open for writing, perhaps because it leaked it."""
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
+    return any(os.path.samestat(own, status) for own in list_written_files())
+
+
+def list_written_files() -> list[os.stat_result]:
+    """Return the status of each regular file that this process has open for writing."""
+    try:
+        descriptors: Iterable[int] = map(int, os.listdir(_DESCRIPTORS_FOLDER))
+    except OSError:
+        # The folder is not mounted, or no descriptor is free.
+        descriptors = range(_PROBED_DESCRIPTORS)
+    statuses = []
+    for descriptor in descriptors:
         # The descriptor may have been closed since it was listed.
         with suppress(OSError):
-            can_write = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
-            if can_write and os.path.samestat(os.fstat(descriptor), status):
-                return True
-    return False
+            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR):
+                statuses.append(os.fstat(descriptor))
+    return [status for status in statuses if stat.S_ISREG(status.st_mode)]
 
 
 def is_pipe_empty(descriptor: int) -> bool:

@@ -24,6 +24,8 @@ from ctypes import wintypes
 from map_reduce.system.files.access_lists import grants_to_everyone
 from map_reduce.system.paths import AnyPath, to_extended_folder_path, to_extended_path
 
+_DESCRIPTOR_GAP_MAX = 64
+
 CAN_SEE_WRITERS = False
 
 INHERITING_FOLDER_MODE = 0o777
@@ -315,6 +317,20 @@ def has_other_writer(descriptor: int) -> bool:
     # Opening the file without write sharing would reveal a writer, but it would break a logger that
     # opened the file at the same moment.
     return False
+
+
+def list_written_files() -> list[os.stat_result]:
+    """Return the status of each open regular file, because Windows does not reveal the modes."""
+    statuses = []
+    descriptor = 0
+    # Descriptors cannot be listed, but a new one always gets the lowest free number.
+    end = _DESCRIPTOR_GAP_MAX
+    while descriptor < end:
+        with suppress(OSError):
+            statuses.append(os.fstat(descriptor))
+            end = descriptor + _DESCRIPTOR_GAP_MAX
+        descriptor += 1
+    return [status for status in statuses if stat.S_ISREG(status.st_mode)]
 
 
 def is_pipe_empty(descriptor: int) -> bool:

@@ -8,8 +8,13 @@ import os
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
+
+from msgspec.structs import replace
 
 from map_reduce.errors import ProtocolError
+from map_reduce.messages.call_streams import CallStreamResults
+from map_reduce.messages.work import MapOutput, ReduceOutput
 from map_reduce.system import processes
 from map_reduce.system.files import remove_tree
 from map_reduce.system.machine import count_oom_kills
@@ -23,6 +28,7 @@ from map_reduce.workers.frames import (
     CleanUpStarted,
     FromWorker,
     Imported,
+    NeedsCleanUp,
     Ready,
     Recall,
     Recalled,
@@ -41,6 +47,8 @@ from map_reduce.workers.pool.spawner import WorkerSpawner
 from map_reduce.workers.process import read_until_eof
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T", bound=MapOutput | ReduceOutput | CallStreamResults)
 
 SET_UP_GRACE_S = 2.0
 """Grace period in which a worker can report a set-up timeout itself, with a traceback."""
@@ -78,9 +86,12 @@ class WorkerHandle:
         """The ``per_worker`` set-ups in progress, each with its deadline."""
         self.set_up_ended_s = 0.0
         self._needs_clean_up = False
-        self._values_id = ""
-        self._clean_up_progress: CleanUpStarted | CleanUpEnded | None = None
-        self._clean_up_failure = ""
+        self._holds_data = False
+        # Whether the clean-up is pending in the log, and whether marked results depend on it.
+        self._is_awaited = False
+        self._has_unsaved_results = False
+        self._clean_up: CleanUpStarted | None = None
+        self._clean_up_failure: CleanUpFailed | None = None
         self.forward_remaining_output: Callable[[], None] = lambda: None
         """Callback that forwards an exited worker's last output before its files are closed."""
         self.idle_since_s = 0.0
@@ -225,25 +236,40 @@ class WorkerHandle:
                 self.set_ups.pop(message.number, None)
                 self.set_up_ended_s = processes.awake_s()
                 self._needs_clean_up |= message.needs_clean_up
-                if message.values_id and not self._values_id:
-                    self._expect_clean_up(message.values_id)
+            elif isinstance(message, NeedsCleanUp):
+                self._needs_clean_up = True
+                self._holds_data = message.holds_data
             elif isinstance(message, CleanUpStarted):
-                self._clean_up_progress = message
+                self._clean_up = message
             elif isinstance(message, CleanUpEnded):
-                self._clean_up_progress = message
                 self._record_clean_up()
             elif isinstance(message, CleanUpFailed):
                 log.warning("%s", message.text)
-                if message.fails_write:
-                    self._clean_up_failure = self._clean_up_failure or message.text
+                if self._clean_up_failure is None or self._clean_up_failure.is_wrong_thread:
+                    self._clean_up_failure = message
             else:
                 self.inbox.append(message)
         return True
 
     @property
     def needs_clean_up(self) -> bool:
-        """Whether the worker must clean up its ``per_worker`` values before it is killed."""
+        """Whether the worker must clean up before it is killed."""
         return self._needs_clean_up and not self.closed
+
+    def mark_results(self, results: T, *, only_for_data: bool = False) -> T:
+        """Mark the tally of results, if their script has to wait for this worker's clean-up."""
+        if not (self._holds_data if only_for_data else self._needs_clean_up):
+            return results
+        # Imported lazily, because few jobs need a clean-up.
+        from map_reduce.workers.clean_up_log import CLEAN_UPS
+
+        assert self.job is not None
+        if not self._is_awaited:
+            self._is_awaited = True
+            CLEAN_UPS.add_pending(self.job.job_id)
+        self._has_unsaved_results = self._holds_data
+        mark = self._spawner.launch.node, CLEAN_UPS.id if self._holds_data else ""
+        return replace(results, tally=replace(results.tally, clean_ups=(mark,)))
 
     def start_clean_up(self) -> None:
         """Request that the worker clean up and exit. :meth:`end` must still be called."""
@@ -286,8 +312,8 @@ class WorkerHandle:
         status = process.reap(REAP_WAIT_S)
         if status is None and process.pid:
             self._await_hangup()
-        if not isinstance(self._clean_up_progress, CleanUpEnded):
-            self._record_clean_up()
+        self.killed = by_itself and status is not None and processes.was_killed(status)
+        self._record_clean_up(is_complete=False)
         self._spawner.release_process(process)
         self.socket.close()
         try:
@@ -299,7 +325,6 @@ class WorkerHandle:
         if self._folder is not None:
             remove_tree(self._folder)
         if by_itself and status is not None:
-            self.killed = processes.was_killed(status)
             if process.oom_kill:
                 self.killed_bytes = process.oom_kill[0] << 20
                 return describe_oom_kill(*process.oom_kill)
@@ -308,28 +333,28 @@ class WorkerHandle:
             return UNKNOWN_EXIT
         return self._disconnect_reason or "stopped by its node"
 
-    def _expect_clean_up(self, values_id: str) -> None:
-        # Imported lazily, because few jobs have values to clean up.
-        from map_reduce.workers.clean_up_log import CLEAN_UPS
-
-        self._values_id = values_id
-        CLEAN_UPS.add_pending(values_id)
-
-    def _record_clean_up(self) -> None:
+    def _record_clean_up(self, *, is_complete: bool = True) -> None:
         """Record the outcome of the clean-up, once it has ended or the worker has been killed."""
-        if not self._values_id:
+        if not self._is_awaited:
             return
-        from map_reduce.workers.clean_up_log import CLEAN_UPS
+        from map_reduce.workers.clean_up_log import CLEAN_UPS, describe_loss
 
-        failure = self._clean_up_failure
-        progress = self._clean_up_progress
-        if progress == CleanUpStarted(is_for_write=True) and not failure:
+        assert self.job is not None
+        self._is_awaited = False
+        failed = self._clean_up_failure
+        # A job survives a worker that breaks or is killed, unless its results are affected.
+        is_healthy = not self.killed and (self._clean_up is None or self._clean_up.is_healthy)
+        failure = ""
+        if failed is not None:
+            if self._has_unsaved_results or (is_healthy and not failed.is_wrong_thread):
+                failure = failed.text
+        elif not is_complete and self._clean_up is not None and is_healthy:
             cause = "terminated the worker" if self.closed else f"exceeded {CLEAN_UP_S_MAX:g} s"
-            failure = f"the clean-up of a per_worker function {cause}"
-        if failure or progress == CleanUpEnded(is_complete=True):
-            CLEAN_UPS.add_ended(self._values_id, failure)
-        else:
-            CLEAN_UPS.add_lost(self._values_id)
+            failure = f"the clean-up of a per_worker value, exit handler or open file {cause}"
+        elif not is_complete and self._has_unsaved_results:
+            failure = describe_loss(f"worker process {self.pid}")
+            log.warning("%s", failure)
+        CLEAN_UPS.add_ended(self.job.job_id, failure)
 
     def _await_hangup(self) -> None:
         """Wait for the worker's socket to close, as a substitute for its missing exit status."""

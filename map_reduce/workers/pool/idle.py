@@ -67,7 +67,7 @@ IDLE_S_MAX = 60.0
 HOLDING_IDLE_S_MAX = 3600.0
 """Idle timeout of a worker that holds ``per_worker`` values."""
 
-CLEAN_UP_CHECK_S = 0.005
+CLEAN_UP_CHECK_S = 0.002
 """Interval at which to check whether workers have finished cleaning up."""
 
 FORKED_SPARES_MAX = 2
@@ -471,8 +471,7 @@ class IdleWorkers:
                 if now_s < deadline_s:
                     continue
                 log.warning(
-                    "worker process %d was killed: its per_worker functions did not clean up "
-                    "within %g s",
+                    "worker process %d was killed: it did not clean up within %g s",
                     worker.pid,
                     CLEAN_UP_S_MAX,
                 )

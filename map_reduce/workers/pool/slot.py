@@ -34,7 +34,9 @@ from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import (
     ChildKilled,
     Failed,
+    MapOutput,
     Outcome,
+    ReduceOutput,
     Rest,
     SecondTryEnded,
     WorkerChoice,
@@ -268,6 +270,7 @@ class Slot:
                 self._worker.threads,
                 self._worker.gpus,
                 self._worker.number,
+                task.may_hold_data,
             )
         )
 
@@ -397,10 +400,13 @@ class Slot:
                 output = self._deliver(task, message, folder)
                 if task.order.careful:
                     discard_file(trace_file_path(folder, task.number))
+                outcome = message.outcome
+                if isinstance(outcome, MapOutput | ReduceOutput):
+                    outcome = worker.mark_results(outcome, only_for_data=not task.may_hold_data)
                 self._recycle_worker_if_needed(task, message)
-                if child_kills is not None and isinstance(message.outcome, Failed):
-                    return child_kills.explain(message.outcome), output
-                return message.outcome, output
+                if child_kills is not None and isinstance(outcome, Failed):
+                    return child_kills.explain(outcome), output
+                return outcome, output
             if isinstance(message, Report):
                 if message.number == task.number:
                     self._read_output(task, message.written)
@@ -420,7 +426,7 @@ class Slot:
                 self._take_entry(task, folder, message.name)
             elif isinstance(message, CallResultsReady) and isinstance(task.calls, CallStreamLink):
                 self._read_output(task, message.written)
-                task.calls.on_results(message.results)
+                task.calls.on_results(worker.mark_results(message.results))
             elif isinstance(message, LookUp):
                 task.look_up(message.request)
             elif isinstance(message, ChildKilled | SecondTryEnded):

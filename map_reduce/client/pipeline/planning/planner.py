@@ -113,7 +113,6 @@ class PlanWithSources(NamedTuple):
     call_columns: CallColumns = ()
     planning_s: float = 0.0
     choose_basis: steps.ChooseBasis | None = None
-    signs_receipts: bool = False
     # Whether the cache is on, and all steps are known to be cheap (``costly_steps.py``).
     is_cheap: bool = False
     rebalances: tuple[tuple[int, int], ...] = ()

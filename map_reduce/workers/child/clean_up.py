@@ -1,0 +1,96 @@
+"""Tracks what user code leaves to be done at a worker's exit, and does it.
+
+Before a worker reports results, it flushes the files that user code keeps open, and tells its node
+whether it needs a clean-up. Most workers need none, and are simply killed. The others run, in this
+order, the ends of ``per_worker`` generators, the exit handlers that calls have registered, the
+finalizers of ``multiprocessing``, and the finalizers of open files.
+
+Exit handlers that an import registers do not run, as in the workers of ``multiprocessing``. The
+script has imported the same modules, and can still need what their handlers would delete.
+"""
+
+from __future__ import annotations
+
+import atexit
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from map_reduce.pickling import PROCESS
+from map_reduce.workers.child.open_files import OpenFiles, close_writer
+from map_reduce.workers.frames import CleanUpEnded, CleanUpStarted, NeedsCleanUp
+
+
+class WorkerCleanUp:
+    """The clean-up of a worker. Create it before any user code runs.
+
+    Attributes:
+        holds_data: whether results that were reported are complete only after the clean-up.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.holds_data = False
+        self._files = OpenFiles(folder)
+        self._reported: NeedsCleanUp | None = None
+        self._exit_handlers: list[partial[Any]] = []
+        # The atexit module cannot list its handlers, or run only some of them.
+        self._register = atexit.register
+        self._unregister = atexit.unregister
+        atexit.register = self._add_exit_handler  # type: ignore[assignment]
+        atexit.unregister = self._remove_exit_handler  # type: ignore[assignment]
+
+    def prepare_results(self, *, has_calls: bool = False) -> None:
+        """Flush open files, and notify the node if this worker needs a clean-up.
+
+        Raises:
+            FunctionError: a file cannot be written.
+        """
+        self._files.flush(has_calls=has_calls)
+        self.holds_data = self._files.holds_data or PROCESS.has_write_values()
+        is_needed = self._files.may_exist or self._exit_handlers or _list_finalizers()
+        state = NeedsCleanUp(self.holds_data)
+        if (is_needed or self.holds_data or self._reported) and state != self._reported:
+            self._reported = state
+            PROCESS.notify_node(state)
+
+    def run(self, *, is_healthy: bool) -> None:
+        """Run all steps, even if one fails, and report the errors to the node."""
+        # Imported lazily, because most workers need no clean-up.
+        from map_reduce.workers import values
+
+        PROCESS.notify_node(CleanUpStarted(is_healthy))
+        values.clean_up()
+        for name, step in self._list_steps():
+            with values.reporting_clean_up_errors(name):
+                step()
+        PROCESS.notify_node(CleanUpEnded())
+
+    def _list_steps(self) -> Iterator[tuple[str, Callable[[], object]]]:
+        while self._exit_handlers:
+            yield "a function of atexit.register", self._exit_handlers.pop()
+        for finalizer in _list_finalizers():
+            yield "a function of multiprocessing.util.Finalize", finalizer
+        for writer in self._files.list_writers():
+            yield f"an open {type(writer).__name__}", partial(close_writer, writer)
+
+    def _add_exit_handler(self, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        from map_reduce.pickling.ownership import find_import_site
+
+        package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
+        is_by_library = package in sys.stdlib_module_names or package == "map_reduce"
+        if not is_by_library and find_import_site() is None:
+            self._exit_handlers.append(partial(function, *arguments, **keywords))
+        return self._register(function, *arguments, **keywords)
+
+    def _remove_exit_handler(self, function: Any, /) -> None:
+        self._exit_handlers = [one for one in self._exit_handlers if one.func != function]
+        self._unregister(function)
+
+
+def _list_finalizers() -> list[Callable[[], object]]:
+    """Return the finalizers that ``multiprocessing`` runs at a process's exit, in its order."""
+    registry = dict(getattr(sys.modules.get("multiprocessing.util"), "_finalizer_registry", {}))
+    keys = [key for key in registry if key[0] is not None]
+    return [registry[key] for key in sorted(keys, reverse=True)]
