@@ -6,9 +6,11 @@ typedef enum { OTHER_TYPE, ALWAYS_VALID, UUID_TYPE, FLOAT_TYPE, DECIMAL_TYPE } T
 
 #define RECENT_COUNT 16
 
-/* The most recently classified types. The references keep their addresses from being reused. */
+/* The most recently classified types. The references are weak, because a class of the script would keep the script's
+ * globals from being finalized. */
 static struct {
     PyTypeObject *type;
+    PyObject *reference;
     TypeKind kind;
 } recent[RECENT_COUNT];
 
@@ -85,6 +87,20 @@ classify(PyTypeObject *type)
     return is_ordinary_enum(type) ? ALWAYS_VALID : OTHER_TYPE;
 }
 
+/* Forget a type that is about to be freed, because another type can reuse its address. */
+static PyObject *
+forget_type(PyObject *Py_UNUSED(self), PyObject *reference)
+{
+    for (size_t at = 0; at < RECENT_COUNT; at++) {
+        if (recent[at].reference == reference) {
+            recent[at].type = NULL;
+        }
+    }
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef forget_definition = {"forget_type", forget_type, METH_O, NULL};
+
 static TypeKind
 find_type_kind(PyObject *value)
 {
@@ -95,11 +111,20 @@ find_type_kind(PyObject *value)
             return recent[at].kind;
         }
     }
+    PyObject *callback = PyCFunction_New(&forget_definition, NULL);
+    PyObject *reference = callback == NULL ? NULL : PyWeakref_NewRef((PyObject *)type, callback);
+    Py_XDECREF(callback);
+    if (reference == NULL) {
+        PyErr_Clear();
+        return OTHER_TYPE;
+    }
     Py_INCREF(type);
     TypeKind kind = classify(type);
     size_t slot = classified++ % RECENT_COUNT;
+    recent[slot].type = type;
     recent[slot].kind = kind;
-    Py_XSETREF(recent[slot].type, type);
+    Py_XSETREF(recent[slot].reference, reference);
+    Py_DECREF(type);
     return kind;
 }
 

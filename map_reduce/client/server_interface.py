@@ -12,7 +12,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
-from functools import _lru_cache_wrapper, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TextIO, cast, overload
 
 from map_reduce.client.bootstrap import (
@@ -22,6 +22,7 @@ from map_reduce.client.bootstrap import (
     open_session,
 )
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
+from map_reduce.client.finalization import ExitToken
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
 from map_reduce.util.keyword_hints import with_keyword_hints
@@ -909,18 +910,7 @@ def _choose_submit(job: job_api.Job) -> launch.Submit:
     return submit_in_stages
 
 
-@atexit.register
-def _release_user_classes() -> None:
-    """Empty this package's caches, because many have the script's classes as their keys.
-
-    These would keep the script's globals alive until Python has emptied the standard modules, and
-    the finalizers of those globals could then no longer write their data.
-    """
-    for name, module in [*sys.modules.items()]:
-        if name.startswith("map_reduce."):
-            for value in [*vars(module).values()]:
-                if type(value) is _lru_cache_wrapper:
-                    value.cache_clear()
+atexit.register(id, ExitToken())
 
 
 def _at_exit(

@@ -122,7 +122,11 @@ def _labelled_parts(
 
 
 class _ClassPreservingUnpickler(pickle.Unpickler):
-    """An unpickler that reuses this process's existing classes without modifying them."""
+    """An unpickler that reuses this process's existing classes without modifying them.
+
+    ``find_class`` must not return a bound method. The garbage collector cannot see an unpickler's
+    memo, so that cycle would keep all unpickled objects, and the script's globals, alive forever.
+    """
 
     def __init__(self, file: BinaryIO, replaced: tuple[Any, Any] | None = None) -> None:
         super().__init__(file)
@@ -136,21 +140,22 @@ class _ClassPreservingUnpickler(pickle.Unpickler):
         if target is rebuild.find_or_define:
             return functools.partial(target, load=unpickle)
         if target in _CLASS_FACTORIES or name in ("_make_skeleton_class", "_make_skeleton_enum"):
-            return functools.partial(self._get_or_create_class, target)
+            return functools.partial(_get_or_create_class, self._known, target)
         if target in (rebuild.begin_class, rebuild.fill_class) or name == "_class_setstate":
-            return functools.partial(self._fill, target)
+            return functools.partial(_fill_class, self._known, target)
         return target
 
-    def _get_or_create_class(self, make: Any, *arguments: Any) -> type:
-        known: type | None = cloudpickle_internals.find_tracked(aliases.resolve(arguments[-2]))
-        if known is None:
-            return make(*arguments)  # type: ignore[no-any-return]
-        # Reuse the class, because a duplicate would register itself with its installed base
-        # classes.
-        self._known.add(known)
-        return known
 
-    def _fill(self, fill: Any, cls: type, state: Any) -> type:
-        if cls not in self._known:
-            fill(cls, state)
-        return cls
+def _get_or_create_class(reused: set[type], make: Any, *arguments: Any) -> type:
+    known: type | None = cloudpickle_internals.find_tracked(aliases.resolve(arguments[-2]))
+    if known is None:
+        return make(*arguments)  # type: ignore[no-any-return]
+    # Reuse the class, because a duplicate would register itself with its installed base classes.
+    reused.add(known)
+    return known
+
+
+def _fill_class(reused: set[type], fill: Any, cls: type, state: Any) -> type:
+    if cls not in reused:
+        fill(cls, state)
+    return cls

@@ -53,6 +53,10 @@ class JobLocal(Generic[T]):
         self._close = close
         self._process_value = make()
 
+    def reset(self) -> None:
+        """Replace the process-wide value with a new one."""
+        self._process_value = self._make()
+
     def get(self) -> T:
         if (job := SCRIPT_JOB.get()) is None:
             return self._process_value

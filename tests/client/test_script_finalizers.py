@@ -67,6 +67,7 @@ def emit(key, point):
 def add(point, ones):
     return sum(ones)
 
+MISSING = object()
 POINTS = [Point(x) for x in range(5)]
 server = ServerInterface(sys.argv[1], quiet=True)
 """
@@ -111,6 +112,18 @@ with contextlib.suppress(Exception):
     server.read(POINTS).map(reject).collect()
 with contextlib.suppress(Exception):
     list(server.map(reject, POINTS))
+""",
+    "set-up in the script": """
+seen = per_worker(list)
+seen().append(offset())
+list(server.map(lambda point: MISSING, POINTS))
+""",
+    "kept error": """
+try:
+    list(server.map(reject, POINTS, options=Options(on_bad_record="skip")))
+    server.read(POINTS).map(reject).collect()
+except Exception as error:
+    kept = error
 """,
     "unfinished loop": "results = server.map(move, POINTS * 1000)\nnext(results)",
 }

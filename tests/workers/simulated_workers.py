@@ -130,6 +130,9 @@ class FakeWorker:
     def startup_output(self):
         return "no interpreter"
 
+    def mark_results(self, results, *, only_for_data=False):
+        return results
+
     def start_clean_up(self):
         self.is_cleaning = True
 

@@ -13,11 +13,11 @@ from waiting import WAIT_S, eventually, hang, take_time
 from write_log import is_first_time
 
 from map_reduce import Options, ServerInterface, per_worker
-from map_reduce.errors import FunctionError, MapReduceWarning, WorkerBrokenError
+from map_reduce.errors import FunctionError, WorkerBrokenError
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:.*per_worker")]
+pytestmark = pytest.mark.long
 
 NUMBERS = range(200)
 SKIP = Options(on_bad_record="skip")
@@ -85,7 +85,7 @@ def test_write_after_a_step_with_call_limits_waits_for_the_clean_up(any_server, 
 
 def test_failed_clean_up_fails_the_write_without_commit(any_server, tmp_path):
     commits = []
-    with pytest.raises(FunctionError, match=r"not called commit.*output failed.*disk is full"):
+    with pytest.raises(FunctionError, match=r"output failed.*disk is full"):
         any_server.read(NUMBERS).write(make_appender(tmp_path, fill_disk), commit=commits.append)
     assert not commits
 
@@ -121,20 +121,6 @@ def make_model(before_close):
     return model
 
 
-@pytest.mark.parametrize("limits", [{}, {"concurrency": 4}])
-def test_failed_clean_up_of_an_earlier_step_does_not_fail_the_write(any_server, tmp_path, limits):
-    model = make_model(fill_disk)
-    numbers = any_server.read(NUMBERS).map(lambda number: model()(number), **limits)
-    assert numbers.write(make_appender(tmp_path), size=10, commit=read_numbers) == [*NUMBERS]
-
-
-def test_write_does_not_wait_for_a_newer_value_of_an_earlier_step(worker_server, tmp_path):
-    model = make_model(lambda: eventually((tmp_path / "committed").exists))
-    numbers = worker_server.read(NUMBERS).map(lambda n: model()(n) if n % 50 == 49 else n)
-    assert numbers.write(make_appender(tmp_path), size=10, commit=read_numbers) == [*NUMBERS]
-    (tmp_path / "committed").touch()
-
-
 def test_value_that_a_thread_of_the_function_fetches_fails_the_write(worker_server, tmp_path):
     append = make_appender(tmp_path, fill_disk)
 
@@ -165,7 +151,7 @@ def test_value_of_a_step_is_closed_before_the_file_that_it_shares(any_server, tm
     assert any_server.read([7]).map(infer).write(append, commit=read_numbers) == [-1, 7]
 
 
-def test_connection_that_only_another_thread_can_close_causes_a_warning(worker_server):
+def test_connection_that_only_another_thread_can_close_fails_the_write(worker_server):
     @per_worker
     def database():
         with closing(sqlite3.connect(":memory:")) as connection:
@@ -176,8 +162,8 @@ def test_connection_that_only_another_thread_can_close_causes_a_warning(worker_s
             thread.submit(database).result()
         return len(batch)
 
-    with pytest.warns(MapReduceWarning, match="outside the thread that created it"):
-        assert worker_server.read(NUMBERS).write(insert, commit=sum) == len(NUMBERS)
+    with pytest.raises(FunctionError, match="same thread"):
+        worker_server.read(NUMBERS).write(insert)
 
 
 def write_in_one_worker(server, append):
@@ -202,7 +188,7 @@ def test_replaced_worker_is_cleaned_up_before_commit(worker_server, tmp_path):
 
 
 @pytest.mark.parametrize("has_receipts", [False, True])
-def test_dead_worker_causes_a_warning_only_if_its_receipts_count(
+def test_dead_worker_fails_the_write_only_if_its_receipts_count(
     worker_server, tmp_path, has_receipts
 ):
     seen = per_worker(list)
@@ -214,14 +200,14 @@ def test_dead_worker_causes_a_warning_only_if_its_receipts_count(
 
     append = make_appender(tmp_path, before_append=die_once)
     if has_receipts:
-        with pytest.warns(MapReduceWarning, match=r"^1 worker of this write\(\) died"):
+        with pytest.raises(FunctionError, match="died or stopped responding"):
             write_in_one_worker(worker_server, append)
     else:
         assert write_in_one_worker(worker_server, append) == [*NUMBERS]
 
 
 @pytest.mark.posix
-def test_node_that_dies_during_the_clean_up_causes_a_warning(tmp_path):
+def test_node_that_dies_during_the_clean_up_fails_the_write(tmp_path):
     def report_and_hang():
         (tmp_path / "closing").touch()
         hang()
@@ -231,12 +217,12 @@ def test_node_that_dies_during_the_clean_up_causes_a_warning(tmp_path):
 
         def kill_node():
             eventually((tmp_path / "closing").exists)
-            eventually(lambda: numbers._last_run.monitor.is_released)
+            eventually(lambda: numbers._last_run.monitor.final_status)
             ring.kill(ring.running[0])
 
         with ThreadPoolExecutor(1) as thread:
             killing = thread.submit(kill_node)
-            with pytest.warns(MapReduceWarning, match="died or stopped responding"):
+            with pytest.raises(FunctionError, match="died or stopped responding"):
                 numbers.write(make_appender(tmp_path, report_and_hang))
             killing.result(WAIT_S)
 
@@ -248,25 +234,22 @@ def test_all_of_32_slots_are_cleaned_up_before_commit(tmp_path):
         assert server.read(range(2000)).write(append, size=5, commit=read_numbers) == [*range(2000)]
 
 
-def test_engine_warns_that_it_cannot_wait(tmp_path):
-    with (
-        ThreadPoolExecutor(1) as executor,
-        ServerInterface(executor, quiet=True) as server,
-        pytest.warns(MapReduceWarning, match="on an engine"),
-    ):
-        server.read(NUMBERS).write(make_appender(tmp_path))
+def test_write_on_an_engine_commits_only_after_the_clean_up(tmp_path):
+    with ThreadPoolExecutor(1) as executor, ServerInterface(executor, quiet=True) as server:
+        numbers = server.read(NUMBERS)
+        assert numbers.write(make_appender(tmp_path), commit=read_numbers) == [*NUMBERS]
+        with pytest.raises(FunctionError, match="disk is full"):
+            numbers.write(make_appender(tmp_path, fill_disk))
 
 
-def test_failed_clean_up_does_not_fail_to_sql(worker_server, tmp_path):
-    @per_worker
-    def offset():
-        yield 1
-        fill_disk()
-
-    rows = worker_server.read(NUMBERS).map(lambda number: {"n": number + offset()})
-    assert rows.to_sql(f"sqlite:///{tmp_path}/rows.db", "rows") == len(NUMBERS)
+def test_failed_clean_up_of_a_step_keeps_to_sql_from_committing(worker_server, tmp_path):
+    model = make_model(fill_disk)
+    rows = worker_server.read(NUMBERS).map(lambda number: {"n": model()(number)})
     with closing(sqlite3.connect(tmp_path / "rows.db")) as database:
-        assert database.execute("select count(*) from rows").fetchone() == (len(NUMBERS),)
+        database.execute("create table rows (n integer)")
+        with pytest.raises(FunctionError, match="disk is full"):
+            rows.to_sql(f"sqlite:///{tmp_path}/rows.db", "rows")
+        assert database.execute("select count(*) from rows").fetchone() == (0,)
 
 
 @pytest.mark.posix

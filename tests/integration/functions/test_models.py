@@ -165,7 +165,7 @@ def test_cleanup_runs_after_failure_and_after_cancellation(tmp_path):
     )
 
 
-def test_failed_cleanup_is_logged_and_other_cleanups_still_run(tmp_path, caplog):
+def test_failed_cleanup_fails_the_job_and_other_cleanups_still_run(tmp_path):
     model = logged_model(tmp_path / "log")
 
     @per_worker
@@ -173,13 +173,12 @@ def test_failed_cleanup_is_logged_and_other_cleanups_still_run(tmp_path, caplog)
         yield model()
         raise OSError("gone")
 
-    with embedded() as server:
-        (pid,) = distinct(server, failing, 1)
-    assert "failing failed to clean up: OSError: gone" in caplog.text
-    assert noted(tmp_path / "log") == [f"open {pid}", f"close {pid}"]
+    with embedded() as server, pytest.raises(FunctionError, match=r"failing failed .* gone"):
+        distinct(server, failing, 1)
+    assert [line.split()[0] for line in noted(tmp_path / "log")] == ["open", "close"]
 
 
-def test_hanging_cleanup_is_terminated_and_logged(monkeypatch, caplog):
+def test_hanging_cleanup_is_terminated_and_fails_the_job(monkeypatch):
     monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 0.2)
 
     @per_worker
@@ -187,9 +186,8 @@ def test_hanging_cleanup_is_terminated_and_logged(monkeypatch, caplog):
         yield 1
         hang()
 
-    with embedded() as server:
-        assert distinct(server, hanging, 1) == {1}
-    assert "did not clean up within 0.2 s" in caplog.text
+    with embedded() as server, pytest.raises(FunctionError, match=r"the clean-up .* exceeded"):
+        distinct(server, hanging, 1)
 
 
 SCRIPT = """

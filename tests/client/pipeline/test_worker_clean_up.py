@@ -1,0 +1,271 @@
+"""An action succeeds only after its workers have flushed and cleaned up."""
+
+import atexit
+import gzip
+import os
+import signal
+import threading
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.util import Finalize
+
+import pytest
+from waiting import take_time
+from write_log import is_first_time
+
+from map_reduce import Options, ServerInterface, per_worker
+from map_reduce.errors import FunctionError, WorkerBrokenError
+from map_reduce.testing import ChaosCluster
+from map_reduce.testing.chaos_records import SETTINGS
+
+pytestmark = pytest.mark.long
+
+NUMBERS = range(40)
+
+ACTIONS = {
+    "collect": lambda server, f: server.read(NUMBERS).map(f).collect(),
+    "iterate": lambda server, f: list(server.read(NUMBERS).map(f)),
+    "earlier stage": lambda server, f: server.read(NUMBERS).map(f).sort().count(),
+    "step with limits": lambda server, f: server.read(NUMBERS).map(f, concurrency=1).count(),
+    "startup": lambda server, f: server.startup(
+        NUMBERS, lambda _, n: [(f(n), 1)], lambda *_: 0
+    ).result(),
+    "map": lambda server, f: list(server.map(f, NUMBERS)),
+    "map with limits": lambda server, f: list(server.map(f, NUMBERS, concurrency=1)),
+    "map with cache": lambda server, f: list(server.map(f, NUMBERS, options=Options(cache=True))),
+    "executor": lambda server, f: run_in_executor(server, f),
+    "pool": lambda server, f: run_in_pool(server, f),
+}
+
+
+def run_in_executor(server, function):
+    with server.executor() as executor:
+        return list(executor.map(function, NUMBERS))
+
+
+def run_in_pool(server, function, initializer=None):
+    pool = server.pool(2, initializer)
+    pool.map(function, NUMBERS)
+    pool.close()
+    pool.join()
+
+
+@pytest.fixture(
+    scope="module", params=["embedded", "inline", pytest.param("ring", marks=pytest.mark.posix)]
+)
+def any_server(request, worker_server):
+    if request.param == "embedded":
+        yield worker_server
+    elif request.param == "inline":
+        with ServerInterface("inline", quiet=True) as server:
+            yield server
+    else:
+        with ChaosCluster(2, settings=SETTINGS) as ring, ring.server() as server:
+            yield server
+
+
+def new_path(folder):
+    return folder / f"{os.urandom(8).hex()}.part"
+
+
+def read_numbers(folder, open_file=open):
+    lines = []
+    for path in folder.glob("*.part"):
+        with open_file(path, "rt") as file:
+            lines += file
+    return sorted(map(int, lines))
+
+
+def make_logger(folder, open_file=open):
+    output = per_worker(lambda: open_file(new_path(folder), "wt"))
+
+    def log(number):
+        output().write(f"{number}\n")
+        return number
+
+    return log
+
+
+def fill_disk():
+    raise OSError("the disk is full")
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("action", ACTIONS)
+def test_returned_gzip_file_is_complete_after_the_action(any_server, tmp_path, action):
+    ACTIONS[action](any_server, make_logger(tmp_path, gzip.open))
+    assert {*read_numbers(tmp_path, gzip.open)} == {*NUMBERS}
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+def test_failed_clean_up_fails_the_action(any_server, action):
+    # A cached result of another test would need no worker.
+    unique = os.urandom(8)
+
+    @per_worker
+    def model():
+        yield abs
+        take_time(0.05)
+        fill_disk()
+
+    with pytest.raises(FunctionError, match="model failed to clean up: OSError: the disk is full"):
+        ACTIONS[action](any_server, lambda number: unique and model()(number))
+
+
+@pytest.mark.parametrize("action", ["collect", "map", "map with limits"])
+def test_archive_that_a_function_keeps_is_closed(worker_server, tmp_path, action):
+    archives = {}
+
+    def add(number):
+        if not archives:
+            archives["own"] = zipfile.ZipFile(new_path(tmp_path), "w")
+        archives["own"].writestr(str(number), "")
+
+    ACTIONS[action](worker_server, add)
+    names = []
+    for path in tmp_path.glob("*.part"):
+        with zipfile.ZipFile(path) as archive:
+            names += archive.namelist()
+    assert sorted(map(int, names)) == [*NUMBERS]
+
+
+def test_returned_parquet_writer_is_closed(worker_server, tmp_path):
+    arrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+    schema = arrow.schema({"n": arrow.int64()})
+    writer = per_worker(lambda: parquet.ParquetWriter(new_path(tmp_path), schema))
+    worker_server.read(NUMBERS).write(lambda batch: writer().write(arrow.table({"n": batch})))
+    assert sorted(parquet.read_table(tmp_path)["n"].to_pylist()) == [*NUMBERS]
+
+
+def test_returned_value_is_finalized_but_a_copy_of_a_global_is_not(any_server, tmp_path):
+    class Buffer(list):
+        def __del__(self):
+            new_path(tmp_path).write_text("".join(f"{number}\n" for number in self))
+
+    own = Buffer([-1])
+    buffer = per_worker(lambda: Buffer())
+    shared = per_worker(lambda: own)
+    any_server.read(NUMBERS).map(lambda n: buffer().append(n * len(shared()))).count()
+    assert read_numbers(tmp_path) == [*NUMBERS]
+
+
+@pytest.mark.parametrize("register", [atexit.register, lambda f: Finalize(None, f, exitpriority=1)])
+def test_exit_handler_of_an_initializer_has_run_after_join(worker_server, tmp_path, register):
+    def seen():
+        return vars(threading.main_thread()).setdefault("numbers", [])
+
+    def save():
+        take_time(0.05)
+        new_path(tmp_path).write_text("".join(f"{number}\n" for number in seen()))
+
+    uses_atexit = register is atexit.register
+
+    def initialize():
+        if uses_atexit:
+            atexit.register(save)
+        else:
+            register(save)
+
+    run_in_pool(worker_server, lambda number: seen().append(number), initialize)
+    assert read_numbers(tmp_path) == [*NUMBERS]
+
+
+def test_failed_finalizer_fails_join(worker_server):
+    with pytest.raises(FunctionError, match=r"Finalize failed to clean up.*disk is full"):
+        run_in_pool(worker_server, abs, lambda: Finalize(None, fill_disk, exitpriority=0))
+
+
+def test_exit_handler_of_an_import_does_not_run(worker_server, tmp_path):
+    ran = tmp_path / "ran"
+    (tmp_path / "tidy.py").write_text(f"import atexit\natexit.register(open, {str(ran)!r}, 'w')")
+    log = make_logger(tmp_path)
+
+    def import_and_log(number):
+        import sys
+
+        sys.path.append(str(tmp_path))
+        __import__("tidy")
+        log(number)
+
+    ACTIONS["map"](worker_server, import_and_log)
+    assert not ran.exists()
+
+
+def test_file_is_flushed_while_its_executor_stays_open(worker_server, tmp_path):
+    with worker_server.executor() as executor:
+        executor.submit(make_logger(tmp_path), 7).result()
+        assert read_numbers(tmp_path) == [7]
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("open_file", [open, gzip.open])
+def test_file_that_cannot_be_completed_fails_the_action(worker_server, tmp_path, open_file):
+    log = make_logger(tmp_path, open_file)
+
+    def log_on_full_disk(number):
+        import resource
+
+        log(number)
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1, 1))
+
+    with pytest.raises(FunctionError, match="File too large"):
+        list(worker_server.map(log_on_full_disk, [10]))
+
+
+def die_in_second_task(server, folder, function):
+    """Run two tasks in one worker, which dies when the second one starts."""
+
+    def call(number):
+        if number == len(NUMBERS) // 2 and is_first_time(folder / "died"):
+            os._exit(1)
+        return function(number)
+
+    with server.executor(1) as executor:
+        for number in NUMBERS:
+            executor.submit(call, number).result()
+
+
+def test_plain_file_survives_its_worker(worker_server, tmp_path):
+    die_in_second_task(worker_server, tmp_path, make_logger(tmp_path))
+    assert read_numbers(tmp_path) == [*NUMBERS]
+
+
+def test_generator_outside_a_write_survives_its_worker(worker_server, tmp_path):
+    @per_worker
+    def model():
+        yield make_logger(tmp_path)
+
+    die_in_second_task(worker_server, tmp_path, lambda number: model()(number))
+    assert read_numbers(tmp_path) == [*NUMBERS]
+
+
+def test_compressed_file_of_a_dead_worker_fails_the_action(worker_server, tmp_path):
+    with pytest.raises(FunctionError, match="died or stopped responding before its clean-up"):
+        die_in_second_task(worker_server, tmp_path, make_logger(tmp_path, gzip.open))
+
+
+def test_failed_clean_up_of_a_broken_worker_does_not_fail_the_action(worker_server, tmp_path):
+    @per_worker
+    def connection():
+        errors = []
+        yield errors
+        if errors:
+            raise ConnectionError("the connection is closed")
+
+    def query(number):
+        if connection() == [] and number == 1 and is_first_time(tmp_path / "broken"):
+            connection().append(number)
+            raise WorkerBrokenError("the connection is lost")
+        return number
+
+    with worker_server.executor(1) as executor:
+        assert [executor.submit(query, number).result() for number in range(3)] == [0, 1, 2]
+
+
+@pytest.mark.parametrize("open_file", [open, gzip.open])
+def test_files_are_complete_on_an_engine(tmp_path, open_file):
+    with ThreadPoolExecutor(1) as executor, ServerInterface(executor, quiet=True) as server:
+        ACTIONS["collect"](server, make_logger(tmp_path, open_file))
+        assert read_numbers(tmp_path, open_file) == [*NUMBERS]
