@@ -11,6 +11,7 @@ So all module-level state of this library must have a form that :func:`release_s
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 import weakref
@@ -51,9 +52,8 @@ def _release(name: str, value: object) -> None:
         value.cache_clear()
     elif isinstance(value, JobLocal):
         value.reset()
-    elif isinstance(value, dict | set | list | deque):
-        if name.startswith("_") and not name.startswith("__") and name.islower():
-            value.clear()
+    elif isinstance(value, dict | set | list | deque) and re.match("_[a-z]", name):
+        value.clear()
 
 
 def _is_own(module_name: str) -> bool:

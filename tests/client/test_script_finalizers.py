@@ -107,6 +107,19 @@ import joblib
 with joblib.parallel_config(backend=server.joblib_backend()):
     joblib.Parallel()(joblib.delayed(move)(point) for point in POINTS)
 """,
+    "mrjob": """
+from map_reduce.mrjob import MRJob
+
+class Lengths(MRJob):
+    def mapper(self, _, line):
+        yield len(line), 1
+    def reducer(self, length, ones):
+        yield length, sum(ones)
+
+with Lengths([__file__]).make_runner() as runner:
+    runner.run()
+    list(runner.cat_output())
+""",
     "failure": """
 with contextlib.suppress(Exception):
     server.read(POINTS).map(reject).collect()

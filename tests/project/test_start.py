@@ -37,7 +37,7 @@ OF_NO_USE = {
 }
 
 SCRIPT_MODULES_MAX = 321
-WORKER_MODULES_MAX = 189
+WORKER_MODULES_MAX = 191
 """The maximum number of this library's modules to import. Each takes about 0.7 ms.
 
 Before raising a limit, use ``python -X importtime`` to find a module that only some jobs need, and

@@ -38,8 +38,8 @@ class WorkerCleanUp:
         # The atexit module cannot list its handlers, or run only some of them.
         self._register = atexit.register
         self._unregister = atexit.unregister
-        atexit.register = self._add_exit_handler  # type: ignore[assignment]
-        atexit.unregister = self._remove_exit_handler  # type: ignore[assignment]
+        atexit.register = self._add_exit_handler
+        atexit.unregister = self._remove_exit_handler
 
     def prepare_results(self, *, has_calls: bool = False) -> None:
         """Flush open files, and notify the node if this worker needs a clean-up.
