@@ -99,6 +99,7 @@ class _Value:
         self._dependencies: set[_Value] = set()
         self.is_for_write = False
         self.is_generator = False
+        self.is_file = False
 
     def record_use(self) -> None:
         """Record on whose behalf the caller fetches this value."""
@@ -158,6 +159,7 @@ class _Value:
 
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
         self.is_generator = clean_up is not None
+        self.is_file = issubclass(type(result), io.IOBase)
         if clean_up is not None or has_finalizer(type(result)):
             self._store.clean_ups[self] = clean_up or self._release
         if _can_hold_state(result):
@@ -170,7 +172,7 @@ class _Value:
 
     def _release(self) -> None:
         """Drop the value, so that Python finalizes it unless something else refers to it."""
-        if issubclass(type(self.future.result()), io.IOBase) and PROCESS.is_worker:
+        if self.is_file and PROCESS.is_worker:
             # The worker closes all files itself, because their finalizers hide errors.
             return
         self.forget()
@@ -259,6 +261,11 @@ def get(maker: PerWorkerFunction) -> Any:
 def clean_up() -> None:
     """Run the ends of the ``per_worker`` generators, and release the values with finalizers."""
     _stores.get().clean_up()
+
+
+def holds_files() -> bool:
+    """Return whether a ``per_worker`` value is a file object."""
+    return any(value.is_file for value in [*_stores.get().values.values()])
 
 
 @contextmanager

@@ -166,6 +166,7 @@ class Ledger:
         """
         counters = sum(10 + len(name) for name in self.tally.counters)
         win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters + self.tally.step_bytes_max
+        win_bytes += self.tally.clean_up_bytes_max
         if self.stage.is_map_only:
             win_bytes += KEPT_BYTES if with_samples else KEPT_BYTES // 2
         shard_limit = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]

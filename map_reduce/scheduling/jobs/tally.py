@@ -92,6 +92,11 @@ class JobTally:
         return self.records_skipped - self.further_items + self.keys_skipped
 
     @property
+    def clean_up_bytes_max(self) -> int:
+        """The approximate size of a task's ``clean_ups`` in a message."""
+        return max((len(node) + len(log_id) + 8 for node, log_id in self._clean_ups), default=0)
+
+    @property
     def failures(self) -> Failures:
         """The number of failed records and keys, and the first failure that was received."""
         first = next((kept[0].line for kept in self._kept.values()), "")

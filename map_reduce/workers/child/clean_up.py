@@ -62,18 +62,20 @@ class WorkerCleanUp:
 
         PROCESS.notify_node(CleanUpStarted(is_healthy))
         values.clean_up()
-        for name, step in self._list_steps():
+        for name, step in self._list_steps(values.holds_files()):
             with values.reporting_clean_up_errors(name):
                 step()
         PROCESS.notify_node(CleanUpEnded())
 
-    def _list_steps(self) -> Iterator[tuple[str, Callable[[], object]]]:
+    def _list_steps(self, has_file_values: bool) -> Iterator[tuple[str, Callable[[], object]]]:
         while self._exit_handlers:
             yield "a function of atexit.register", self._exit_handlers.pop()
         for finalizer in _list_finalizers():
             yield "a function of multiprocessing.util.Finalize", finalizer
-        for writer in self._files.list_writers():
-            yield f"an open {type(writer).__name__}", partial(close_writer, writer)
+        # A remote file has no descriptor.
+        if has_file_values or self._files.has_descriptors():
+            for writer in self._files.list_writers():
+                yield f"an open {type(writer).__name__}", partial(close_writer, writer)
 
     def _add_exit_handler(self, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
         from map_reduce.pickling.ownership import find_import_site

@@ -82,6 +82,10 @@ class OpenFiles:
                 for writer in writers
             )
 
+    def has_descriptors(self) -> bool:
+        """Return whether a local file is open for writing. This is much faster than a search."""
+        return not _identify_written_files() <= self._own
+
     def list_writers(self) -> list[Any]:
         """Return the writers, each before those that it holds."""
         objects = gc.get_objects()
