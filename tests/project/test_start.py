@@ -36,7 +36,7 @@ OF_NO_USE = {
     "mmap",
 }
 
-SCRIPT_MODULES_MAX = 321
+SCRIPT_MODULES_MAX = 322
 WORKER_MODULES_MAX = 191
 """The maximum number of this library's modules to import. Each takes about 0.7 ms.
 
