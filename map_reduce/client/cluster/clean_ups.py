@@ -29,7 +29,9 @@ POLL_S_MIN = 0.001
 POLL_S_MAX = 0.1
 
 
-def await_clean_ups(session: Session, job_id: str, tally: Tally, *, is_own: bool = True) -> None:
+def await_clean_ups(
+    session: Session, job_id: str, tally: Tally, *, is_own: bool = True, is_loop: bool = False
+) -> None:
     """Wait for the clean-ups of a successful job's workers.
 
     Args:
@@ -44,7 +46,8 @@ def await_clean_ups(session: Session, job_id: str, tally: Tally, *, is_own: bool
     log_ids: dict[str, set[str]] = {}
     for node, log_id in tally.clean_ups:
         log_ids.setdefault(node, set()).update([log_id] if log_id and is_own else [])
-    if session.is_embedded:
+    # A request would make an embedded node create all its parts, which a loop does not need.
+    if session.inline is not None or (session.is_embedded and is_loop):
         failures = [_await_node(session, job_id, ("", set()))]
     else:
         failures = map_concurrently(partial(_await_node, session, job_id), [*log_ids.items()])
@@ -56,7 +59,7 @@ def _await_node(session: Session, job_id: str, marks: tuple[str, set[str]]) -> s
     """Poll a node until its clean-ups have finished, and return a failure or "".
 
     Args:
-        marks: the node's address, and the log ids of its workers that held data.
+        marks: the address of the node or "" for this process, and the log ids of held data.
     """
     node, log_ids = marks
     deadline_s = time.monotonic() + WAIT_S_MAX
@@ -80,6 +83,7 @@ def _await_node(session: Session, job_id: str, marks: tuple[str, set[str]]) -> s
 
 
 def _query(session: Session, job_id: str, node: str) -> CleanUpStatus:
-    if session.is_embedded:
+    if not node:
         return CLEAN_UPS.get_status(job_id)
-    return session.peers.request(Address.parse(node), CleanUpWorkers(job_id), CleanUpStatus)
+    address = session.entries[0] if session.is_embedded else Address.parse(node)
+    return session.peers.request(address, CleanUpWorkers(job_id), CleanUpStatus)

@@ -372,7 +372,7 @@ class LoopRun:
         if state.tally.clean_ups or self.is_inline:
             from map_reduce.client.cluster.clean_ups import await_clean_ups
 
-            await_clean_ups(self.session, self.id, state.tally)
+            await_clean_ups(self.session, self.id, state.tally, is_loop=True)
         return state
 
     def close(self) -> None:
