@@ -22,6 +22,7 @@ from map_reduce.client.bootstrap import (
     open_session,
 )
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
+from map_reduce.client.finalization import ExitToken
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
 from map_reduce.util.keyword_hints import with_keyword_hints
@@ -907,6 +908,9 @@ def _choose_submit(job: job_api.Job) -> launch.Submit:
     from map_reduce.client.pipeline.staged_jobs import submit_in_stages
 
     return submit_in_stages
+
+
+atexit.register(id, ExitToken())
 
 
 def _at_exit(

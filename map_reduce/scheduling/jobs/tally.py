@@ -69,6 +69,7 @@ class JobTally:
         self._file_readers = 0
         self.extra_failed = 0
         self._errors: Counter[str] = Counter()
+        self._clean_ups: Counter[tuple[str, str]] = Counter()
         self._total_loss = ""
         self._has_printed = False
         self.warnings: Warnings = ()
@@ -90,6 +91,11 @@ class JobTally:
     def skipped(self) -> int:
         """The number of skipped records and keys that count towards the skip limit."""
         return self.records_skipped + self.keys_skipped + self.extra_failed + self._unread_records
+
+    @property
+    def clean_up_bytes_max(self) -> int:
+        """The approximate size of a task's ``clean_ups`` in a message."""
+        return max((len(node) + len(log_id) + 8 for node, log_id in self._clean_ups), default=0)
 
     @property
     def failures(self) -> Failures:
@@ -125,6 +131,7 @@ class JobTally:
         self._file_readers += tally.file_readers
         self.extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
+        self._clean_ups.update(tally.clean_ups)
         self._total_loss = self._total_loss or tally.total_loss
         self._has_printed |= tally.has_printed
         if tally.warnings:
@@ -184,6 +191,7 @@ class JobTally:
         self._file_readers -= tally.file_readers
         self.extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
+        self._clean_ups.subtract(tally.clean_ups)
         if self._steps is not None:
             self._steps.subtract(tally.steps)
         # Forget the used call results, since the rerun task will report the same ones again.
@@ -226,6 +234,7 @@ class JobTally:
             has_printed=self._has_printed,
             defaults=self._defaults,
             extra_failed=self.extra_failed,
+            clean_ups=tuple(sorted(+self._clean_ups)),
         )
 
     def build_final_tally(self) -> Tally:
