@@ -225,10 +225,8 @@ class Options(_KeywordOptions, frozen=True):
         divide_by_time: True if your program does not depend on where tasks end. Idle workers then
             share more kinds of work, but saved files and stored parts can differ from run to run
             (``docs/reference/inputs.md``).
-        separate_items: True to skip only the bad item of a joined row, a group before
-            ``rebalance()``, or a batch with ``per_item``. By default, the other items are skipped
-            too if ``on_bad_record`` has a limit and they could fail in a later stage
-            (``docs/reference/errors.md``).
+        separate_items: has no effect, because only the item that fails is skipped. False is an
+            error in a pipeline with ``on_bad_record`` (``docs/reference/errors.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.

@@ -124,9 +124,9 @@ class UserCodeFailure(Exception):
     Attributes:
         step: the pipeline step that failed, if ``where`` names a step.
         items: a tuple with the item that this step received, or () if the item is unknown.
-        items_lost: a lower bound for the number of other items that the record had produced.
-        is_additional_item: whether another item of the same record or key was skipped earlier.
-        is_separated: whether the good items of the same record or key were kept.
+        level: the level of that item (``operations/record_steps.py``).
+        is_additional_item: whether another item of the same batch of calls was skipped earlier.
+        is_separated: whether the other items of the same record or key were kept.
         is_final: whether the record has used up the retries that the job allows.
         culprit: if the failure is inconclusive, the earlier one that can have broken the worker.
         record_number: the number in its split of the failed record, or of a batch's first record.
@@ -155,7 +155,7 @@ class UserCodeFailure(Exception):
         self.unpicklable = unpicklable
         self.step: StepLabel | None = None
         self.items: tuple[Any, ...] = ()
-        self.items_lost = 0
+        self.level = 0
         self.is_additional_item = False
         self.is_separated = False
         self.is_final = False

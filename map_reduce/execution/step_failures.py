@@ -7,7 +7,7 @@ Several steps run inside one map or reduce function. Each step wraps its excepti
 from __future__ import annotations
 
 import re
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from map_reduce.execution.diagnostics.error_text import find_pair_hint, is_pair, user_frames
 from map_reduce.util.column_names import find_name
@@ -38,42 +38,11 @@ class StepLabel(NamedTuple):
     follows_batch: bool = False
 
 
-BoundaryRule = Literal["open", "checked", "closed"]
-"""What happens to the other items of a record or key when one of its items is bad.
-
-- open: they are kept.
-- checked: they are kept if they pass a check (``skipping/item_checks.py``).
-- closed: they are skipped too, with a warning.
-"""
-
-
 class BorderLabel(StepLabel):
-    """Labels a skip boundary, which is an operation whose results can be skipped individually.
+    """A label in the stored plans of releases up to 0.11.0. Its attributes have no effect."""
 
-    The operation is a broadcast join, a call with ``per_item``, or the last operation before a
-    ``rebalance()`` that stores nothing.
-
-    Attributes:
-        is_requested: whether the user chose the rule explicitly, with ``separate_items``.
-    """
-
-    rule: BoundaryRule = "open"
+    rule = "open"
     is_requested = False
-
-    @classmethod
-    def with_rule(cls, label: StepLabel, rule: BoundaryRule, is_requested: bool) -> BorderLabel:
-        boundary = cls(*label)
-        boundary.rule = rule
-        boundary.is_requested = is_requested
-        return boundary
-
-    def can_reuse(self, *, has_all_good_items: bool, has_separated_items: bool) -> bool:
-        """Return whether a cached output with bad records is valid under this boundary's rule."""
-        # The default rule depends on the later steps and on the limit. Changing those must not
-        # invalidate the results of paid calls.
-        if not self.is_requested:
-            return True
-        return has_all_good_items if self.rule == "open" else not has_separated_items
 
 
 class StepFailure(Exception):

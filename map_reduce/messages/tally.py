@@ -1,7 +1,8 @@
 """Defines the tally: an attempt's report on user code, such as counters and skipped records."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain
 
 import msgspec
 from msgspec.structs import replace
@@ -197,6 +198,27 @@ OTHER_STEPS = StepFigures("other", 0, "other steps")
 """Catch-all entry for the time of the steps beyond ``STEPS_MAX``."""
 
 
+class LevelCount(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The items that a phase's n-th ``flat_map``, ``map_batches`` or join has produced.
+
+    ``level`` is that n, and ``bad`` is how many of the items have been skipped.
+    """
+
+    phase: str
+    level: int
+    items: int = 0
+    bad: int = 0
+
+
+def add_levels(*parts: Iterable[LevelCount]) -> tuple[LevelCount, ...]:
+    """Return the sum of the counts for each phase and level."""
+    sums: dict[tuple[str, int], tuple[int, int]] = {}
+    for count in chain(*parts):
+        items, bad = sums.get((count.phase, count.level), (0, 0))
+        sums[count.phase, count.level] = items + count.items, bad + count.bad
+    return tuple(LevelCount(*key, *sums[key]) for key in sorted(sums))
+
+
 class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
     """The ids of the cached call results that a step's items received.
 
@@ -227,10 +249,9 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         steps: the metrics of a pipeline's steps.
         answers: the results used by cached calls without ``dedupe``.
         left_out: the numbers of all items that a loop's attempt has skipped.
-        items_lost: a lower bound on the number of other items that were discarded along with bad
-            records.
-        further_items: how many of the skipped records are additional bad items of the same record
-            or key. They do not count against any limit.
+        items_lost, separated: unused.
+        further_items: how many of the skipped records a percentage does not count as records. They
+            are in ``levels``, or are additional bad items of a batch with ``per_item``.
         unread_bytes: the size of the files, or remainders of files, that an attempt has skipped.
         unread_share: the largest fraction of any stage's input that such bytes make up.
         has_printed: whether a node has printed lines that the user only sees on request.
@@ -238,10 +259,9 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         defaults: how many of the skipped records were replaced by the ``default=`` value.
         extra_failed: the additional items of batches that failed as a whole. Each such batch counts
             as only one bad record.
-        separated: the number of bad items that were skipped individually, while the other items of
-            their record continued.
         file_readers: the number of tasks whose items name files that no cache entry's note lists.
             A run that caches by item does not reuse their stage, since it cannot check these files.
+        levels: an attempt's items that are not records or keys. A job's tally omits them.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -268,6 +288,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     extra_failed: int = 0
     separated: int = 0
     file_readers: int = 0
+    levels: tuple[LevelCount, ...] = ()
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

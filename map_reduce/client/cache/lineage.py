@@ -25,10 +25,6 @@ from map_reduce.messages import CachedStage, Split, StageInput, StoredStage, der
 _UNKNOWN = "0" * 32
 """Placeholder key for a stage that a later run cannot identify."""
 
-_COMPLETE = " complete"
-"""Suffix of a stage's ``place`` if ``separate_items=True`` ensured that no good item was skipped.
-"""
-
 
 class SourceSplits(NamedTuple):
     """The splits of one pipeline source, with the content description of each split."""
@@ -70,7 +66,7 @@ class Lineage:
             if (
                 stored is not None
                 and stored.tally.skipped
-                and not self._accepts_skips(number, stored)
+                and stored.place != self._skip_signature(number)
             ):
                 stored = None
             # Rerun a stage with failed calls, so that these calls are retried.
@@ -187,24 +183,7 @@ class Lineage:
         stage = self._planned[number]
         numbers = (operation.label.number for operation in stage.operations)
         rule = "fail" if self._skip is None else repr(self._skip.share)
-        key = derive_key(rule, stage.output.label.number, *numbers)
-        # Add the suffix only if the user requested the open boundary. By default, the stage may
-        # have reused cache entries that are missing good items.
-        boundary = plan.find_skip_boundary(stage.operations)
-        is_complete = boundary is not None and boundary.is_requested and boundary.rule == "open"
-        return key + _COMPLETE if is_complete else key
-
-    def _accepts_skips(self, number: int, stored: StoredStage) -> bool:
-        """Return whether this run would skip the same bad records as the cached stage did."""
-        if stored.place.removesuffix(_COMPLETE) != self._skip_signature(number).removesuffix(
-            _COMPLETE
-        ):
-            return False
-        boundary = plan.find_skip_boundary(self._planned[number].operations)
-        return boundary is None or boundary.can_reuse(
-            has_all_good_items=stored.place.endswith(_COMPLETE),
-            has_separated_items=stored.tally.separated > 0,
-        )
+        return derive_key(rule, stage.output.label.number, *numbers)
 
     def _may_be_broadcast(self, number: int) -> bool:
         feeds = (feed for stage in self._planned.values() for feed in stage.feeds)

@@ -31,7 +31,7 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
         f"{_TOTAL_LOSS_PREFIXES.get(tally.total_loss, '')}{_count(tally)} "
         f"{_describe_outcome(tally)}. "
         f"{_describe_unread_files(tally)}"
-        f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
+        f"{_describe_most_frequent(tally)}. "
         f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "
         "For all: job.bad_records(), pipeline.start().bad_records(), "
         "or in the shell --bad-records FILE"
@@ -71,17 +71,6 @@ def _describe_unread_files(tally: Tally) -> str:
     # read.
     is_file = any(bad.kind == "InputUnreadableError" and not bad.record for bad in tally.skipped)
     return f"{rule}, whatever its size. " if is_file else ""
-
-
-def _describe_lost_items(tally: Tally) -> str:
-    if not (count := tally.items_lost):
-        return ""
-    items = "1 other item was" if count == 1 else f"{count:,} other items were"
-    return (
-        f"At least {items} discarded too, because all items made from a bad record are dropped "
-        "with it. To keep them, add rebalance() before the failing step, and pass "
-        "Options(separate_items=True). "
-    )
 
 
 def _describe_most_frequent(tally: Tally) -> str:

@@ -50,7 +50,7 @@ from map_reduce.messages.cache import CachedRange, CachedSplit
 from map_reduce.messages.entry_names import SUMMED, OutputName
 from map_reduce.messages.local_files import LocalEntry, LocalInput
 from map_reduce.messages.splits import SplitGroup, get_split_block, get_split_bytes
-from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, rank_errors
+from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, add_levels, rank_errors
 from map_reduce.messages.work import Counts, MapOutput, MapWork
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.readers.storage.checksums import is_unchanged
@@ -210,7 +210,7 @@ class CachedAttempt:
         assert name is not None
         entry = None if entry is None else restore_entry_secrets(entry)
         summary = None if entry is None else read_summary(entry)
-        if entry is None or summary is None or not self._is_reusable(name, summary):
+        if entry is None or summary is None or not self._is_reusable(name):
             self._count(entries_unusable=int(summary is None))
             block = self._block_of_split()
             position: int | None = cached.first
@@ -235,17 +235,9 @@ class CachedAttempt:
         records = summary.records
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
 
-    def _is_reusable(self, name: OutputName, summary: OutputSummary) -> bool:
+    def _is_reusable(self, name: OutputName) -> bool:
         """Return whether a cache entry contains the output that this attempt would produce."""
-        if self._work.again and name.combiner == SUMMED:
-            return False
-        boundary = self._functions.border
-        if boundary is None or not name.has_skipped:
-            return True
-        return boundary.can_reuse(
-            has_all_good_items=summary.border_rule == "open",
-            has_separated_items=summary.tally.separated > 0,
-        )
+        return not (self._work.again and name.combiner == SUMMED)
 
     def _map_gap(self, first: int, last: int | None) -> None:
         """Map this attempt's uncached records from ``first`` up to, but not including, ``last``."""
@@ -316,7 +308,6 @@ class CachedAttempt:
         partitions = self._work.partitions
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
         bad_bytes = self._bad_file.append_partial_output_to(path, tally.records_skipped)
-        boundary = self._functions.border
         summary = OutputSummary(
             counts.bytes_out,
             self._usual_partitions,
@@ -325,8 +316,7 @@ class CachedAttempt:
             tally.without_frames(),
             self._cache.tokens,
             bad_bytes,
-            "" if boundary is None else boundary.rule,
-            VERSION,
+            release=VERSION,
         )
         append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)
@@ -358,8 +348,7 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         uncertain=uncertain,
         warnings=join_warnings(*(tally.warnings for tally in tallies)),
         errors=rank_errors(errors),
-        items_lost=sum(tally.items_lost for tally in tallies),
         unread_bytes=sum(tally.unread_bytes for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
-        separated=sum(tally.separated for tally in tallies),
+        levels=add_levels(*(tally.levels for tally in tallies)),
     )

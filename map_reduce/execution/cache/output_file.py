@@ -39,7 +39,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
         partitions: the number of partitions, or 0 if every reader has to repartition the keys.
         tokens: the tokens by which the output's pickles refer to the script's classes and markers.
         bad_bytes: the size of the skipped records.
-        border_rule: the rule of the skip boundary (``BorderLabel``) among the steps, if any.
+        border_rule: unused.
         release: the version that has stored the entry, or "" for 0.10.0 and earlier.
     """
 

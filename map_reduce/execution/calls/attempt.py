@@ -50,7 +50,6 @@ from map_reduce.execution.diagnostics.error_text import format_error, sanitize_t
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError, UserCodeFailure
 from map_reduce.execution.inputs.batch_reader import read_batches
-from map_reduce.execution.operations.record_steps import SEPARATION_HINT
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.fingerprints.stage_items import StageDigester
@@ -383,10 +382,9 @@ class AttemptCalls:
             self._end_partial_output_if_due(number + 1)
         if call.error is not None:
             if isinstance(call, BatchCall) and len(call.parts) > 1 and self._order.skipping:
-                hint = SEPARATION_HINT if self._managed.fails_whole else _NO_SEARCH
                 warn(
                     f"{self._calls.limits.step}: a batch of {len(call.parts):,} items failed as a "
-                    f"whole, and each such batch is one bad record. {hint}",
+                    f"whole, and each such batch is one bad record. {_NO_SEARCH}",
                     subject="a whole batch",
                 )
             self._extra_failed += call.length - 1

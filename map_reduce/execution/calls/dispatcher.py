@@ -217,7 +217,7 @@ class Dispatcher(CallRunner):
             return True
         # Do not search for a bad item if ``calls_max`` is set, because the search could use up the
         # calls that later batches need.
-        can_search = self._rules.allowance.total is None and not self._managed.fails_whole
+        can_search = self._rules.allowance.total is None
         if can_search and self._culprits.batches_left:
             subsets = self._culprits.iter_single_calls(call)
             return await self._call_subsets(call, subsets, lambda _: False)
@@ -231,7 +231,7 @@ class Dispatcher(CallRunner):
             if can_search and len(call.missing) > 1:
                 HEALTH.mark_inconclusive(call.error)
             return True
-        elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
+        elif self._search.can_blame_item(call.raised):
             if originals is not None:
                 subsets = self._search.iter_subset_calls(call, originals)
                 # Do not retry a bad item, because the whole batch has already been retried.

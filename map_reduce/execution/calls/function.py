@@ -39,7 +39,6 @@ class ManagedFunction:
     Args:
         spreads: whether each record is a tuple of the function's arguments.
         per_item: whether each record is a batch, with one result for each of its items.
-        fails_whole: whether such a batch is skipped entirely if one of its items is bad.
         has_version: whether the function's step has a version.
         dedupes: whether equal items are meant to share a call result.
         keeps_items: whether the step passes its items on, and not only the function's results.
@@ -56,7 +55,6 @@ class ManagedFunction:
         *,
         spreads: bool = False,
         per_item: bool = False,
-        fails_whole: bool = False,
         has_version: bool = False,
         dedupes: bool = False,
         keeps_items: bool = False,
@@ -69,7 +67,6 @@ class ManagedFunction:
         self.retry = retry
         self.spreads = spreads
         self.per_item = per_item
-        self.fails_whole = fails_whole
         self.has_version = has_version
         self.dedupes = dedupes
         self.keeps_items = keeps_items

@@ -15,11 +15,13 @@ from typing import Any
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.map.mapper import BATCH_RECORDS_MAX
 from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
+from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.skipping.good_records import identify_record
 from map_reduce.execution.skipping.map_wrappers import start_steps
 from map_reduce.execution.sources.part_reader import read_for_probe
@@ -54,7 +56,9 @@ def probe_records(
     else:
         batches = read_batches(split, block, keep_bad=True)
     cursor = SplitCursor(split, batches, tracker, None, functions.step)
-    steps = start_steps(functions.map, has_batches=False)
+    # A record that fails before the batched steps must not send its good items to them again.
+    variants = [True, False] if functions.has_batches else [False]
+    passes = [start_steps(functions.map, has_batches) for has_batches in variants]
     sizer = BatchSizer(gauge, BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
     faults: dict[int, Fault] = {}
     locate = tracker.locate
@@ -62,7 +66,10 @@ def probe_records(
     tracker.locate = cursor.locate
     try:
         for key, record in _select(cursor, sizer, frozenset(numbers)):
-            fault = _find_unconfirmed_cause(steps, cursor, key, record)
+            snapshot = ItemSnapshot([record] if functions.has_batches else [])
+            fault = _find_unconfirmed_cause(passes[0], cursor, key, record)
+            if fault is None and functions.has_batches:
+                fault = _find_unconfirmed_cause(passes[1], cursor, key, *snapshot.restore())
             if fault is None:
                 break
             faults[hash(("map", identify_record(cursor)))] = fault
@@ -87,6 +94,9 @@ def _find_unconfirmed_cause(
     """Map the current record. If it raises an error that needs confirmation, return the cause."""
     if type(record) in (Undecodable, UnreadableInput):
         return None
+    if steps.skipper is not None:
+        # The failures of the record's other bad items need no confirmation.
+        steps.skipper.skip = lambda failed, _: _is_certain(map_failure(cursor, failed))
     try:
         deque(steps.head([(key, record) if steps.is_keyed else record]), maxlen=0)
     except BaseException as error:
@@ -97,3 +107,7 @@ def _find_unconfirmed_cause(
             case Verdict.BLAME_RECORD if failure.fault not in (Fault.RECORD, Fault.NODE):
                 return failure.fault
     return None
+
+
+def _is_certain(failure: UserCodeFailure) -> bool:
+    return failure.is_skippable and failure.fault is Fault.RECORD

@@ -82,15 +82,22 @@ def forget_if_reused(items: Iterator[Any], suspects: dict[int, Any]) -> Iterator
             return
 
 
-def read_and_watch(items: Iterator[Any], count: int, step: str) -> list[Any]:
-    """Return the next ``count`` items, and warn if their generator destroys the first ones."""
+def read_and_watch(
+    items: Iterator[Any], count: int, step: str, some: list[Any] | None = None
+) -> list[Any]:
+    """Return the next ``count`` items, and warn if their generator destroys the first ones.
+
+    Args:
+        some: the list to append them to. After an error, it has the items before the error.
+    """
     window = ItemWindow()
-    some = []
+    some = [] if some is None else some
+    end = len(some) + count
     for item in islice(items, min(count, ITEMS_PER_SAMPLE)):
         some.append(item)
         window.open_item(item)
         window.close_item()
-    some += islice(items, count - len(some))
+    some += islice(items, end - len(some))
     # A shared object that changes only after the sample is not known to be reused.
     window.shared.clear()
     window.judge(accumulates=False)

@@ -25,7 +25,7 @@ from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.lazy_rows import LAZY_ROW_TYPES, RowNarrower, skip_by_key
-from map_reduce.execution.operations.record_steps import Batcher, ItemGate, ItemStream, StepCount
+from map_reduce.execution.operations.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.operations.result_reader import (
     InterruptedCall,
     PairLimit,
@@ -33,7 +33,7 @@ from map_reduce.execution.operations.result_reader import (
     to_arrow_rows,
 )
 from map_reduce.execution.operations.step_runner import LaterSteps
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.util.running_task import running_task
 
 ItemFunction = Callable[[Any], Any]
@@ -56,7 +56,6 @@ class ItemChain(NamedTuple):
             the holder.
         drops_items: whether the holder only counts its items.
         limit: the limit of the task. It must be set on each chain that :func:`expand` extends.
-        gate: the gate of a later ``map_batches``. It must be set in the same way as ``limit``.
     """
 
     many: ItemStream
@@ -70,7 +69,6 @@ class ItemChain(NamedTuple):
     holder: ItemStream | None = None
     drops_items: bool = False
     limit: PairLimit | None = None
-    gate: ItemGate | None = None
     steps_hold: bool = False
 
     def get_holder(self) -> ItemStream:
@@ -119,11 +117,11 @@ def make_key_by_chain(get_key: Callable[[], Any]) -> ItemChain:
 def _prepend_step(
     step: Callable[..., Iterator[Any]], label: StepLabel, rest: ItemChain
 ) -> ItemChain:
-    """Return a new chain that runs the generator ``step(label, count, items)`` before ``rest``."""
+    """Return a new chain that runs the generator ``step(count, items)`` before ``rest``."""
     count = StepCount(label)
     many = rest.many
     later = rest.steps
-    own = partial(step, label, count)
+    own = partial(step, count)
     return ItemChain(
         lambda items: many(own(items)),
         rest.end,
@@ -141,9 +139,7 @@ def transform(function: ItemFunction, label: StepLabel, rest: ItemChain) -> Item
     return _prepend_step(partial(with_step_label(label, _transform), function), label, rest)
 
 
-def _transform(
-    function: ItemFunction, label: StepLabel, count: StepCount, items: Iterable[Any]
-) -> Iterator[Any]:
+def _transform(function: ItemFunction, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
     """Yield the function's result for each item.
 
     As in the other steps, the inner ``try`` covers only the call. This way, neither an error in an
@@ -151,15 +147,20 @@ def _transform(
     """
     passed = 0
     count.get_pending = lambda: passed
+    counters = count.counters
+    before = None
     try:
         for item in items:
             count.has_moved = True
+            if counters:
+                before = counters.copy()
             try:
                 result = function(item)
-            except BaseException as error:
+            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
                 if count.is_leading and running_task().hand_over_record(error):
                     return
-                raise StepFailure(label, item, error) from error
+                count.skip_call(item, error, before)
+                continue
             passed += 1
             yield result
     finally:
@@ -186,7 +187,6 @@ def _select(
     function: ItemFunction,
     narrower: RowNarrower,
     rest: ItemChain,
-    label: StepLabel,
     count: StepCount,
     items: Any,
 ) -> Iterator[Any]:
@@ -195,16 +195,21 @@ def _select(
     passed = 0
     count.get_pending = lambda: passed
     skipped = 0
+    counters = count.counters
+    before = None
     try:
         for item in items:
             count.has_moved = True
+            if counters:
+                before = counters.copy()
             try:
                 if not function(item):
                     continue
-            except BaseException as error:
+            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
                 if count.is_leading and running_task().hand_over_record(error):
                     return
-                raise StepFailure(label, items.whole_row() if get_row else item, error) from error
+                count.skip_call(items.whole_row() if get_row else item, error, before)
+                continue
             passed += 1
             if get_row is None:
                 yield item
@@ -247,13 +252,11 @@ def expand(
     function: ItemFunction,
     label: StepLabel,
     rest: ItemChain,
-    skips: bool = False,
     can_repeat: Callable[[Iterable[Any]], bool] | None = None,
 ) -> ItemChain:
     """Prepend a step that replaces each item with all the items that the function returns.
 
     Args:
-        skips: whether the task continues after a bad record.
         can_repeat: as in ``LaterSteps``, for the steps of ``rest``.
     """
     count = StepCount(label)
@@ -261,15 +264,8 @@ def expand(
     later_steps = None if rest.steps is None else LaterSteps(rest.steps, rest.counts)
     if later_steps is not None and can_repeat is not None and not rest.steps_hold:
         later_steps = later_steps._replace(can_repeat=can_repeat)
-    reader = ResultReader(
-        count,
-        steps=later_steps,
-        is_held=not rest.drops_items,
-        limit=rest.limit,
-        skips=skips,
-        gate=rest.gate,
-    )
-    chunks = partial(with_step_label(label, _expand), function, reader, label, count)
+    reader = ResultReader(count, steps=later_steps, is_held=not rest.drops_items, limit=rest.limit)
+    chunks = partial(with_step_label(label, _expand), function, reader, count)
     flatten = chain.from_iterable
     if rest.frame is not None:
         run_frame = rest.frame
@@ -293,7 +289,7 @@ def expand(
 
     later = rest.steps
     holder = rest.get_holder()
-    expand_lazily = partial(with_step_label(label, _expand_lazily), function, reader, label, count)
+    expand_lazily = partial(with_step_label(label, _expand_lazily), function, reader, count)
 
     def run_with_steps(items: Iterable[Any]) -> Iterator[Iterable[Any]]:
         assert later is not None
@@ -323,7 +319,6 @@ def expand(
 def _expand(
     function: ItemFunction,
     reader: ResultReader,
-    label: StepLabel,
     count: StepCount,
     items: Iterable[Any],
     frames: list[Any] | None,
@@ -339,24 +334,25 @@ def _expand(
     """
     passed = 0
     count.get_pending = lambda: passed
+    counters = count.counters
+    before = None
     try:
         for item in items:
             count.has_moved = True
+            if counters:
+                before = counters.copy()
             try:
                 results = function(item)
-            except BaseException as error:
+            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
                 if count.is_leading and running_task().hand_over_record(error):
                     return
-                raise StepFailure(label, item, error) from error
+                count.skip_call(item, error, before)
+                continue
             if type(results) is list:
-                length = len(results)
-                count.latest = length
-                passed += length
+                passed += len(results)
                 yield results
-            elif frames is None or (rows := to_arrow_rows(results, label, item)) is None:
-                count.latest = 0
+            elif frames is None or (rows := to_arrow_rows(results, count, item)) is None:
                 for some in reader.read(results, item, interrupted):
-                    count.latest += len(some)
                     passed += len(some)
                     yield some
                     # Drop this reference, or the reader would assume that the user's generator
@@ -375,7 +371,6 @@ def _expand(
 def _expand_lazily(
     function: ItemFunction,
     reader: ResultReader,
-    label: StepLabel,
     count: StepCount,
     interrupted: InterruptedCall,
     items: Iterator[Any],
@@ -383,15 +378,19 @@ def _expand_lazily(
     """Finish the interrupted call, expand the other items, and yield the later steps' results."""
     yield reader.read_through_steps(*interrupted)
     del interrupted
+    counters = count.counters
+    before = None
     for item in items:
         count.has_moved = True
+        if counters:
+            before = counters.copy()
         try:
             results = function(item)
-        except BaseException as error:
+        except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
             if count.is_leading and running_task().hand_over_record(error):
                 return
-            raise StepFailure(label, item, error) from error
-        count.latest = 0
+            count.skip_call(item, error, before)
+            continue
         count.generator_s = 0.0
         yield reader.read_through_steps(results, item)
 
@@ -424,13 +423,13 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
     quick = with_step_label(label, _join)
     general = with_step_label(label, _expand)
 
-    def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
+    def step(count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
         if (unchecked := lookup.count_unchecked()) == 0:
-            return quick(join, lookup, label, count, items)
+            return quick(join, lookup, count, items)
         remaining = iter(items)
         reader = ResultReader(count)
-        checked = general(join, reader, label, count, islice(remaining, unchecked), None, [])
-        return chain(chain.from_iterable(checked), quick(join, lookup, label, count, remaining))
+        checked = general(join, reader, count, islice(remaining, unchecked), None, [])
+        return chain(chain.from_iterable(checked), quick(join, lookup, count, remaining))
 
     return _prepend_step(step, label, rest)._replace(lookup=lookup)
 
@@ -443,7 +442,6 @@ def expand_for_join(function: ItemFunction, label: StepLabel, rest: ItemChain) -
 def _join(
     join: ItemFunction,
     lookup: Lookup | None,
-    label: StepLabel,
     count: StepCount,
     items: Iterable[Any],
 ) -> Iterator[Any]:
@@ -451,13 +449,19 @@ def _join(
     if lookup is not None:
         lookup.skip_rows(items)
     passed = 0
+    count.get_pending = lambda: passed
+    counters = count.counters
+    before = None
     try:
         for item in items:
             count.has_moved = True
+            if counters:
+                before = counters.copy()
             try:
                 results = join(item)
-            except BaseException as error:
-                raise StepFailure(label, item, error) from error
+            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
+                count.skip_call(item, error, before)
+                continue
             if not results:
                 continue
             if len(results) == 1:
@@ -468,6 +472,7 @@ def _join(
                 yield from results
     finally:
         count.items_out += passed
+        passed = 0
 
 
 def prepend_fixed_batch_step(
@@ -503,22 +508,16 @@ def prepend_batch_step(
     expanded = expand(function, label, rest)
     fill = with_step_label(label, fill)
     run = partial(_run_batch_without_origin, expanded.one)
-    batcher = Batcher(size, get_held, run, bytes_max)
+    batcher = Batcher(size, get_held, fill, run, expanded.counts, bytes_max)
 
     def end() -> ItemPairs:
-        yield from batcher.flush()
+        if batch := batcher.take_held():
+            yield from run(batch)
         yield from rest.end()
 
     return expanded.as_holder()._replace(
         many=lambda items: chain.from_iterable(map(run, fill(items))), end=end, batcher=batcher
     )
-
-
-def prepend_gate(gate: ItemGate, rest: ItemChain) -> ItemChain:
-    """Return a chain that passes only the items and frames that the gate admits to ``rest``."""
-    gate.later_counts = rest.counts
-    gated = rest._replace(many=lambda items: rest.many(filter(gate.admits, items)))
-    return gated._replace(frame=None if rest.frame is None else gated.one)
 
 
 def make_terminal_chain(rest: ItemChain) -> ItemChain:

@@ -1,4 +1,4 @@
-"""Divides a map function into sections, between which a bad record's items can be discarded.
+"""Divides a map function into sections, and lets its steps skip a single bad item.
 
 ::
 
@@ -7,29 +7,27 @@
 Each item that the *head* produces comes from a single record. The *batched* steps start at the
 first ``map_batches``, so their items come from several records. The *rest* only packs items into
 lists for a later stage, and cannot fail. Most map functions have only a head.
+
+A step's *level* is the number of ``flat_map``, ``map_batches`` and join steps before it. At level
+0, an item is its record or key, so an error ends the stream of items. At a higher level, the step
+passes the error to an :class:`ItemSkipper`, and continues with its next item.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import PerTask
-from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
-from map_reduce.util.user_warnings import warn
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 
 if TYPE_CHECKING:
-    from map_reduce.execution.operations.batch_history import BatchHistory
-    from map_reduce.execution.operations.written_items import WrittenItems
+    from map_reduce.execution.failures import UserCodeFailure
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
 
-SEPARATION_HINT = (
-    "To keep the good items, pass Options(separate_items=True). Each of them that fails in a later "
-    "stage then counts against the limit of on_bad_record"
-)
+BAD_ITEMS_MAX = 100
+"""Maximum number of bad items that wait for their report. Each has a traceback in memory."""
 
 
 class StepCount:
@@ -37,79 +35,114 @@ class StepCount:
 
     Attributes:
         get_pending: returns the items of the running stream, which ``items_out`` still lacks.
-        latest: the number of items that a ``flat_map`` has produced from its current input so far.
         has_moved: set when a call of the step's function starts. The watcher thread clears it and
             restarts the timeout.
         generator_s: the sampled time spent in the current call's generator, excluding later steps.
             It is None if no generator is being read.
         is_leading: whether each call of the step precedes all output of its record.
+        skipper: receives the step's bad items, if the task skips any.
+        level: see the module's docstring. It is set together with ``skipper``.
     """
 
     def __init__(self, label: StepLabel) -> None:
         self.label = label
         self.items_out = 0
         self.get_pending: Callable[[], int] = int
-        self.latest = 0
         self.has_moved = False
         self.generator_s: float | None = None
         self.is_leading = False
+        self.skipper: ItemSkipper | None = None
+        self.level = 0
 
+    @property
+    def total(self) -> int:
+        """The number of emitted items, including those of the running stream."""
+        return self.items_out + self.get_pending()
 
-def estimate_sibling_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:
-    """Estimate how many items the earlier steps had produced in addition to the failed item.
+    @property
+    def counters(self) -> dict[str, int] | None:
+        """The user's counters, if the step has to copy them for :meth:`skip_call`."""
+        return self.skipper.counters if self.skipper and self.level else None
 
-    The estimate is a lower bound.
-    """
-    numbers = [count.label.number for count in counts]
-    before = numbers.index(failed.label.number) if failed.label.number in numbers else 0
-    return sum(max(0, count.latest - 1) for count in counts[:before])
+    def skip_call(self, item: Any, error: BaseException, counters: dict[str, int] | None) -> None:
+        """Skip an item whose call has failed, and restore the counters from before the call.
+
+        Raises:
+            StepFailure: the item cannot be skipped on its own.
+        """
+        failed = StepFailure(self.label, item, error)
+        if not (self.skipper and self.level and self.skipper.skip(failed, self.level)):
+            raise failed from error
+        self.skipper.counters.clear()
+        self.skipper.counters.update(counters or ())
+
+    def skip_rest(self, item: Any, error: BaseException, *, has_results: bool) -> None:
+        """Like :meth:`skip_call`, for an error while the call's results are read.
+
+        The earlier results have been passed on, so they and their counts stay.
+        """
+        failed = StepFailure(self.label, item, error)
+        is_separate = self.level or has_results
+        if not (self.skipper and is_separate and self.skipper.skip(failed, self.level)):
+            raise failed from error
 
 
 class ItemSkipper:
-    """Connects the skip boundaries in a chain of steps to the loop that runs these steps.
-
-    The loop sets the attributes. See ``execution/pipeline/separate_items.py``.
+    """Connects the steps of a chain to the loop that runs them, and collects their bad items.
 
     Args:
-        border: the label of the first boundary. All boundaries have the same rule.
-        accepts: decides whether the good pairs of a record with a bad item can be kept.
+        counts: the counts of the steps, in order.
+        expanding: the label numbers of the steps that start a new level.
 
     Attributes:
-        skip: receives an item's error and the number of other items that are lost with it. Returns
-            True if the item is skipped, or False if its whole record or key has to fail.
-        check: raises UserCodeFailure if an item's pairs are unusable. It is slow, so it is set only
-            after the attempt has encountered such a pair.
+        levels: the level of the last step's results.
+        skip: receives an item's error and level. Returns True if the item is skipped, or False if
+            the error has to end the stream. The loop sets it, like the next two attributes.
+        report: reports a bad item.
         counters: the counters of user code.
-        limit: the maximum number of pairs that the task needs, or None if it needs all of them.
+        bad_items: the skipped items that have not been reported. The loop can still discard them.
+        is_reporting: whether a report is running or has raised. Its error is not a step's error.
     """
 
-    def __init__(
-        self,
-        border: BorderLabel | None = None,
-        accepts: Callable[[list[Any]], bool] = lambda _: True,
-    ) -> None:
-        self._accepts = accepts
-        self.rule = "" if border is None else border.rule
-        self._border = border
+    def __init__(self, counts: tuple[StepCount, ...] = (), expanding: Iterable[int] = ()) -> None:
+        self.levels = 0
         self.skip: Callable[[BaseException, int], bool] = lambda *_: False
-        self.check: Callable[[list[Any]], None] | None = None
+        self.report: Callable[[UserCodeFailure], None] = lambda _: None
         self.counters: dict[str, int] = {}
-        self.limit: int | None = None
+        self.bad_items: list[UserCodeFailure] = []
+        self.is_reporting = False
+        self._counts = counts
+        self._before_repeat: list[int] = []
+        expanding = {*expanding}
+        for count in counts:
+            count.skipper = self
+            count.level = self.levels
+            self.levels += count.label.number in expanding
 
-    def should_keep_good_pairs(self, pairs: list[Any]) -> bool:
-        """Return whether to keep the good pairs of a record or key that has a bad item."""
-        if pairs and not self._accepts(pairs):
-            self.warn_whole_record_skipped()
-            return False
-        return bool(pairs)
+    def add(self, failure: UserCodeFailure, level: int) -> None:
+        """Keep a bad item for its report, which follows immediately if too many are waiting."""
+        # A repeat fails where the first try was aborted, which has counted the items up to here.
+        for count, total in zip(self._counts, self._before_repeat, strict=False):
+            count.items_out -= count.total - total
+        self._before_repeat = []
+        failure.is_separated = True
+        failure.level = level
+        self.bad_items.append(failure)
+        if len(self.bad_items) >= BAD_ITEMS_MAX:
+            self.flush()
 
-    def warn_whole_record_skipped(self) -> None:
-        assert self._border is not None
-        warn(
-            f"An item failed after {self._border.text}, so any other items from the same row, "
-            f"group or batch were skipped with it, as one bad record. {SEPARATION_HINT}",
-            subject="whole rows skipped",
-        )
+    def flush(self) -> None:
+        """Report the bad items that are waiting."""
+        self.is_reporting = True
+        for failure in self.bad_items:
+            self.report(failure)
+        self.is_reporting = False
+        self.bad_items.clear()
+        self._before_repeat = []
+
+    def start_repeat(self) -> None:
+        """Prepare for the second try of a record or key."""
+        self._before_repeat = [count.total for count in self._counts]
 
 
 class Batcher(NamedTuple):
@@ -117,50 +150,28 @@ class Batcher(NamedTuple):
 
     Attributes:
         get_held: returns the list of buffered items. Clearing the list discards them.
-        run: passes a batch through this step and all later steps, and returns their results.
+        fill: takes items, and yields the batches that they complete.
+        run: passes a batch through this step and the chain's later steps, and returns the results.
+        counts: the item counts of these steps.
         bytes_max: if not 0, a batch also ends once its items have about this many bytes. Only a
-            ``write`` has this limit, so ``skipping/single_pass.py`` does not support it.
+            ``write`` has this limit, so ``skipping/batch_runner.py`` does not support it.
+        count_rows: returns the number of rows in an item, if the step accepts frames.
     """
 
     size: int
     get_held: Callable[[], list[Any]]
+    fill: Callable[[Iterable[Any]], Iterable[list[Any]]]
     run: Callable[[list[Any]], Iterable[Any]]
+    counts: tuple[StepCount, ...]
     bytes_max: int = 0
+    count_rows: Callable[[Any], int] | None = None
 
-    def flush(self) -> Iterable[Any]:
-        """Run the incomplete batch, if there is one."""
+    def take_held(self) -> list[Any]:
+        """Remove the incomplete batch, and return it."""
         held = self.get_held()
         batch = held[:]
         held.clear()
-        return self.run(batch) if batch else ()
-
-
-class ItemGate:
-    """Omits a record's first items before the first ``map_batches``, during a search.
-
-    Attributes:
-        later_counts: the item counts of the steps after the gate.
-        wants_single_items: whether the steps between a generator and the gate must not run ahead.
-    """
-
-    def __init__(self) -> None:
-        self.later_counts: tuple[StepCount, ...] = ()
-        self.wants_single_items = False
-        self._left_to_omit = 0
-
-    @contextmanager
-    def omitting(self, length: int) -> Iterator[None]:
-        """Omit the first ``length`` items of the ``with`` block."""
-        self._left_to_omit = length
-        try:
-            yield
-        finally:
-            self._left_to_omit = 0
-
-    def admits(self, _: Any) -> bool:
-        """Return whether the next item passes."""
-        self._left_to_omit -= 1
-        return self._left_to_omit < 0
+        return batch
 
 
 class MapSections(NamedTuple):
@@ -169,33 +180,24 @@ class MapSections(NamedTuple):
     Attributes:
         is_keyed: whether the head takes (key, record) pairs instead of bare records.
         end: returns the final pairs, after the batchers have been flushed.
-        batchers: the batched steps that buffer items, in order.
+        batchers: the batched steps, in order. The chain of each ends before the next one.
         packs: whether the rest builds the pairs from items, instead of receiving pairs.
         counts: the item counts of the head's steps and the batched steps, in order.
-        skipper: skips single items at the head's skip boundaries.
+        skipper: skips the bad items of these steps.
         defaults: replaces the head for a bad record, if the step has ``default=``.
-        gate: precedes the first ``map_batches``, if that step is part of the head.
-        written: the items that the last of several batched steps has written.
-        history: counts the successful batches, if there is a ``map_batches`` step.
+        can_omit_rows: whether a join lets the reader omit rows, which the head then never sees.
     """
 
     head: ItemStream
     is_keyed: bool
     end: Callable[[], Iterable[Any]]
-    batched: ItemStream | None = None
     batchers: tuple[Batcher, ...] = ()
     rest: ItemStream | None = None
     counts: tuple[StepCount, ...] = ()
     packs: bool = False
     skipper: ItemSkipper | None = None
     defaults: ItemStream | None = None
-    gate: ItemGate | None = None
-    written: WrittenItems | None = None
-    history: BatchHistory | None = None
-
-    def flush(self) -> Iterator[Any]:
-        """Run all incomplete batches, and return an iterator over their results."""
-        return chain.from_iterable(map(Batcher.flush, self.batchers))
+    can_omit_rows: bool = False
 
 
 class DivisibleMap(PerTask):

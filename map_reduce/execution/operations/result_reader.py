@@ -18,7 +18,6 @@ there are no steps                       read                 Items in use wait 
 the items so far are immutable           read                 Items are read ahead.
 otherwise, for the rest of the stream    read_through_steps   The steps run at each ``yield``.
 ... and the task has a limit             _read_with_limit     They run only for needed results.
-... and a bad item is being searched     _read_singly         They run for one item at a time.
 the generator is the reader of a Source  HeldItemWatch        It is never read ahead.
 =======================================  ===================  ====================================
 
@@ -73,7 +72,7 @@ from map_reduce.execution.operations.chunk_size import (
     estimate_bytes,
 )
 from map_reduce.execution.operations.current_step import with_step_label
-from map_reduce.execution.operations.record_steps import ItemGate, StepCount
+from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.operations.step_runner import Demand, LaterSteps, StepRunner
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.execution.shuffle.values_in_use import (
@@ -81,7 +80,6 @@ from map_reduce.execution.shuffle.values_in_use import (
     has_mutable_values,
     objects_in_use,
 )
-from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.util.native import compiled
 
 CHUNKS_BETWEEN_SAMPLES_MAX = 1 << 12
@@ -122,23 +120,22 @@ def _is_lazy(results: Any) -> bool:
 
 
 def read_immutable(
-    items: Iterator[Any], length: int, checks_tuples: bool = True
-) -> tuple[list[Any], bool]:
-    """Read up to ``length`` items, but stop after the first one that could be mutable.
+    items: Iterator[Any], some: list[Any], length: int, checks_tuples: bool = True
+) -> bool:
+    """Append up to ``length`` items to ``some``, but stop after the first that could be mutable.
 
-    Returns the items, and whether they are all immutable.
+    Returns whether they are all immutable. After an error, ``some`` has the items before it.
     """
-    some = []
     for item in islice(items, length):
         some.append(item)
         if type(item) is str or type(item) in SCALARS:
             continue
         if not (checks_tuples and type(item) is tuple):
-            return some, False
+            return False
         for part in item:
             if type(part) not in SCALARS:
-                return some, False
-    return some, True
+                return False
+    return True
 
 
 class ResultReader:
@@ -150,8 +147,6 @@ class ResultReader:
     Args:
         steps: the later steps that finish each item before they take the next, if there are any.
         is_held: whether the holder keeps the items, instead of only counting them.
-        skips: whether the task continues after a bad record.
-        gate: the gate of a later ``map_batches`` step, if a search can use this reader.
     """
 
     def __init__(
@@ -161,17 +156,11 @@ class ResultReader:
         steps: LaterSteps | None = None,
         is_held: bool = True,
         limit: PairLimit | None = None,
-        skips: bool = False,
-        gate: ItemGate | None = None,
     ) -> None:
-        # Checking a tuple takes longer than passing it on alone. It pays off if a generator can
-        # fail without ending the task, because later steps are then not called for its items.
-        self._checks_tuples = skips
         self._count = count
         self._steps = None if steps is None else steps.run
-        self._runner = StepRunner(count, steps or LaterSteps(iter), is_held=is_held, skips=skips)
+        self._runner = StepRunner(count, steps or LaterSteps(iter), is_held=is_held)
         self._is_held = is_held
-        self._gate = gate
         self._pull = with_step_label(count.label, _pull)
         # The number of results that the task still needs. Later steps must not run for any others.
         self._needed = None if limit is None else limit.pairs
@@ -191,37 +180,45 @@ class ResultReader:
         count = self._count
         count.generator_s = 0.0
         length = ITEMS_AT_FIRST
+        some: list[Any] = []
+        has_results = False
+        failure: BaseException | None = None
         try:
             is_generator = type(results) is GeneratorType
             remaining = results if is_generator else iterate_results(results)
             may_change = is_generator or _is_lazy(results)
             if may_change and self._steps is None:
-                some = self._take(remaining, length)
-                if len(some) == length:
+                self._take(remaining, some, length)
+                if has_results := len(some) == length:
                     yield from self._hold_back(some, remaining, None)
             else:
                 while True:
                     start_s = time.perf_counter()
                     count.has_moved = True
-                    if may_change:
-                        some, is_immutable = read_immutable(remaining, length, self._checks_tuples)
-                        if not is_immutable:
-                            # Pop the item, or it would look as if the generator still held it.
-                            remaining = chain(map(list.pop, [[some.pop()]]), remaining)
-                            interrupted.append(InterruptedCall(remaining, item))
-                    else:
-                        some = [*islice(remaining, length)]
+                    if not may_change:
+                        some += islice(remaining, length)
+                    # Checking a tuple takes longer than passing it on alone.
+                    elif not read_immutable(remaining, some, length, checks_tuples=False):
+                        # Pop the item, or it would look as if the generator still held it.
+                        remaining = chain(map(list.pop, [[some.pop()]]), remaining)
+                        interrupted.append(InterruptedCall(remaining, item))
                     if len(some) < length:
                         break
                     length = choose_length(some, start_s)
+                    has_results = True
                     yield some
+                    some = []
         except GeneratorExit:
             raise
-        except BaseException as error:
-            raise StepFailure(count.label, item, error) from error
+        except BaseException as error:  # noqa: BLE001  skip_rest re-raises or records it
+            failure = error
         finally:
             count.generator_s = 0.0 if interrupted else None
-        yield some
+        # If the task can continue after the error, the results before it count.
+        if failure is None or count.skipper is not None:
+            yield some
+        if failure is not None:
+            count.skip_rest(item, failure, has_results=has_results or bool(some))
 
     def count_results(self, results: Iterator[Any]) -> Iterator[Any]:
         """Return results of the later steps that are not held back, counted toward the limit."""
@@ -243,8 +240,6 @@ class ResultReader:
         pull = self._pull
         assert steps is not None
         generator = pull(self._count, results, item)
-        if self._gate is not None and self._gate.wants_single_items:
-            return chain.from_iterable(self._read_singly(runner.run(generator, Demand()), results))
         if self._limit is not None:
             return self._read_with_limit(generator, results, self._limit)
         if runner.calls_to_skip:
@@ -265,26 +260,6 @@ class ResultReader:
                 return held
         self._has_small_results = ITEMS_AT_FIRST * estimate_bytes(held[-1]) <= LIST_BYTES_MAX
         return chain.from_iterable(self._read_rest(held, stream, results))
-
-    def _read_singly(self, stream: Iterator[Any], source: Any) -> Iterator[list[Any]]:
-        """Yield each of the later steps' results as soon as the generator cannot change it.
-
-        Reading a whole chunk would call these steps for the items that follow a bad one.
-        """
-        held: list[Any] = []
-        while True:
-            wanted = max(1, 2 * len(held))
-            self._count.has_moved = True
-            held += islice(stream, wanted - len(held))
-            if len(held) < wanted:
-                break
-            finished = _count_finished(held, source, has_limit=True)
-            items = held[:finished]
-            del held[:finished]
-            yield items
-            # Drop this reference, or it would look as if the generator still held the items.
-            del items
-        yield held
 
     def _read_with_limit(
         self, generator: Iterator[Any], results: Any, limit: PairLimit
@@ -350,18 +325,19 @@ class ResultReader:
                 wanted = min(wanted, max(1, self._needed or 0))
             start_s = time.perf_counter()
             self._count.has_moved = True
-            held += self._take(stream, wanted - len(held))
+            self._take(stream, held, wanted - len(held))
             if len(held) < wanted:
                 return
             length = choose_length(held, start_s)
 
-    def _take(self, stream: Iterator[Any], length: int) -> list[Any]:
-        """Return the next items of the stream, and occasionally check whether they change."""
+    def _take(self, stream: Iterator[Any], held: list[Any], length: int) -> None:
+        """Append the stream's next items to ``held``, and occasionally check if they change."""
         self._chunks += 1
         if self._chunks <= self._next_sample:
-            return [*islice(stream, length)]
+            held += islice(stream, length)
+            return
         self._next_sample = self._chunks + min(self._chunks, CHUNKS_BETWEEN_SAMPLES_MAX)
-        return read_and_watch(stream, length, self._count.label.text)
+        read_and_watch(stream, length, self._count.label.text, held)
 
 
 class _ReadAhead:
@@ -392,17 +368,16 @@ class _ReadAhead:
 
 def _pull(count: StepCount, results: Any, item: Any) -> Generator[Any, None, None]:
     """Yield a function's results one at a time, and count them."""
-    before = count.latest
+    before = count.items_out
     try:
         for result in results if type(results) is GeneratorType else iterate_results(results):
-            count.latest += 1
+            count.items_out += 1
             yield result
     except GeneratorExit:
         raise
-    except BaseException as error:
-        raise StepFailure(count.label, item, error) from error
+    except BaseException as error:  # noqa: BLE001  skip_rest re-raises or records it
+        count.skip_rest(item, error, has_results=count.items_out > before)
     finally:
-        count.items_out += count.latest - before
         count.generator_s = None
 
 
@@ -447,7 +422,7 @@ def _is_frame(results: Any) -> bool:
     return is_frame(results)
 
 
-def to_arrow_rows(results: Any, label: StepLabel, item: Any) -> Any:
+def to_arrow_rows(results: Any, count: StepCount, item: Any) -> Any:
     """Return a function's result as ``ArrowRows``, or None if it is not a suitable frame."""
     try:
         if not _is_frame(results):
@@ -455,8 +430,9 @@ def to_arrow_rows(results: Any, label: StepLabel, item: Any) -> Any:
         from map_reduce.execution.operations.returned_frames import keep_in_arrow
 
         return keep_in_arrow(results)
-    except BaseException as error:
-        raise StepFailure(label, item, error) from error
+    except BaseException as error:  # noqa: BLE001  skip_rest re-raises or records it
+        count.skip_rest(item, error, has_results=False)
+        return ()
 
 
 def iterate_results(results: Any) -> Iterator[Any]:

@@ -112,6 +112,8 @@ class _Attempt:
         self.has_hidden_change = False
         self.start_s = time.perf_counter()
         self.items_out = [count.items_out for count in counts]
+        self.skipper = counts[0].skipper if counts else None
+        self.earlier_bad_items = len(self.skipper.bad_items) if self.skipper else 0
 
 
 class StepRunner:
@@ -119,15 +121,13 @@ class StepRunner:
 
     Args:
         is_held: whether the holder keeps the steps' results.
-        skips: whether a bad record ends only its call, so that reading ahead would waste work.
 
     Attributes:
         calls_to_skip: the number of calls before the next sample. The caller can count them down
             and run the steps itself, which is faster for short generators.
     """
 
-    def __init__(self, count: StepCount, steps: LaterSteps, *, is_held: bool, skips: bool) -> None:
-        self._skips = skips
+    def __init__(self, count: StepCount, steps: LaterSteps, *, is_held: bool) -> None:
         self._count = count
         self._steps = steps
         self._is_held = is_held
@@ -179,11 +179,10 @@ class StepRunner:
             self._calls_to_sample = 0
         remaining = chain(_drain(following), items) if following else items
         if holds_back:
-            reads_ahead = not (is_exact or self._skips)
-            if is_sampled and reads_ahead:
+            if is_sampled and not is_exact:
                 sample = read_and_watch(remaining, ITEMS_PER_SAMPLE, self._count.label.text)
                 remaining = chain(_drain(sample), remaining)
-            remaining = _hold_back(remaining, self._count, is_exact, reads_ahead)
+            remaining = _hold_back(remaining, self._count, is_exact)
         elif retained.parts and (self._facts.accumulates or self._verdict is not Verdict.UNCHANGED):
             remaining = chain(forget_if_reused(remaining, retained.parts), remaining)
         yield self._steps.run(remaining)
@@ -386,6 +385,8 @@ class StepRunner:
     def _reset_counts(self, attempt: _Attempt) -> None:
         for count, items_out in zip(self._steps.counts, attempt.items_out, strict=True):
             count.items_out = items_out
+        if attempt.skipper is not None:
+            del attempt.skipper.bad_items[attempt.earlier_bad_items :]
 
     def _is_final(self, attempt: _Attempt) -> bool:
         """Return whether the objects that have grown are not of a kind that is yielded again."""
@@ -438,9 +439,7 @@ def _drain(items: list[Any]) -> Iterator[Any]:
         yield items.pop()
 
 
-def _hold_back(
-    items: Iterator[Any], count: StepCount, is_exact: bool, reads_ahead: bool
-) -> Iterator[Any]:
+def _hold_back(items: Iterator[Any], count: StepCount, is_exact: bool) -> Iterator[Any]:
     """Yield each item when its generator has released it."""
     held: list[Any] = []
     length = 2
@@ -457,7 +456,7 @@ def _hold_back(
             raise
         if len(held) < wanted:
             break
-        length = choose_length(held, start_s) if reads_ahead else 2
+        length = 2 if is_exact else choose_length(held, start_s)
         finished = held[: _count_released(held)]
         del held[: len(finished)]
         yield from _drain(finished)

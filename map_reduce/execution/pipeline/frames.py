@@ -143,4 +143,10 @@ def prepend_frame_step(
 
     batched = fusion.prepend_batch_step(function, size, fill, lambda: held, label, rest)
     counts = (rows_read, *batched.counts) if reads_batches else batched.counts
-    return batched._replace(frame=batched.one, counts=counts)
+    assert batched.batcher is not None
+    batcher = batched.batcher._replace(count_rows=_count_rows)
+    return batched._replace(frame=batched.one, counts=counts, batcher=batcher)
+
+
+def _count_rows(item: Any) -> int:
+    return len(item) if type(item) is ArrowRows else 1

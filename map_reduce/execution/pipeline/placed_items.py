@@ -143,11 +143,17 @@ def _iter_seeded_results(
     count = 0
     suspended = SuspendedCall()
     while True:
-        some, _ = result_reader.read_immutable(results, RESULTS_PER_SEED - count % RESULTS_PER_SEED)
+        some: list[Any] = []
+        try:
+            length = RESULTS_PER_SEED - count % RESULTS_PER_SEED
+            result_reader.read_immutable(results, some, length)
+        finally:
+            # The results before an error count too, if bad records are skipped.
+            if some:
+                with suspended:
+                    yield from some
         if not some:
             return
-        with suspended:
-            yield from some
         count += len(some)
         if count % RESULTS_PER_SEED == 0:
             seeder.prepare(function, f"{place}\0after {count}")

@@ -26,7 +26,7 @@ from map_reduce.execution.operations.current_step import ROWS_READ, find_running
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.messages.tally import StepFigures
+from map_reduce.messages.tally import LevelCount, StepFigures
 from map_reduce.messages.work import Counts
 from map_reduce.util.redaction import redact_links
 
@@ -170,8 +170,19 @@ class StepMeter:
         totals: dict[int, int] = {}
         for count in self._running:
             number = count.label.number
-            totals[number] = totals.get(number, 0) + count.items_out + count.get_pending()
+            totals[number] = totals.get(number, 0) + count.total
         return totals
+
+    def count_level_items(self) -> tuple[LevelCount, ...]:
+        """Return the number of uncommitted items at each level above 0."""
+        feed = self._feed
+        phase = "reduce" if feed is None else "map"
+        expanding = plan.list_expanding(getattr(feed or self._stage.output, "operations", ()))
+        totals = self.peek_counts()
+        return tuple(
+            LevelCount(phase, level, items=totals.get(number, 0))
+            for level, number in enumerate(expanding, 1)
+        )
 
     def add_counts(self, totals: dict[int, int]) -> None:
         """Commit the result of :meth:`peek_counts` from an earlier attempt."""

@@ -1,7 +1,6 @@
 """Keeps a copy of a batch, so that the search for a bad item does not see a failed call's changes.
 
-This is for batches that were loaded from an earlier stage. A copy of such items is as good as
-another read of them (``skipping/rereading.py``), which could cost far more than the batch.
+Reading the items again instead would repeat the steps that have made them.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ class ItemSnapshot:
 
 
 def _pickle_items(items: list[Any]) -> bytes | None:
-    """Return the pickle of the items, or None if they cannot be pickled a second time."""
+    """Return the pickle of the items, or None if they cannot be pickled."""
     try:
-        return dump_lists(items)
+        return dump_lists(items, unread=True)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  a user's __setstate__ can have opened a resource
+    except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
         return None

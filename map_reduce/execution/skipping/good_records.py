@@ -2,12 +2,13 @@
 
 These steps are called the *head* of the function (see ``operations/record_steps.py``).
 
-A record's items are buffered until the record has finished. If a step raises, the items are
-discarded, the record's counter increments are rolled back, and a new stream resumes at the next
-record. If an error needs confirmation, only that record is mapped again.
+A record's items are buffered until the record has finished. If the record fails, they are
+discarded, its counter increments are rolled back, and a new stream resumes at the next record. If
+an error needs confirmation, only that record is mapped again. A single bad item does not end the
+stream, and is reported when its record has finished.
 
-Items that take too much memory are emitted without waiting (``buffer_limit.py``). If their record
-fails after that, the task has to restart with more :class:`CheckLevel`.
+Items that take too much memory are emitted without waiting (``buffer_limit.py``). If the map
+function of a classic job fails after that, the task has to restart with more :class:`CheckLevel`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from functools import cached_property, partial
-from itertools import islice
+from itertools import count, islice
 from traceback import clear_frames
 from typing import Any, NamedTuple
 
@@ -27,16 +28,13 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
-from map_reduce.execution.operations.lazy_rows import keep_lazy
-from map_reduce.execution.operations.record_steps import (
-    ItemSkipper,
-    MapSections,
-    estimate_sibling_items,
-)
+from map_reduce.execution.operations.lazy_rows import LAZY_ROW_TYPES, keep_lazy
+from map_reduce.execution.operations.record_steps import BAD_ITEMS_MAX, ItemSkipper, MapSections
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.map_wrappers import trace_head
-from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel
+from map_reduce.execution.skipping.record_marks import RecordMarks
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import ProgressTracker, TraceRecord
@@ -62,8 +60,6 @@ class SkipContext(NamedTuple):
         limit: the maximum number of pairs that the task needs, or None if it needs all of them.
         note: traces each record and batch for crash reports. None if tracing is off, or if the head
             does its own tracing.
-        deliver: runs a report when its turn has come. A search can defer it further.
-        failed_records: receives the numbers of the records that a search skips as a whole.
     """
 
     bad_records: BadRecordFilter
@@ -73,21 +69,6 @@ class SkipContext(NamedTuple):
     is_narrow: bool
     limit: int | None
     note: TraceRecord | None
-    deliver: Callable[[SkipReport], None] = lambda report: report()
-    failed_records: set[int] | None = None
-
-
-class ItemsPosition(NamedTuple):
-    """The position of a list of items, relative to the cursor's record.
-
-    Attributes:
-        first: the index of the list's first item within that record. It is negative if the list
-            starts with items of earlier records.
-        counters: the user's counters from before that record.
-    """
-
-    first: int
-    counters: dict[str, int]
 
 
 class _Run:
@@ -95,37 +76,33 @@ class _Run:
 
     Attributes:
         wanted: the stream ends after the record that brings the number of items to this value.
-        start: the index of the current record's first item. Negative if some were already emitted.
-        emitted: the number of the current record's items that were already emitted.
+        start: the index of the current record's first item. Negative if the record cannot be
+            rolled back, because some of its items were already emitted or reported.
         counters: a snapshot of the user's counters from before the current record.
-        bad_items: the failures of individual items of the current record. The stream ends after a
-            record that has any.
+        has_failed: whether this repeat is the second try of a record that has failed.
         needs_repeat: whether the current record has failed and has to be mapped again.
     """
 
-    def __init__(self, wanted: int, is_repeat: bool = False) -> None:
+    def __init__(self, wanted: int, is_repeat: bool = False, has_failed: bool = False) -> None:
         self.wanted = wanted
         self.is_repeat = is_repeat
+        self.has_failed = has_failed
         self.needs_repeat = False
-        self.bad_items: list[UserCodeFailure] = []
         self.items: list[Any] = []
         self.start = 0
-        self.emitted = 0
         self.current: Any = None
         self.counters: dict[str, int] = {}
         self.is_exhausted = False
 
-    def locate_items(self) -> ItemsPosition:
-        """Return the position of the buffered items."""
-        index = self.emitted if self.start < 0 else -self.start
-        # Indexes are not reproducible if bad items were omitted.
-        return ItemsPosition(-len(self.items) if self.bad_items else index, self.counters)
+    def feed(self, inputs: Iterator[Any], skipper: ItemSkipper) -> Iterator[Any]:
+        """Yield the inputs, recording the item offset and the counters at the start of each.
 
-    def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
-        """Yield the inputs, recording the item offset and the counters at the start of each."""
+        The stream ends after a record that has bad items.
+        """
         items = self.items
         wanted = self.wanted
-        bad_items = self.bad_items
+        bad_items = skipper.bad_items
+        counters = skipper.counters
         for given in inputs:
             if counters:
                 self.counters = counters.copy()
@@ -142,24 +119,28 @@ class GoodRecords:
 
     Args:
         report: runs a callback that reports a bad record, either immediately or later.
+        marks: if given, receives the record of each item.
 
     Attributes:
         is_exhausted: whether the last call of :meth:`take` reached the end of its inputs.
-        position: the position of the list that :meth:`take` has yielded last.
     """
 
     def __init__(
-        self, steps: MapSections, context: SkipContext, report: Callable[[SkipReport], None]
+        self,
+        steps: MapSections,
+        context: SkipContext,
+        report: Callable[[SkipReport], None],
+        marks: RecordMarks | None = None,
     ) -> None:
         self.is_exhausted = False
-        self.position = ItemsPosition(0, {})
+        self._marks = marks
         self._steps = steps
         self._context = context
         self._bad_records = context.bad_records
         self._report = report
         self._length = 1
-        # The history matters here only if the map_batches steps are part of the head.
-        self._history = steps.history if steps.batched is None else None
+        self._skipper = steps.skipper or ItemSkipper()
+        self._skipper.counters = self._bad_records.counters
         # The run that is currently consuming the inputs.
         self._run = _Run(0)
 
@@ -213,7 +194,7 @@ class GoodRecords:
         run = _Run(1 if is_single else min(self._length, enough or self._length))
         self._run = run
         start_s = time.perf_counter()
-        rehearses = bad_records.caution > CheckLevel.NONE
+        rehearses = bad_records.caution > CheckLevel.NONE and not self._skipper.levels
         failures = HEALTH.failures
         failure = yield from self._map(cursor, inputs, run, rehearses)
         self.is_exhausted = run.is_exhausted
@@ -222,15 +203,17 @@ class GoodRecords:
             if bad_records.can_repeat:
                 HEALTH.record_success(failures)
             bad_records.doubts.record_success("map")
-            if self._steps.batched is None and not run.bad_items:
+            if not (self._steps.batchers or self._skipper.bad_items):
                 bad_records.doubts.record_working_process()
             if not is_single and (enough is None or self._length < enough):
                 self._length = choose_length(run.items, start_s)
-            self.position = run.locate_items()
+        if failure is None:
+            self._skipper.flush()
+        if run.items:
             yield run.items
         if failure is None:
-            self._report_bad_items(cursor, run, is_repeated=False)
-        elif self._needs_rerun(cursor, run, failure):
+            return
+        if self._needs_rerun(cursor, run, failure):
             yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
         elif self._report_failure(cursor, failure, is_repeated=False):
             yield self._list_defaults(run.current)
@@ -251,51 +234,55 @@ class GoodRecords:
         items = run.items
         note = self._context.note
         head = self._steps.head if note is None else partial(trace_head, self._steps, cursor, note)
-        if (skipper := self._steps.skipper) is not None:
-            skipper.skip = partial(self._skip_item, skipper, cursor, run)
-            skipper.counters = bad_records.counters
-            skipper.limit = self._context.limit
-        fed = run.feed(inputs, bad_records.counters)
-        if self._history is not None:
-            fed = self._history.track_records(fed)
+        skipper = self._skipper
+        skipper.skip = partial(self._skip_item, cursor, run)
+        skipper.report = partial(self._report_item, cursor, run)
+        fed = run.feed(inputs, skipper)
+        if self._marks is not None:
+            fed = self._marks.track(fed, items, self._iter_numbers(cursor, inputs, run))
         stream = head(keep_lazy(inputs, fed))
         length = run.wanted + ITEMS_AT_FIRST
         limit = BufferLimit(self._context.limit)
         while True:
             start_s = time.perf_counter()
-            count = len(items)
+            before = len(items)
             outer = tracker.origin, tracker.locate
             tracker.origin, tracker.locate = cursor.origin, cursor.locate
             try:
                 items += islice(stream, length)
-                if len(items) < count + length:
-                    if not (skipper and run.bad_items) or run.start < 0:
-                        return None
-                    is_kept = skipper.should_keep_good_pairs(items[run.start :])
-                    return None if is_kept else self._fail(cursor, run, run.bad_items[0])
-                length = choose_length(items[count:], start_s)
+                if len(items) < before + length:
+                    return None
+                length = choose_length(items[before:], start_s)
                 is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
                 if not (is_full and bad_records.can_repeat):
                     continue
                 if rehearses:
                     _run_trial(stream, run)
-            except BaseException as error:  # noqa: BLE001  the filter re-raises or records it
+            except BaseException as error:
+                if skipper.is_reporting:
+                    raise
                 del stream
                 return self._fail(cursor, run, error)
             finally:
                 tracker.origin, tracker.locate = outer
-            self.position = run.locate_items()
             if rehearses:
                 bad_records.restore_counters(run.counters)
-                run.bad_items.clear()
             else:
-                run.emitted = self.position.first + len(items)
                 run.start = -1
+                skipper.flush()
             yield items[:]
             items.clear()
             if rehearses:
                 yield from self._repeat(cursor, run.current, rehearses=False, has_failed=False)
                 return None
+
+    def _iter_numbers(self, cursor: SplitCursor, inputs: Iterator[Any], run: _Run) -> Iterator[int]:
+        """Return the numbers of the records that a run takes from ``inputs``."""
+        has_gaps = self._steps.can_omit_rows and type(inputs) in LAZY_ROW_TYPES
+        if has_gaps or run.is_repeat or type(inputs) is filter:
+            return iter(lambda: cursor.number, None)
+        # Counting is much faster than asking the cursor for each record.
+        return count(cursor.number + 1)
 
     def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure | None:
         """Roll back the current record's items and counters, and return its failure.
@@ -303,10 +290,7 @@ class GoodRecords:
         Return None if the record is handed over to a new worker.
         """
         failure = map_failure(cursor, error)
-        if self._history is not None:
-            self._history.record_failure(error)
         if isinstance(error, StepFailure):
-            failure.items_lost = estimate_sibling_items(error, self._steps.counts)
             # Clearing the frames closes the earlier steps' generators, which then update their item
             # counts.
             clear_frames(error.__traceback__)
@@ -314,18 +298,18 @@ class GoodRecords:
         match HEALTH.judge(failure.original, counts=False, is_fatal=not failure.is_skippable):
             case Verdict.HAND_OVER if run.start >= 0 and self._hand_over(cursor):
                 self._roll_back(run)
-                run.bad_items.clear()
                 return None
             case Verdict.HAND_OVER | Verdict.FAIL:
                 raise failure
             case _ if run.start < 0:
-                raise ItemsAlreadyEmitted(failure)
+                raise failure if self._skipper.levels else ItemsAlreadyEmitted(failure)
             case _:
                 self._roll_back(run)
                 return failure
 
     def _roll_back(self, run: _Run) -> None:
         del run.items[run.start :]
+        self._skipper.bad_items.clear()
         self._bad_records.restore_counters(run.counters)
 
     def _hand_over(self, cursor: SplitCursor) -> bool:
@@ -333,26 +317,29 @@ class GoodRecords:
         window = self._context.tracker.window
         return self._bad_records.release_from(window, cursor.number, is_handover=True)
 
-    def _skip_item(
-        self,
-        skipper: ItemSkipper,
-        cursor: SplitCursor,
-        run: _Run,
-        failed: BaseException,
-        items_lost: int,
-    ) -> bool:
+    def _skip_item(self, cursor: SplitCursor, run: _Run, failed: BaseException, level: int) -> bool:
         """Try to skip a single item, as the ``skip`` callback of an :class:`ItemSkipper`.
 
-        A record that will be mapped again is aborted immediately, to save calls.
+        A record that will be mapped again, here or in another worker, is aborted to save calls.
         """
+        bad_records = self._bad_records
         failure = map_failure(cursor, failed)
-        failure.items_lost = items_lost
-        if self._needs_rerun(cursor, run, failure):
+        failure.is_separated = True
+        is_whole = run.start >= 0
+        if not failure.is_skippable or (is_whole and self._needs_rerun(cursor, run, failure)):
             return False
-        is_skipped = add_bad_item(skipper, run.bad_items, failure)
-        if is_skipped and self._history is not None:
-            self._history.record_failure(failed)
-        return is_skipped
+        window = self._context.tracker.window
+        can_move = is_whole and bad_records.can_repeat and window.can_release_from(cursor.number)
+        if not bad_records.is_conclusive(failure, can_move=can_move):
+            return False
+        failure.is_additional_item = not (
+            bad_records.can_repeat or (is_whole and not self._skipper.bad_items)
+        )
+        # The record cannot be rolled back once its bad items have been reported.
+        if len(self._skipper.bad_items) + 1 >= BAD_ITEMS_MAX:
+            run.start = -1
+        self._skipper.add(failure, level)
+        return True
 
     def _needs_rerun(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
         """Return whether a failed record must be mapped again.
@@ -372,37 +359,33 @@ class GoodRecords:
         self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
     ) -> ItemLists:
         """Map the current record again, rereading it if it is incomplete or mutable."""
-        if self._history is not None:
-            self._history.repeat_record()
         inputs = iter([given])
-        run = _Run(1, is_repeat=True)
+        run = _Run(1, is_repeat=True, has_failed=has_failed)
         if self._context.is_narrow or has_mutable_values([given]):
             cursor, batches = self._create_rereader.read(cursor.number, cursor.number + 1)
             inputs = self.inputs(cursor, *next(batches))
         self._context.tracker.is_alive = True
-        counted = [(count, count.items_out) for count in self._steps.counts]
+        counted = [(step, step.items_out) for step in self._steps.counts]
+        self._skipper.start_repeat()
         failure = yield from self._map(cursor, inputs, run, rehearses)
-        first = failure or next(iter(run.bad_items), None)
+        first = failure or next(iter(self._skipper.bad_items), None)
         self._context.tracker.killed_children.end_second_try(first.original if first else None)
         if failure is None:
             self._bad_records.doubts.record_success("map")
-            self.position = run.locate_items()
+            self._skipper.flush()
             yield run.items
-            self._report_bad_items(cursor, run, is_repeated=has_failed)
         else:
             # The first try has already counted these items.
-            for count, items_out in counted:
-                count.items_out = items_out
+            for step, items_out in counted:
+                step.items_out = items_out
             if self._report_failure(cursor, failure, is_repeated=has_failed):
                 yield self._list_defaults(given)
 
-    def _report_bad_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
-        for failure in run.bad_items:
-            failure.is_separated = True
-            # After an error that might be transient, the output must not be cached. Normally the
-            # cache would omit just this record, but its good items have already been emitted.
-            self._bad_records.is_storable &= failure.fault is Fault.RECORD
-            self._report_failure(cursor, failure, is_repeated)
+    def _report_item(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> None:
+        # After an error that might be transient, the output must not be cached. Normally the cache
+        # would omit just this record, but its good items stay.
+        self._bad_records.is_storable &= failure.fault is Fault.RECORD
+        self._submit(cursor, failure, run.has_failed)
 
     def _report_failure(
         self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool
@@ -411,27 +394,26 @@ class GoodRecords:
         bad_records = self._bad_records
         window = self._context.tracker.window
         number = cursor.number
-        # A record whose good items have been emitted cannot move to another task.
-        can_move = not failure.is_separated and window.can_release_from(number)
+        can_move = window.can_release_from(number)
         if not bad_records.is_conclusive(failure, can_move=can_move):
             if not (can_move and bad_records.release_from(window, number)):
                 raise failure
             return False
+        self._submit(cursor, failure, is_repeated)
+        return True
+
+    def _submit(self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool) -> None:
+        """Pass on the report of a conclusive failure at the current record."""
+        bad_records = self._bad_records
         given = cursor.task_input()
         record = identify_record(cursor)
         is_confirmed = is_repeated and bad_records.doubts.is_confirmed_by_retry(
             "map", record, failure, cursor.number
         )
         bad_records.expect(failure)
-        is_probed = not is_confirmed and bad_records.doubts.needs_other_process(failure.fault)
-        if is_probed and self._history is not None:
-            self._history.repeat_record()
-        if self._context.failed_records is not None and not failure.is_separated:
-            self._context.failed_records.add(number)
         self._report(
             partial(bad_records.failed, "map", record, failure, given, is_confirmed, cursor.number)
         )
-        return True
 
 
 def _run_trial(stream: Iterator[Any], run: _Run) -> None:

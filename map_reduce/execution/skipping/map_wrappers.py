@@ -8,6 +8,7 @@ from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.diagnostics.error_text import format_value
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.operations.record_steps import DivisibleMap, MapSections
 from map_reduce.execution.shuffle.groups import Groups
@@ -127,9 +128,6 @@ class CheckedHead:
         self._note = note
         self._sorts = sorts
         self._pickling = pickling
-        if steps.skipper is not None:
-            # After a skip boundary, an unusable pair must fail only its item, not the whole record.
-            steps.skipper.check = self._check
 
     def __call__(self, inputs: Iterable[Any]) -> Iterator[Any]:
         steps, note = self._steps, self._note
@@ -139,11 +137,26 @@ class CheckedHead:
             try:
                 results = steps.head([given])
                 while chunk := [*islice(results, CHECK_CHUNK_SIZE)]:
-                    self._check(chunk)
-                    yield from chunk
+                    yield from self._keep_usable(chunk)
             finally:
                 if note is not None:
                     note("", -1, "", "")
+
+    def _keep_usable(self, results: list[Any]) -> list[Any]:
+        """Return the usable results. Raise for any other, unless it can be skipped on its own."""
+        skipper = self._steps.skipper
+        try:
+            self._check(results)
+        except UserCodeFailure as failure:
+            if skipper is None or not skipper.levels:
+                raise
+            if len(results) > 1:
+                return [kept for result in results for kept in self._keep_usable([result])]
+            failure.items = (results[0],)
+            if not skipper.skip(failure, skipper.levels):
+                raise
+            return []
+        return results
 
     def _check(self, results: list[Any]) -> None:
         pairs = [(None, item) for item in results] if self._steps.packs else results

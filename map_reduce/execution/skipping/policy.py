@@ -20,10 +20,8 @@ A problem with the node, such as a missing package, skips nothing
 confirmation (``unconfirmed_failures.py``). A failure in a broken worker skips nothing either
 (``execution/diagnostics/worker_health.py``).
 
-After a join or a ``rebalance()``, a single item can fail independently of its record
-(``execution/pipeline/separate_items.py``). Each such item is reported, but their record or key
-counts only once against the limit. If none of its items remain, it is reported as one bad record
-or key.
+After a ``flat_map``, a join or a batch, a single item fails independently of its record or key
+(``operations/record_steps.py``). Each such item counts as one bad record.
 
 If a combiner raises for some values, nothing is skipped, and reduce receives the values uncombined.
 """
@@ -43,25 +41,19 @@ from map_reduce.execution.batches import TaskInput, UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
-from map_reduce.execution.operations.record_steps import ItemSkipper
 from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason
 from map_reduce.execution.skipping.unconfirmed_failures import UnconfirmedFailureTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
+    LevelCount,
     Skipping,
     Suspect,
     Tally,
     format_bad_records,
     rank_errors,
 )
-
-BAD_ITEMS_MAX = 10_000
-"""Maximum number of bad items per record or key, above which the whole record or key fails.
-
-Bad items are kept in memory until their record or key has finished.
-"""
 
 
 class CheckLevel(IntEnum):
@@ -75,20 +67,6 @@ class CheckLevel(IntEnum):
 
     ALL = 2
     """Also check each pair and key, and map each record individually, without batches."""
-
-
-def add_bad_item(
-    skipper: ItemSkipper, bad_items: list[UserCodeFailure], failure: UserCodeFailure
-) -> bool:
-    """Append a failure to ``bad_items`` if its item can be skipped alone. Return True if so."""
-    if not failure.is_skippable or len(bad_items) == BAD_ITEMS_MAX:
-        return False
-    if skipper.rule == "closed":
-        skipper.warn_whole_record_skipped()
-        return False
-    failure.is_additional_item = bool(bad_items)
-    bad_items.append(failure)
-    return True
 
 
 class BadRecordFilter:
@@ -109,7 +87,8 @@ class BadRecordFilter:
     Attributes:
         settled: the tally from before the last possibly transient failure, without counters.
         is_storable: False if such a failure was found after later records had been mapped.
-        is_looking_back: whether previously mapped records are being searched for a bad record.
+        is_looking_back: whether the bad items of a batch, which belong to earlier records, are
+            being reported.
         released_from: the first record that was released because the worker is broken.
     """
 
@@ -153,10 +132,8 @@ class BadRecordFilter:
         self._skipped = {"map": 0, "reduce": 0}
         # Skipped records whose failures are unconfirmed do not count against the limit yet.
         self._unconfirmed = 0
-        # Additional bad items of the same record or key never count against the limit.
         self._further_items = 0
-        self._items_lost = 0
-        self._separated = 0
+        self._bad_items: Counter[tuple[str, int]] = Counter()
         self._unread_bytes = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
@@ -164,8 +141,8 @@ class BadRecordFilter:
         self._file.restart_partial_output()
 
     @contextmanager
-    def remapping_earlier_records(self) -> Iterator[None]:
-        """Set ``is_looking_back`` while the ``with`` block maps earlier records again."""
+    def looking_back(self) -> Iterator[None]:
+        """Set ``is_looking_back`` during the ``with`` block."""
         before = self.is_looking_back
         self.is_looking_back = True
         try:
@@ -195,12 +172,13 @@ class BadRecordFilter:
         # until the end of their batch.
         if isinstance(reason, Suspect):
             self.settled = self.tally(())
-        is_further = isinstance(reason, UserCodeFailure) and reason.is_additional_item
-        self._skipped["map" if is_further else phase] += 1
-        self._further_items += is_further
-        if isinstance(reason, UserCodeFailure):
-            self._items_lost += reason.items_lost
-            self._separated += reason.is_separated
+        is_item = isinstance(reason, UserCodeFailure) and (
+            reason.level > 0 or reason.is_additional_item
+        )
+        self._skipped["map" if is_item else phase] += 1
+        self._further_items += is_item
+        if isinstance(reason, UserCodeFailure) and reason.level:
+            self._bad_items[phase, reason.level] += 1
         if type(given.value) is UnreadableInput:
             self._unread_bytes += given.value.size_bytes
         kind = shortened(self._file.add(phase, bad, given, reason))
@@ -213,7 +191,7 @@ class BadRecordFilter:
             self._reported.append(replace(bad, kind=kind))
         skipped = sum(self._skipped.values())
         self._on_skip(skipped, bad)
-        counted = skipped - self._unconfirmed - self._further_items
+        counted = skipped - self._unconfirmed
         if 0 <= self._skips_left < counted:
             self.doubts.check_worker()
             raise UserCodeFailure(
@@ -281,8 +259,8 @@ class BadRecordFilter:
         """
         if not failure.is_skippable:
             raise failure
-        # Records were checked when they failed, because their reports can be deferred.
-        if phase == "reduce" and not self.is_conclusive(failure):
+        # Records and items were checked when they failed, because their reports can be deferred.
+        if phase == "reduce" and not (failure.is_separated or self.is_conclusive(failure)):
             raise failure
         if self._on_failure is not None:
             self._on_failure(failure)
@@ -292,7 +270,7 @@ class BadRecordFilter:
         if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure, number):
             self.skip(phase, failure.bad_record(), given, failure)
         elif self.doubts.keeps_output:
-            self._unconfirmed += not failure.is_additional_item
+            self._unconfirmed += 1
             self.skip(phase, failure.bad_record(), given, failure)
 
     def is_bad_file(self, path: str, error: InputError, was_read: bool) -> bool:
@@ -335,8 +313,7 @@ class BadRecordFilter:
             uncertain=int(is_uncertain),
             errors=rank_errors(self._errors),
             left_out=tuple(self._positions),
-            items_lost=self._items_lost,
             further_items=self._further_items,
-            separated=self._separated,
+            levels=tuple(LevelCount(*key, bad=bad) for key, bad in self._bad_items.items()),
             unread_bytes=self._unread_bytes,
         )

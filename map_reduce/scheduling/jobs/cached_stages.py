@@ -72,7 +72,6 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
         total_loss="" if earlier.total_loss else total.total_loss,
         further_items=total.further_items - earlier.further_items,
-        separated=total.separated - earlier.separated,
         file_readers=total.file_readers - earlier.file_readers,
         defaults=total.defaults - earlier.defaults,
         unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,

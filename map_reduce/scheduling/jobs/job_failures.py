@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from fractions import Fraction
 
 from msgspec.structs import replace
 
@@ -153,20 +154,23 @@ def append_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure
     return Failure(last.kind, message, output=last.output)
 
 
-def append_separated_items_hint(last: Failure, separated: int) -> Failure:
-    """Add a hint to a skip-limit failure if an earlier step kept the good items of bad records.
+def describe_excess(shares: Iterable[tuple[float, int, str]], share_max: float) -> str:
+    """Describe a phase's losses if together they exceed ``share_max``, or else return "".
 
     Args:
-        separated: the number of bad items that earlier tasks skipped individually.
+        shares: for each level, the number of bad items, the number of all items, and their name.
+            A level loses its share of what the earlier levels have left.
     """
-    if last.kind != BadRecordsError.__name__ or not separated:
-        return last
-    return replace(
-        last,
-        message=f"{last.message}\nAn earlier step, or its cached result, has kept the good items "
-        "of a row, group or batch with a bad one. If these have failed here, raise the limit, or "
-        "skip them too with Options(separate_items=False), which runs that step again.",
-    )
+    kept = Fraction(1)
+    parts = []
+    for bad, total, what in shares:
+        if bad > 0:
+            share = Fraction(bad) / Fraction(max(bad, total))
+            kept *= 1 - share
+            parts.append(f"{round(bad, 2):.12g} of {total} {what} ({float(100 * share):.3g} %)")
+    if float(1 - kept) <= share_max:
+        return ""
+    return f"{' and '.join(parts)} cannot be processed, and at most {100 * share_max:g} % may be"
 
 
 def make_loss_limit_failure(task: Task, last: str) -> Failure:

@@ -391,7 +391,8 @@ class Ledger:
             return tally
         if tally.keys_skipped > earlier.keys_skipped and not self.keys:
             return replace(tally, total_loss="keys")
-        if records_skipped and records_skipped >= self.records:
+        bad_items = tally.further_items - earlier.further_items
+        if records_skipped and records_skipped - bad_items >= self.records:
             return replace(tally, total_loss="records")
         # A batch function that only writes, as to a database, is expected to produce no items.
         only_writes = any(

@@ -54,6 +54,7 @@ from map_reduce.scheduling.jobs.job_failures import (
     append_earlier_skips,
     append_unfit_nodes,
     declared_twice,
+    describe_excess,
     explain_first_failure,
     explain_postponed_failure,
     make_skip_limit_failure,
@@ -324,17 +325,14 @@ class RetryPolicy:
         records_skipped -= tally.further_items - ledger.stage.earlier.further_items
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
-        for is_complete, skipped, total, what in (
-            (mapped, records_skipped - tally.records_kept, records, "records"),
-            (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
+        for phase, is_complete, skipped, total, what in (
+            ("map", mapped, records_skipped - tally.records_kept, records, "records"),
+            ("reduce", reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
-            if is_complete and skipped > rules.skips_share_max * total:
-                part = f"{round(skipped, 2):.12g} of {total} {what} ({100 * skipped / total:.3g} %)"
-                allowed = f"at most {100 * rules.skips_share_max:g} % may be"
-                examples = tally.shown().skipped
-                return make_skip_limit_failure(
-                    f"{part} cannot be processed, and {allowed}", examples
-                )
+            items = ((one.bad, one.items, "items") for one in tally.levels if one.phase == phase)
+            shares = (skipped, total, what), *items
+            if is_complete and (excess := describe_excess(shares, rules.skips_share_max)):
+                return make_skip_limit_failure(excess, tally.shown().skipped)
         return None
 
     def _make_skip_limit_failure(self, count: int, known: Sequence[BadRecord]) -> Failure:

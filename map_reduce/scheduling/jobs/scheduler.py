@@ -600,10 +600,6 @@ class JobScheduler:
                 figures = replace(figures, calls_started=started)
             needed_bytes = estimate_disk_usage(self.spec, figures, progress, self.limits.replicas)
             failure = job_failures.append_required_space(failure, needed_bytes, figures.nodes)
-            # Count this stage's own separated items only once the reduce phase has started. The
-            # good items that a map task keeps from a bad record cannot fail before then.
-            upstream = tally if self.ledger.reduce_planned else self.ledger.stage.earlier
-            failure = job_failures.append_separated_items_hint(failure, upstream.separated)
         self.ending = JobEnd(
             progress,
             parts,

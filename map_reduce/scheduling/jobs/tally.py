@@ -21,7 +21,7 @@ from map_reduce.messages import (
     BlockRef,
     Tally,
 )
-from map_reduce.messages.tally import AnswerIds, Failures, rank_errors
+from map_reduce.messages.tally import AnswerIds, Failures, LevelCount, add_levels, rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
 
 if TYPE_CHECKING:
@@ -63,8 +63,7 @@ class JobTally:
         # This count is never decreased, because only a whole stage's tally includes defaults.
         self._defaults = 0
         self._uncertain = 0
-        self._items_lost = 0
-        self._separated = 0
+        self.levels: tuple[LevelCount, ...] = ()
         self._file_readers = 0
         self._extra_failed = 0
         self._errors: Counter[str] = Counter()
@@ -88,7 +87,7 @@ class JobTally:
     @property
     def skipped(self) -> int:
         """The number of skipped records and keys that count towards the skip limit."""
-        return self.records_skipped - self.further_items + self.keys_skipped
+        return self.records_skipped + self.keys_skipped
 
     @property
     def failures(self) -> Failures:
@@ -118,8 +117,8 @@ class JobTally:
         self._unread_share = max(self._unread_share, tally.unread_share)
         self._defaults += tally.defaults
         self._uncertain += tally.uncertain
-        self._items_lost += tally.items_lost
-        self._separated += tally.separated
+        if tally.levels:
+            self.levels = add_levels(self.levels, tally.levels)
         self._file_readers += tally.file_readers
         self._extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
@@ -177,8 +176,8 @@ class JobTally:
         self.records_kept -= tally.records_kept
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
-        self._items_lost -= tally.items_lost
-        self._separated -= tally.separated
+        lost = (replace(count, items=-count.items, bad=-count.bad) for count in tally.levels)
+        self.levels = add_levels(self.levels, lost)
         self._file_readers -= tally.file_readers
         self._extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
@@ -215,9 +214,7 @@ class JobTally:
             errors=rank_errors(self._errors),
             total_loss=self._total_loss,
             steps=() if self._steps is None else self._steps.shown(),
-            items_lost=self._items_lost,
             further_items=self.further_items,
-            separated=self._separated,
             file_readers=self._file_readers,
             unread_share=self._unread_share,
             has_printed=self._has_printed,

@@ -19,6 +19,7 @@ from map_reduce.client.pipeline.planning.planner import (
     with_stored_groups,
 )
 from map_reduce.client.pipeline.runner import PipelineRunner, find_unknown_source
+from map_reduce.errors import ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
 from map_reduce.util.user_warnings import no_warnings
@@ -74,11 +75,9 @@ def compile_plan(
                                           its cache entries. Batches for calls are split by
                                           content. Joins, sorts and distinct keep their released
                                           forms.
-                   on_bad_record          Filters do not affect which side of a join is stored,
-                                          because the side determines how a limit counts bad pairs.
+                   on_bad_record          Filters do not affect which side of a join is stored.
     feed_pruning   on_bad_record, stable  Runs only in these cases, for feeds that store no rows.
     old batches    stable                 Keeps the batches of 0.3 if their results are cached.
-    boundaries     on_bad_record          Decides whether a bad pair is skipped on its own.
     stored groups  cache                  Steps on groups get a stage that can be cached.
     reduce_fusion  on_bad_record, stable  Omitted: only map tasks can skip single items, and only
                                           their work stays cached if a later step changes.
@@ -97,6 +96,12 @@ def compile_plan(
         persists: whether the action is a ``persist``.
         is_earlier_job: whether the action is a ``persist`` or a ``limit`` that other steps follow.
     """
+    if options.skip is not None and options.separate_items is False:
+        raise ConfigError(
+            "separate_items=False is not supported: only the item that fails is skipped. To skip "
+            "all items of a record together, run their steps inside the function of flat_map, and "
+            "return a list. Then remove the option"
+        )
     # In an iteration, these are the steps of all earlier rounds, so sort them only once.
     ordered = with_frame_types(steps.topological_order(last))
     last = ordered[-1]
@@ -111,9 +116,7 @@ def compile_plan(
 
         warn_of_changed_seeds(last, options.seed)
     # make(reason) returns the stable plan, and make("") returns the tuned plan.
-    make = partial(
-        _run_passes, last, action, output, operations, runner, options, is_earlier_job, persists
-    )
+    make = partial(_run_passes, last, action, output, operations, runner, options, persists)
     if not options.cache:
         return make("")
     has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
@@ -162,7 +165,6 @@ def _run_passes(
     operations: tuple[plan.ItemOperation, ...],
     runner: PipelineRunner,
     options: Options,
-    is_earlier_job: bool,
     persists: bool,
     stable_for: str,
 ) -> PlanWithSources:
@@ -215,10 +217,6 @@ def _run_passes(
         from map_reduce.client.pipeline.planning.legacy_batches import preserve_legacy_batching
 
         stages = preserve_legacy_batching(runner.session, stages, options)
-    if skips:
-        from map_reduce.client.pipeline.planning.skip_boundaries import mark_boundaries
-
-        stages = mark_boundaries(stages, options, is_earlier_job)
     if is_cached:
         stages = with_stored_groups(stages)
     if len(stages.stages) > 1 and not whole_for:
@@ -257,7 +255,7 @@ def _explain_stable_options(options: Options) -> str:
     assert options.caching is not None
     if options.caching.version is not None:
         return "the versioned cache, whose entries stay valid after code changes"
-    # The stage boundaries determine which items are skipped along with a bad one.
+    # The stage boundaries determine what a percentage of bad records refers to.
     return "" if options.skip is None else _BAD_RECORDS
 
 

@@ -51,7 +51,6 @@ from map_reduce.execution.pipeline.plan import (
     PlannedStage,
     StageOutput,
 )
-from map_reduce.execution.step_failures import BorderLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 
 if TYPE_CHECKING:
@@ -136,8 +135,7 @@ def plan_pipeline(
         action: a step that names the action, which consists of ``operations`` and ``output``.
         is_stable: whether to build the stable plan (``compiler.py``).
         skips: whether bad records are skipped.
-        keeps_sides: whether filters must not affect which side of a join is broadcast. A limit on
-            bad records counts bad pairs by their source records on the other side.
+        keeps_sides: whether filters must not affect which side of a join is broadcast.
         is_cached: whether the run uses the cache.
 
     Raises:
@@ -171,7 +169,6 @@ class _Planner(StageBuilder):
     ) -> None:
         super().__init__(is_stable)
         self._dedupes = dedupes
-        self._skips = skips
         self._isolates_write = skips or is_cached
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
@@ -289,32 +286,19 @@ class _Planner(StageBuilder):
         ).add_stages(*inputs)
 
     def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
-        """Plan a ``rebalance`` step, which stores the items.
-
-        If they cannot be stored, mark a skip boundary, so that bad items are still skipped
-        individually.
-        """
+        """Plan a ``rebalance`` step, which stores the items."""
         if self._is_preview:
             # A preview must not store the items, because that would read the whole input.
-            feeds = (Feed(feed.input, self._with_boundary(feed.operations)) for feed in flow.feeds)
-            return flow._replace(feeds=tuple(feeds))
+            return flow
         if flow.is_fresh_group:
-            # Keep the steps on groups in their stage and only mark a boundary: the items there need
-            # not be picklable, and cache keys include all of the stage's steps. The reduce tasks
-            # can still defer the later steps (``deferred_groups.py``).
+            # Keep the steps on groups in their stage: the items there need not be picklable, and
+            # cache keys include all of the stage's steps. The reduce tasks can still defer the
+            # later steps (``deferred_groups.py``).
             index = flow.feeds[0].input.stage - 1
             output = self.stages[index].output
             assert isinstance(output, plan.CollectGroups)
             self._rebalances.append((index + 1, len(output.operations)))
-            output = replace(output, operations=self._with_boundary(output.operations))
-            self.stages[index] = replace(self.stages[index], output=output)
         return self.store(flow._replace(names=(*flow.names, step.name)))
-
-    def _with_boundary(self, operations: tuple[ItemOperation, ...]) -> tuple[ItemOperation, ...]:
-        if not (self._skips and operations):
-            return operations
-        *earlier, last = operations
-        return (*earlier, replace(last, label=BorderLabel(*last.label)))
 
     def _plan_item_step(self, step: steps.ItemStep, flow: Flow) -> Flow:
         operation = step.operation
