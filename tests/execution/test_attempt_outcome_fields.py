@@ -320,7 +320,7 @@ def test_task_view_describes_the_task_and_the_bytes_of_its_lines(node, tmp_path,
 
 
 def test_step_counts_are_committed_discarded_and_reported(node):
-    steps = node.tracker.steps = Mock()
+    steps = node.tracker.steps = Mock(count_level_items=tuple)
     work = MapWork(SPLIT, 1, cache=CacheWork(CachedSplit("0" * 32)))
     output = node.attempt(work, PAIRS._replace(map=lambda *_: ["no pair"]), skipping=Skipping())
     assert [call[0] for call in steps.method_calls] == ["commit_counts", "discard_counts", "finish"]

@@ -36,7 +36,7 @@ from map_reduce.execution.inputs.resuming_reader import ResumingReader
 from map_reduce.execution.inputs.text_batches import TextChunk
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.map.collectors import general
-from map_reduce.execution.step_failures import BorderLabel, StepLabel
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.execution.user_code.functions import LoadedFunctions
@@ -52,7 +52,7 @@ from map_reduce.messages.entry_names import OutputName
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.local_files import LocalEntry, LocalInput
 from map_reduce.messages.splits import BlockRef, SplitGroup
-from map_reduce.messages.tally import BadRecord, Skipping, Tally
+from map_reduce.messages.tally import BadRecord, LevelCount, Skipping, Tally
 from map_reduce.messages.work import MapWork
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.job_functions import JobFunctions
@@ -197,10 +197,9 @@ def test_tallies_of_entries_are_added(runs, tmp_path):
             skipped=(BadRecord("", "", ""),) * min(100, 40 * n),
             warnings=tuple((text, text) for text in warnings),
             errors=(("E", n),),
-            items_lost=2 * n,
             unread_bytes=3 * n,
             further_items=4 * n,
-            separated=5 * n,
+            levels=(LevelCount("map", 1, 5 * n, n),),
         )
 
     entries = {
@@ -208,23 +207,6 @@ def test_tallies_of_entries_are_added(runs, tmp_path):
         "4-end.1": make_entry(tmp_path, make_tally(2, "b")),
     }
     assert runs.run(entries).tally == make_tally(3, "ab")
-
-
-def test_entry_with_bad_records_is_remapped_if_the_requested_rule_differs(runs, tmp_path):
-    for name, stored, separated, rule, is_requested, is_reused in [
-        ("0-1.1.s", "open", 1, "open", True, True),
-        ("0-1.1.s", "checked", 0, "open", True, False),
-        ("0-1.1.s", "open", 1, "closed", True, False),
-        ("0-1.1.s", "open", 0, "closed", True, True),
-        ("0-1.1.s", "open", 1, "closed", False, True),
-        ("0-1.1", "closed", 0, "open", True, True),
-    ]:
-        border = BorderLabel.with_rule(StepLabel(0, ""), rule, is_requested)
-        entries = {name: make_entry(tmp_path, Tally(separated=separated), stored)}
-        output = runs.run(entries, map_only(runs.map, border=border), last=1)
-        assert output.counts.entries_unusable == 0
-        rules = [read_summary(entry).border_rule for entry in runs.take_entries().values()]
-        assert rules == ([] if is_reused else [rule])
 
 
 def test_entry_names_its_combiner_and_sums_are_remapped_on_request(runs, tmp_path):

@@ -248,12 +248,11 @@ def test_failed_batch_is_probed_and_bisected_without_repeating_an_item(service):
     assert batch.size_bytes > sum(part.size_bytes for part in batch.parts)
 
 
-@pytest.mark.parametrize("reason", ["calls_max", "fails_whole", "stops", "outage", "single item"])
+@pytest.mark.parametrize("reason", ["calls_max", "stops", "outage", "single item"])
 def test_failed_batch_is_not_searched(service, reason):
     HEALTH.is_tracked = True
-    service.culprits.batches_left = int(reason in ("calls_max", "fails_whole", "stops"))
+    service.culprits.batches_left = int(reason in ("calls_max", "stops"))
     service.errors = {"a": [HttpError(503 if reason == "outage" else 400)]}
-    service.managed.fails_whole = reason == "fails_whole"
     batch = make_batch_call("a" if reason == "single item" else "ab")
     quota = Allowance(total=9 if reason == "calls_max" else None)
     [status] = service.run([batch], quota, [0.5], stops_at_error=reason == "stops")

@@ -9,16 +9,14 @@ import pytest
 from shuffle_fakes import collected_warnings, probe_for
 
 from map_reduce.counters import origin
-from map_reduce.errors import MapError, UserCodeError
-from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.errors import UserCodeError
 from map_reduce.execution.operations import chunk_size, fusion, lazy_rows, result_reader
 from map_reduce.execution.operations.current_step import find_running_label
 from map_reduce.execution.operations.record_steps import ItemSkipper
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.batch_boundaries import rebatch_by_content
 from map_reduce.execution.pipeline.empty_results import check_batch_results, returns_only_none
-from map_reduce.execution.pipeline.separate_items import isolate_item_failures
-from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 
 ONE, TWO, THREE = (StepLabel(number, f"step {number}") for number in (1, 2, 13))
@@ -40,7 +38,7 @@ def test_steps_count_their_results_over_several_streams():
             "end",
         ]
         assert counts_of(chain) == [60, 30, 30]
-        assert (chain.counts[0].latest, chain.counts[0].generator_s) == (40, None)
+        assert chain.counts[0].generator_s is None
         assert all(one.has_moved for one in chain.counts)
 
 
@@ -261,48 +259,21 @@ def test_lazy_rows_give_the_same_join_results_and_counts(lazy):
             assert run(checking, filters, streams[2]) == run(checking, filters, plain)
 
 
-def make_skipper(rule="open"):
-    skipper = ItemSkipper(BorderLabel.with_rule(ONE, rule, True))
-    skipper.skip = Mock(return_value=True)
-    return skipper
-
-
-@pytest.mark.parametrize(
-    ("rule", "expands", "leaked"), [("open", True, 0), ("open", False, 20), ("closed", True, 20)]
-)
-def test_bad_item_is_skipped_with_its_counters_and_buffered_results(rule, expands, leaked):
+def test_bad_item_after_an_expanding_step_is_skipped_with_its_counters():
     def invert(number):
         skipper.counters[number] = skipper.counters.get(number, 0) + 1
         return 6 // number
 
-    skipper = make_skipper(rule)
-    rest = fusion.expand(list, TWO, fusion.transform(invert, THREE, END))
-    chain = isolate_item_failures(rest, skipper, expands)
-    assert [*chain.many([[1] * 40, [2] * 20 + [0], [3]])] == [6] * 40 + [3] * leaked + [2]
-    assert (skipper.counters, counts_of(chain)) == ({1: 40, 3: 1}, [62, 61])
-    assert skipper.skip.call_args.args[1] == 20
-    with pytest.raises(StepFailure, match="step 1'"):
-        list(fusion.transform(int, ONE, chain).one("x"))
+    chain = fusion.expand(list, TWO, fusion.transform(invert, THREE, END))
+    skipper = ItemSkipper(chain.counts, [TWO.number])
+    skipper.skip = Mock(return_value=True)
+    assert [*chain.many([[1] * 40, [2, 0, 2], [3]])] == [6] * 40 + [3, 3, 2]
+    assert (skipper.counters, counts_of(chain)) == ({1: 40, 2: 2, 3: 1}, [44, 43])
+    with pytest.raises(StepFailure, match="not iterable"):
+        list(chain.one(5))
     skipper.skip.return_value = False
     with pytest.raises(StepFailure, match="step 13"):
         list(chain.one([0]))
-
-
-def test_item_is_skipped_if_its_results_fail_the_check():
-    skipper = make_skipper()
-    failure = UserCodeFailure(MapError, "")
-    skipper.check = Mock(side_effect=[None, failure, None])
-    assert [*isolate_item_failures(END, skipper, False).many("abc")] == ["a", "c"]
-    skipper.skip.assert_called_once_with(failure, 0)
-
-
-def test_results_beyond_the_limit_are_streamed():
-    skipper = make_skipper()
-    skipper.limit = 3
-    calls = count()
-    rest = fusion.expand(range, ONE, fusion.transform(lambda _: next(calls), TWO, END))
-    results = isolate_item_failures(rest, skipper, True).one(50)
-    assert (next(results), next(calls), len([*results])) == (0, 3, 49)
 
 
 class Sink:

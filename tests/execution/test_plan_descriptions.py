@@ -12,7 +12,7 @@ from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline import plan, step_meter
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.task_boundaries import shows_borders
-from map_reduce.execution.step_failures import BorderLabel, StepLabel
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput
 from map_reduce.messages.work import Counts
@@ -128,11 +128,6 @@ def test_line_numbers_are_needed_for_origins_seed_paths_and_digests():
     ):
         assert plan.PipelinePlan((stage(), planned)).needs_line_numbers
     assert not plan.PipelinePlan((stage(MAP),)).needs_line_numbers
-
-
-def test_first_boundary_is_used_for_skipping():
-    operations = [MAP, *(replace(MAP, label=BorderLabel(number, "")) for number in (1, 2))]
-    assert plan.find_skip_boundary(operations).number == 1
 
 
 TEXTS = [

@@ -2,13 +2,11 @@
 
 import math
 from contextlib import closing
-from datetime import date
 from types import SimpleNamespace
 
 import pytest
 from worker_fakes import (
     Node,
-    Unpicklable,
     assert_fields,
     catch,
     fail,
@@ -31,18 +29,14 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.operations.record_steps import (
     ItemSkipper,
-    StepCount,
-    estimate_sibling_items,
 )
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.skipping import (
     buffer_limit,
-    policy,
     reduce_wrappers,
     unconfirmed_failures,
 )
-from map_reduce.execution.skipping.item_checks import can_encode, produces_plain_aggregates
-from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel
 from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.skipping.reduce_wrappers import (
     SKIPPED,
@@ -53,12 +47,11 @@ from map_reduce.execution.skipping.reduce_wrappers import (
     reduce_failure,
 )
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX, UnconfirmedFailureTracker
-from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
-from map_reduce.messages.tally import BadRecord, Skipping, Suspect, Tally
+from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.messages.tally import BadRecord, LevelCount, Skipping, Suspect, Tally
 from map_reduce.messages.work import AttemptId, Cause
 from map_reduce.pickling.skipped_records import SkippedRecord
 from map_reduce.readers.text.lines import Undecodable
-from map_reduce.util.user_warnings import logged_warnings, warn
 
 ATTEMPT = AttemptId("job", "map", 0, 0)
 BAD = BadRecord("item 7", "'v'", "db.Crash: boom")
@@ -93,7 +86,7 @@ def take_records(file, folder):
 
 def test_filter_tallies_each_pass_from_zero_and_enforces_its_limit(file, tmp_path):
     counts = []
-    skipping = Skipping(3, lists_positions=True, keeps_output=True)
+    skipping = Skipping(4, lists_positions=True, keeps_output=True)
     skips = make_filter(file, skipping, on_skip=lambda count, _: counts.append(count))
     for _ in range(2):
         skips.forget()
@@ -102,16 +95,11 @@ def test_filter_tallies_each_pass_from_zero_and_enforces_its_limit(file, tmp_pat
             True,
             math.inf,
         )
-        for is_additional in (False, True):
-            attributes = {
-                "items_lost": 2,
-                "is_separated": True,
-                "is_additional_item": is_additional,
-            }
-            failure = make_failure(catch(fail, ValueError()), **attributes)
+        for level in range(2):
+            failure = make_failure(catch(fail, ValueError()), level=level)
             skips.failed("reduce", 0, failure, TaskInput("k", []))
             skips.skip("map", BAD, GIVEN._replace(value=UnreadableInput("", 50)), None)
-        with skips.remapping_earlier_records():
+        with skips.looking_back():
             for is_additional in (False, True):
                 skips.failed(
                     "map",
@@ -123,7 +111,11 @@ def test_filter_tallies_each_pass_from_zero_and_enforces_its_limit(file, tmp_pat
         tally = skips.tally((("n", 1),))
         assert_fields(tally, counters=(("n", 1),), records_skipped=5, keys_skipped=1, uncertain=1)
         assert_fields(
-            tally, items_lost=4, separated=2, further_items=2, unread_bytes=100, left_out=(7,) * 4
+            tally,
+            levels=(LevelCount("reduce", 1, bad=1),),
+            further_items=2,
+            unread_bytes=100,
+            left_out=(7,) * 4,
         )
         assert dict(tally.errors) == {"ValueError": 2, "InputUnreadableError": 2, "OSError": 2}
         assert [bool(bad.frames) for bad in tally.skipped] == [True] + [False] * 5
@@ -306,49 +298,6 @@ def test_second_failure_confirms_only_short_streaks_and_trailing_ones_are_probed
     assert not any(doubts.is_confirmed_by_retry("map", 0, one, 0) for one in (damaged, failure))
 
 
-def test_items_are_skipped_singly_only_at_open_boundaries_and_up_to_a_limit(monkeypatch):
-    monkeypatch.setattr(policy, "BAD_ITEMS_MAX", 2)
-    skipper = ItemSkipper(BorderLabel(*STEP), all)
-    items = []
-    errors = MemoryError(), ImportError(), None, None, None
-    assert [add_bad_item(skipper, items, make_failure(error)) for error in errors] == [
-        0,
-        0,
-        1,
-        1,
-        0,
-    ]
-    assert [failure.is_additional_item for failure in items] == [False, True]
-    assert [*map(skipper.should_keep_good_pairs, ([], [1]))] == [False, True]
-    with pytest.warns(match="An item failed after step 2"):
-        assert not skipper.should_keep_good_pairs([0])
-    closed = ItemSkipper(BorderLabel.with_rule(STEP, "closed", False))
-    with pytest.warns(match="An item failed after step 2"):
-        assert not add_bad_item(closed, [], make_failure())
-
-
-def test_lost_siblings_are_counted_for_earlier_steps_only():
-    counts = tuple(StepCount(StepLabel(number, "")) for number in range(1, 5))
-    for count, latest in zip(counts, (3, 0, 5, 9), strict=True):
-        count.latest = latest
-    failures = [StepFailure(StepLabel(number, ""), 0, ValueError()) for number in range(1, 6)]
-    assert [estimate_sibling_items(failed, counts) for failed in failures] == [0, 2, 2, 6, 0]
-
-
-def test_good_items_are_kept_only_if_later_stages_can_use_them():
-    def largest(key, values):
-        warn("partial")
-        return max(values)
-
-    with logged_warnings(raises=False) as log:
-        assert produces_plain_aggregates(largest, [(("a", None), {"x": 1.5}), (1, date.min)])
-    assert not log.as_tuple()
-    for pairs in ([(1, "n/a")], [(1, None), (1, 2)], [(b"", 1)], [(1, {"x": []})], [([], 1)]):
-        assert not produces_plain_aggregates(largest, pairs)
-    assert can_encode(int, [("k", Placed("", "1"))])
-    assert not can_encode(int, [(0, "1"), (0, "x")])
-
-
 def test_buffer_is_limited_by_length_size_and_growth_of_the_process(monkeypatch):
     size = buffer_limit.HELD_BYTES_MAX
     assert [buffer_limit.BufferLimit(3).is_reached(length, 0) for length in (2, 3)] == [False, True]
@@ -441,9 +390,9 @@ def test_flattened_results_are_streamed_in_chunks_unless_the_attempt_is_cautious
     assert cautious("e", [*"123x"]) is SKIPPED
 
 
-def test_bad_items_of_a_key_are_reported_singly_if_good_ones_remain(file, tmp_path, monkeypatch):
+def test_bad_items_of_a_key_are_reported_singly(file, tmp_path, monkeypatch):
     monkeypatch.setattr(reduce_wrappers, "FLATTEN_CHUNK_SIZE", 3)
-    skipper = ItemSkipper(BorderLabel(*STEP))
+    skipper = ItemSkipper()
     errors = [OSError()]
 
     def reduce(key, values):
@@ -461,16 +410,16 @@ def test_bad_items_of_a_key_are_reported_singly_if_good_ones_remain(file, tmp_pa
     assert [wrapped(0, [*text]) for text in ("1xy2", "3", "zz", "t4")] == [
         [*"12"],
         ["3"],
-        SKIPPED,
+        [],
         ["4"],
     ]
-    assert_fields(skips.tally(()), keys_skipped=3, further_items=1, separated=3, items_lost=8)
+    assert_fields(skips.tally(()), keys_skipped=0, records_skipped=5, further_items=5)
     assert [(bad.record, bad.source) for bad in take_records(file, tmp_path)] == [
         ("x", [*"1xy2"]),
         ("y", None),
         ("z", [*"zz"]),
+        ("z", None),
         ("t", [*"t4"]),
     ]
-    assert isinstance(catch(list, wrapped(0, [*"123x"])), StepFailure)
-    assert "cannot be pickled" in catch(skipper.check, [Unpicklable()]).headline
+    assert [*wrapped(0, [*"123x4"])] == [*"1234"]
     assert skipper.counters is skips.counters

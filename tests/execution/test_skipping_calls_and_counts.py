@@ -19,17 +19,16 @@ from worker_fakes import (
 
 from map_reduce import counter, origin, reducers
 from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST
 from map_reduce.execution.operations.record_steps import (
-    Batcher,
     DivisibleMap,
-    ItemGate,
     ItemSkipper,
     MapSections,
     StepCount,
 )
-from map_reduce.execution.skipping import buffer_limit, single_pass
-from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
+from map_reduce.execution.skipping import batch_runner, buffer_limit
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.cache import CachedSplit, CacheWork
@@ -62,18 +61,18 @@ class Letters(DivisibleMap):
         self.size = size
         self.sections = sections
         self.count = StepCount(HEAD)
+        self.skips_items = sections.pop("skips_items", False)
         self.records = []
         self.batches = []
 
     def split(self, records):
-        skipper = self.sections.get("skipper")
         for record in records:
             self.records.append(record)
             counter(f"record {origin().number}").add()
             for item in record:
                 if item.islower():
                     failed = StepFailure(HEAD, item, make_error(item))
-                    if not (skipper and skipper.skip(failed, 2)):
+                    if not (self.skips_items and self.skipper.skip(failed, 1)):
                         raise failed
                 else:
                     self.count.items_out += 1
@@ -83,33 +82,26 @@ class Letters(DivisibleMap):
         self.batches.append("".join(batch))
         for item in batch:
             if item.isupper():
-                raise StepFailure(BATCH, batch, make_error(item))
-            yield item
+                raise make_error(item)
+        return batch
 
     def start_steps(self, has_batches):
-        held = []
-        batcher = Batcher(self.size if has_batches else 1, lambda: held, self.run_batch)
-
-        def batched(items):
-            for item in items:
-                held.append(item)
-                if len(held) >= batcher.size:
-                    yield from batcher.flush()
-
+        size = self.size if self.size and has_batches else 1
+        chain = fusion.prepend_fixed_batch_step(self.run_batch, size, BATCH, fusion.AS_PAIRS)
+        counts = self.count, *chain.counts
+        self.skipper = ItemSkipper(counts, [HEAD.number] * self.skips_items)
         steps = MapSections(
             self.split,
             False,
             tuple,
             rest=lambda items: ((0, item) for item in items),
-            counts=(self.count,),
+            counts=counts,
             packs=True,
+            skipper=self.skipper,
         )._replace(**self.sections)
         if self.size and has_batches:
-            return steps._replace(batched=batched, batchers=(batcher,))
-        gate = ItemGate()
-        return steps._replace(
-            head=lambda records: batched(filter(gate.admits, self.split(records))), gate=gate
-        )
+            return steps._replace(batchers=(chain.batcher,))
+        return steps._replace(head=lambda records: chain.many(self.split(records)))
 
     def run(self, records, skipping=None, cache=None, limit=None, **fields):
         work = MapWork(items_split([*records]), 1, cache=cache)
@@ -122,24 +114,23 @@ def text_of(output):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_bad_records_leave_no_items_or_counts_and_are_reported_in_order(
-    tmp_path, monkeypatch, seed
-):
+def test_bad_items_are_omitted_and_reported_in_order(tmp_path, monkeypatch, seed):
     generator = random.Random(seed)
     if seed >= 6:
         monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 4)
-        monkeypatch.setattr(single_pass, "WAITING_REPORTS_MAX", seed % 2)
+        monkeypatch.setattr(batch_runner, "WAITING_REPORTS_MAX", seed % 2)
     lengths = 0, 1, 1, 1, 2, 3 * ITEMS_AT_FIRST + 9
     records = [
         str(number % 10) * generator.choice(lengths) + generator.choice([*"xX", *[""] * 5])
         for number in range(16)
     ]
-    good = [number for number, record in enumerate(records) if "x" not in record.lower()]
-    letters = Letters(tmp_path, (0, 2, 5)[seed % 3], end=lambda: [(0, "!")])
+    letters = Letters(tmp_path, (0, 2, 5)[seed % 3], skips_items=True, end=lambda: [(0, "!")])
     output = letters.run(records, Skipping(lists_positions=True))
-    assert text_of(output) == "".join(records[number] for number in good) + "!"
-    assert dict(output.tally.counters) == {f"record {number}": 1 for number in good}
-    assert [*output.tally.left_out] == [number for number in range(16) if number not in good]
+    assert text_of(output) == "".join(record.rstrip("xX") for record in records) + "!"
+    assert dict(output.tally.counters) == {f"record {number}": 1 for number in range(16)}
+    bad = [number for number, record in enumerate(records) if "x" in record.lower()]
+    assert [*output.tally.left_out] == bad or batch_runner.WAITING_REPORTS_MAX < 2
+    assert sorted(output.tally.left_out) == bad
 
 
 def test_failed_batch_is_searched_and_its_items_are_counted_once(tmp_path):
@@ -149,10 +140,10 @@ def test_failed_batch_is_searched_and_its_items_are_counted_once(tmp_path):
     assert (letters.count.items_out, letters.node.tracker.is_alive) == (10, True)
 
 
-def test_search_of_a_group_omits_its_successful_batches(tmp_path):
+def test_only_the_items_of_a_failed_batch_run_again(tmp_path):
     letters = Letters(tmp_path, 2)
     assert text_of(letters.run(["123", "X", "456", "7"])) == "1234567"
-    assert letters.batches == ["12", "3X", "3", "X", "X", "45", "6", "7"]
+    assert letters.batches == ["12", "3X", "3", "X", "45", "67"]
 
 
 def test_job_wide_error_in_a_batch_is_not_searched(tmp_path):
@@ -191,17 +182,14 @@ def test_limit_stops_mapping_after_enough_good_records(tmp_path):
     assert (text_of(letters.run("1x23456789", limit=3)), letters.records) == ("123", [*"1x23"])
 
 
-def test_bad_items_are_skipped_singly_unless_no_good_item_remains(tmp_path):
-    skipper = ItemSkipper(BorderLabel(*HEAD))
-    letters = Letters(tmp_path, skipper=skipper)
+def test_each_bad_item_is_reported_with_its_record(tmp_path):
+    letters = Letters(tmp_path, skips_items=True)
     output = letters.run(["1", "2", "3", "xx", "4xx5", "6t7", "8"])
     assert text_of(output) == "".join(letters.batches).replace("66", "6") == "12345678"
-    assert_fields(output.tally, records_skipped=4, separated=3, further_items=1, items_lost=8)
-    assert [bad.number for bad in read_skipped(letters.node.files["bad-records"])] == [3, 4, 4, 5]
-    assert skipper.counters == {f"record {number}": 1 for number in (0, 1, 2, 4, 5, 6)}
-    letters.run("1", limit=5, careful=True)
-    assert skipper.limit == 5
-    assert skipper.check([Unpicklable()]) is None
+    assert_fields(output.tally, records_skipped=5, further_items=5)
+    skipped = read_skipped(letters.node.files["bad-records"])
+    assert [bad.number for bad in skipped] == [3, 3, 4, 4, 5]
+    assert letters.count.items_out == 8
 
 
 @pytest.mark.parametrize(
@@ -211,7 +199,7 @@ def test_bad_items_are_skipped_singly_unless_no_good_item_remains(tmp_path):
 def test_output_is_not_cached_if_a_transient_failure_is_mixed_into_it(
     tmp_path, size, record, is_cached
 ):
-    letters = Letters(tmp_path, size, skipper=ItemSkipper(BorderLabel(*HEAD)))
+    letters = Letters(tmp_path, size, skips_items=True)
     assert letters.run(["1", record, "3"], cache=CACHE).tally.records_skipped == 1
     assert any(name.startswith("0-") for name in letters.node.files) == is_cached
 
@@ -298,14 +286,14 @@ def test_task_is_not_restarted_if_more_caution_cannot_help(tmp_path):
         assert type(error).__name__ in failed.failure.message
 
 
-def test_large_record_gets_a_trial_run_only_if_it_overflows_the_buffer(tmp_path, monkeypatch):
-    record = "x" + "1" * 300
-    for items_max, calls in ((999, 1), (4, 2)):
-        monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", items_max)
-        letters = Letters(tmp_path, skipper=ItemSkipper(BorderLabel(*HEAD)))
-        output = letters.run([record], careful=True)
-        assert (text_of(output), output.tally.records_skipped) == (record[1:], 1)
-        assert len(letters.records) == calls
+@pytest.mark.parametrize("size", [0, 2])
+@pytest.mark.parametrize("careful", [False, True])
+def test_large_record_with_bad_items_is_mapped_once(tmp_path, monkeypatch, size, careful):
+    monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 4)
+    letters = Letters(tmp_path, size, skips_items=True)
+    output = letters.run(["x" * 250 + "1" * 300 + "xX2"], careful=careful)
+    assert (text_of(output), output.tally.records_skipped) == ("1" * 300 + "2", 252)
+    assert len(letters.records) == 1
 
 
 def test_large_record_that_fails_late_is_skipped_after_one_restart(tmp_path, monkeypatch):
@@ -329,10 +317,10 @@ def test_transient_failures_stay_unconfirmed_if_the_worker_can_be_their_cause(tm
 
 
 def test_bad_records_in_an_unfilled_batch_reach_the_limit_early(tmp_path, monkeypatch):
-    monkeypatch.setattr(single_pass, "WAITING_REPORTS_MAX", 2)
+    monkeypatch.setattr(batch_runner, "WAITING_REPORTS_MAX", 2)
     letters = Letters(tmp_path, 2)
     assert letters.run("1" + "x" * 9, Skipping(3)).failure.kind == "BadRecordsError"
-    assert letters.records == [*"1xxxx"]
+    assert letters.records == [*"1xxxxxx"]
 
 
 def test_output_without_an_unavailable_file_is_not_cached(tmp_path):

@@ -1,4 +1,4 @@
-"""Skipping a bad record discards all of its output, and does not reprocess the good records."""
+"""Skipping a bad record or item loses nothing else, and does not reprocess the good ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from map_reduce import counter, origin
 from map_reduce.counters import counting
 from map_reduce.execution.operations import chunk_size, fusion
-from map_reduce.execution.operations.record_steps import DivisibleMap, ItemGate, MapSections
+from map_reduce.execution.operations.record_steps import DivisibleMap, ItemSkipper, MapSections
 from map_reduce.execution.skipping import buffer_limit
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
 from map_reduce.execution.step_failures import StepLabel
@@ -30,25 +30,20 @@ class Steps(DivisibleMap):
         self.steps = steps
 
     def start_steps(self, has_batches):
-        chain, batched, batchers = fusion.AS_VALUES, None, []
-        first = next((at for at, (_, size) in enumerate(self.steps) if size and has_batches), None)
-        gate = ItemGate()
+        chain, batchers = fusion.AS_VALUES, []
         for number, (function, size) in reversed([*enumerate(self.steps)]):
             label = StepLabel(number, f"step {number}")
-            if size:
-                chain = fusion.prepend_fixed_batch_step(
-                    function, size if has_batches else 1, label, chain
-                )
-                batchers.insert(0, chain.batcher)
-                if not (has_batches or any(size for _, size in self.steps[:number])):
-                    chain = fusion.prepend_gate(gate, chain)
-            else:
+            if not size:
                 chain = fusion.expand(function, label, chain)
-            if number == first:
-                batched, chain = chain.many, fusion.make_terminal_chain(chain)
-        return MapSections(
-            chain.many, False, tuple, batched, tuple(batchers), None, chain.counts, gate=gate
-        )
+            elif has_batches:
+                chain = fusion.prepend_fixed_batch_step(function, size, label, chain)
+                batchers.insert(0, chain.batcher)
+                chain = fusion.make_terminal_chain(chain)
+            else:
+                chain = fusion.prepend_fixed_batch_step(function, 1, label, chain)
+        counts = sum((batcher.counts for batcher in batchers), chain.counts)
+        skipper = ItemSkipper(counts, range(len(self.steps)))
+        return MapSections(chain.many, False, tuple, tuple(batchers), None, counts, skipper=skipper)
 
 
 def run(function, records, reduce=lambda key, values: values):
@@ -80,20 +75,22 @@ STEP = st.tuples(
 
 @pytest.mark.long
 @given(st.lists(STEP, min_size=1, max_size=4), st.integers(0, 90), st.sampled_from([3, 20, 10**6]))
-def test_results_match_processing_each_record_separately(drawn, length, held_items_max):
+def test_results_match_nested_loops(drawn, length, held_items_max):
     functions = [partial(change, f"step {at}", *step[1:]) for at, step in enumerate(drawn)]
-    items, counts, bad = [], Counter(), []
-    for number in range(length):
-        try:
+    items, counts, bad = [[number] for number in range(length)], Counter(), 0
+    for function, (size, _, _) in zip(functions, drawn, strict=True):
+        results = []
+        for item in items:
+            before = len(results)
             with counting() as counted:
-                made = [[number]]
-                for function in functions:
-                    made = change_all(function, made)
-        except ValueError:
-            bad.append(f"item {number}")
-        else:
-            items += made
-            counts.update(counted)
+                try:
+                    results.extend(change_all(function, [item]) if size else function(item))
+                    has_failed = False
+                except ValueError:
+                    has_failed = True
+            bad += has_failed
+            counts.update(counted if len(results) > before or not has_failed else {})
+        items = results
     steps = [
         (partial(change_all, function) if size else function, size)
         for function, (size, _, _) in zip(functions, drawn, strict=True)
@@ -102,8 +99,7 @@ def test_results_match_processing_each_record_separately(drawn, length, held_ite
         patch.setattr(buffer_limit, "HELD_ITEMS_MAX", held_items_max)
         results, tally = run(Steps(*steps), [[number] for number in range(length)])
     assert results.get(None, []) == items
-    assert dict(tally.counters) == counts
-    assert [skipped.where.partition(",")[0] for skipped in tally.skipped] == bad
+    assert (dict(tally.counters), tally.records_skipped) == (counts, bad)
 
 
 @pytest.mark.parametrize("copies", [1, 3])
@@ -123,10 +119,10 @@ def test_good_items_are_processed_once_and_batches_stay_full(copies, error, trie
 
     members = (lambda number: [(number, copy) for copy in range(copies)], 0)
     results, tally = run(Steps(members, (decode, 0), (model, 16)), [*range(300)])
-    assert len(results[None]) == sum(sizes) == 294 * copies
+    assert len(results[None]) == sum(sizes) == 300 * copies - 6
     assert set(sizes[:-1]) == {16}
     assert all(count == (tries if item[0] % 50 == 7 else 1) for item, count in calls.items())
-    assert (tally.records_skipped, tally.items_lost) == (6, 6 * (copies - 1))
+    assert tally.records_skipped == 6
 
 
 def test_only_the_failing_batch_is_retried_item_by_item():
@@ -163,7 +159,7 @@ def test_items_of_large_record_do_not_accumulate_in_memory(monkeypatch):
             raise ValueError("cut off")
 
     results, tally = run(Steps((frames, 0), (lambda batch: [len(batch)], 8)), [30_000, 30_001, 2])
-    assert (sum(results[None]), tally.records_skipped) == (30_002, 1)
+    assert (sum(results[None]), tally.records_skipped) == (60_003, 1)
     assert most < 5 * chunk_size.ITEMS_AT_A_TIME < 30_000
 
 

@@ -47,7 +47,7 @@ from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, Pipe
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.execution.user_code.map_errors import RejectedPair
 from map_reduce.messages.identifiers import UNCHECKED
 from map_reduce.messages.local_files import LocalInput
@@ -132,18 +132,16 @@ def test_each_operation_and_output_produces_its_pairs():
 
 
 def test_functions_describe_their_feed_and_output():
-    border = BorderLabel(1, "")
     planned = stage(
-        plan.MapItems(str, label=border), BATCHES, output=plan.StoreItems(limit=3, label=TWO)
+        plan.MapItems(str, label=ONE), BATCHES, output=plan.StoreItems(limit=3, label=TWO)
     )
     planned = replace(planned, feeds=(plan.Feed(StageInput()), *planned.feeds))
-    for input, expected in [(0, ((), 1, False, None)), (1, (("unread",), 2, True, border))]:
+    for input, expected in [(0, ((), 1, False)), (1, (("unread",), 2, True))]:
         functions = build(planned, input=input)
         assert (
             functions.unread,
             functions.batch_records,
             functions.has_batches,
-            functions.border,
         ) == expected
         assert (functions.limit, functions.step, functions.growth_bytes_max) == (3, TWO, None)
     assert build(stage()).step is None
@@ -202,23 +200,11 @@ def test_managed_function_receives_the_steps_settings():
     for option, flag in flags.items():
         managed = build(stage(plan.CallItems(len, CallPolicy(**{option: "set"}), "map"))).managed
         assert [name for name in flags.values() if getattr(managed, name)] == [flag]
-    for rule in ("open", "closed"):
-        call = plan.CallPlaced(
-            len,
-            CallPolicy(calls_max=0),
-            "map",
-            rule=plan.ResultRule(list, "b", "a"),
-            seeder="seeder",
-            label=BorderLabel.with_rule(ONE, rule, True),
-        )
-        managed = build(stage(call)).managed
-        assert (managed.function, managed.seeder, managed.stand_in, managed.pick(ROW)) == (
-            len,
-            "seeder",
-            list,
-            [1],
-        )
-        assert managed.fails_whole is (rule == "closed")
+    rule = plan.ResultRule(list, "b", "a")
+    call = plan.CallPlaced(len, CallPolicy(calls_max=0), "map", rule=rule, seeder="seeder")
+    managed = build(stage(call)).managed
+    assert (managed.function, managed.seeder, managed.stand_in) == (len, "seeder", list)
+    assert managed.pick(ROW) == [1]
 
 
 def test_call_results_become_items_by_the_steps_method():
@@ -254,8 +240,8 @@ def test_failed_item_of_a_batch_call_is_reported_to_the_skipper():
     sections = functions.map.start_steps(True)
     sections.skipper.skip = Mock()
     assert [*sections.head(["ab"])] == [1]
-    failure, lost = sections.skipper.skip.call_args.args
-    assert (failure.label, failure.item, lost) == (ONE, ["b"], 0)
+    failure, level = sections.skipper.skip.call_args.args
+    assert (failure.label, failure.item, level) == (ONE, ["b"], 0)
 
 
 def test_sections_separate_item_steps_batch_steps_and_call_batches():
@@ -269,12 +255,15 @@ def test_sections_separate_item_steps_batch_steps_and_call_batches():
     mapper = build(planned, is_keyed=True).map
     sections = mapper.start_steps(True)
     assert [*sections.head("ab")] == ["A", "B"]
-    assert [*sections.batched("abcdefg"), *sections.flush()] == ["abcdef", "g"]
+    first, second = sections.batchers
+    assert [[*first.run(batch)] for batch in first.fill("abcde")] == [["ab"], ["cd"]]
+    assert (first.take_held(), [*second.run(["ab", "cd"])]) == (["e"], ["abcd"])
     assert [*sections.rest("abc"), *sections.end()] == [(None, ["a", "b"]), (None, ["c"])]
-    assert [one.items_out for one in sections.counts] == [2, 4, 2]
-    assert (sections.packs, sections.is_keyed, sections.skipper) == (True, True, None)
+    assert [one.items_out for one in sections.counts] == [2, 2, 1]
+    assert sections.packs
+    assert sections.is_keyed
     single = mapper.start_steps(False)
-    assert ([*single.head("ab")], single.batched) == (["A", "B"], None)
+    assert ([*single.head("ab")], single.batchers) == (["A", "B"], ())
     assert not build(stage(BATCHES)).map.start_steps(True).packs
 
 
@@ -290,30 +279,16 @@ def test_only_batch_steps_check_for_row_counts():
         assert ("wrote twice" in str(caught.value.error)) is is_checked
 
 
-def test_items_after_a_boundary_fail_separately(path):
-    border = BorderLabel(1, "")
+def test_items_after_a_flat_map_or_join_fail_separately(path):
     rest = plan.FlatMapItems(list, label=TWO), plan.MapItems(int, label=StepLabel(3, ""))
     side = store_pairs(path, [("1", "x"), ("1", "2")])
     for first, record in [
-        (plan.FlatMapItems(list, label=border), ["1x", "12"]),
-        (plan.ProbeBroadcast("inner", True, None, 1, label=border), "1"),
+        (plan.FlatMapItems(list, label=ONE), ["1x", "12"]),
+        (plan.ProbeBroadcast("inner", True, None, 1, label=ONE), "1"),
     ]:
         sections = build(stage(REPR), stage(first, *rest), outputs={1: side}).map.start_steps(True)
         sections.skipper.skip = Mock()
-        assert [*sections.head([record])] == [1, 2]
-
-
-def test_checked_boundary_keeps_good_items_only_if_the_output_accepts_them():
-    first = plan.FlatMapItems(list, label=BorderLabel.with_rule(ONE, "checked", False))
-    for stages in (
-        [stage(first, output=SUM)],
-        [stage(first), stage(output=plan.WriteFiles("jsonl"))],
-    ):
-        skipper = program_of(*stages).for_task(stage_task()).map.start_steps(True).skipper
-        with collected_warnings() as texts:
-            assert skipper.should_keep_good_pairs([("k", 1)])
-            assert not skipper.should_keep_good_pairs([("k", object())])
-        assert len(texts) == 1
+        assert [*sections.head([record])] == [1, 1, 2]
 
 
 def test_tracing_records_each_call_and_each_resumption():
@@ -444,7 +419,7 @@ def test_grouping_steps_check_their_keys():
 
 
 def test_each_shuffle_has_its_reduce_function():
-    steps = plan.CollectGroups((replace(REPR, label=BorderLabel(2, "")),), label=ONE)
+    steps = plan.CollectGroups((replace(REPR, label=StepLabel(2, "")),), label=ONE)
     for output, expected, flattens in [
         (plan.CollectGroups(), [1, 2], False),
         (plan.FirstOfGroups(), [1], True),
@@ -453,7 +428,7 @@ def test_each_shuffle_has_its_reduce_function():
         meter = Mock()
         functions = build(stage(output=output), input=None, meter=meter)
         assert ([*functions.reduce("k", [1, 2])], functions.flattens) == (expected, flattens)
-        assert functions.has_steps is bool(functions.skipper) is (output is steps)
+        assert functions.has_steps is bool(functions.new_skipper) is (output is steps)
     assert [(one.label.number, one.items_out) for one in meter.watch.call_args.args[0]] == [
         (1, 1),
         (2, 1),

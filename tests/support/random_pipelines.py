@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from functools import partial, reduce
+from functools import partial
 from importlib.util import find_spec
+from itertools import takewhile
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -215,8 +216,8 @@ class _CaseGenerator:
     def on_each_item(self, case, method, function, apply):
         """Extend ``case`` with ``map``, ``filter`` or ``flat_map``.
 
-        ``apply`` is the equivalent operation on a list. Skipping a bad record discards all of its
-        output in that stage, so a step that can fail starts a new stage.
+        ``apply`` is the equivalent operation on a list. A bad record also discards the counts of
+        the earlier steps in its stage, so a step that can fail starts a new stage.
         """
         divisor = self.random.choice((0, 3, 11)) if "on_bad_record" in self.chosen else 0
         call = self.counted(function)
@@ -285,34 +286,53 @@ class _CaseGenerator:
         draw, name, steps = self.random, self.name, []
         pipeline = case.pipeline.rebalance()
 
-        def spread(copies, divisor, item):
-            counter(name).add()
+        def spread(number, copies, divisor, item):
+            counter(f"{name} {number}").add()
             for copy in range(item[1] % copies + 1):
                 if divisor and (item[1] + copy) % divisor == 1:
                     raise ValueError("a bad item")
                 yield item[0], item[1] + copy + 1
 
         # With a seed, map_batches runs in separate stages, whose input records are different.
-        for _ in range(1 if "seed" in self.chosen else draw.randint(2, 4)):
+        for number in range(1 if "seed" in self.chosen else draw.randint(2, 4)):
             method = draw.choice(("map", "flat_map", "map_batches"))
             copies = 1 if method == "map" else draw.choice((1, 2))
-            steps.append(step := partial(spread, copies, draw.choice((0, 13, 41))))
+            step = partial(spread, number, copies, draw.choice((0, 13, 41)))
+            steps.append((method, step))
             if method == "map_batches":
                 pipeline = pipeline.map_batches(partial(flat_map, step), draw.choice((1, 7, 50)))
             elif method == "map":
                 pipeline = pipeline.map(lambda item, step=step: next(step(item)))
             else:
                 pipeline = pipeline.flat_map(step)
-        items, calls, bad = [], 0, 0
-        for record in case.items:
+        items, calls, bad = [], Counter(), Counter()
+
+        def run(number, item):
+            """Run the steps from ``number`` on as nested loops, with a ``try`` around each."""
+            if number == len(steps):
+                items.append(item)
+                return
+            has_results = False
             try:
-                with counting() as counts:
-                    items += reduce(lambda made, step: flat_map(step, made), steps, [record])
-                calls += counts[name]
+                with counting():
+                    for result in steps[number][1](item):
+                        has_results = True
+                        run(number + 1, result)
             except ValueError:
-                bad += 1
-        after = self.then(case, pipeline, items, calls=calls)
-        return after._replace(calls=after.calls | {SKIPPED_PREFIX + name: bad})
+                bad[number] += 1
+            calls[number] += has_results
+
+        for record in case.items:
+            run(0, record)
+        # A record that gives nothing also discards the counts of the map steps that it has passed.
+        leading = len([*takewhile(lambda step: step[0] == "map", steps)])
+        if leading:
+            is_batch = leading < len(steps) and steps[leading][0] == "map_batches"
+            last = min(leading - is_batch, len(steps) - 1)
+            calls.update({number: calls[last] - calls[number] for number in range(last)})
+        after = self.then(case, pipeline, items, calls=0)
+        counts = {f"{name} {number}": count for number, count in calls.items()}
+        return after._replace(calls=after.calls | counts | {SKIPPED_PREFIX + name: bad.total()})
 
     def step_sample(self, case):
         fraction = self.random.choice((0, 1, 1, 1))

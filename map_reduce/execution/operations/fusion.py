@@ -147,19 +147,18 @@ def _transform(function: ItemFunction, count: StepCount, items: Iterable[Any]) -
     """
     passed = 0
     count.get_pending = lambda: passed
-    counters = count.counters
-    before = None
+    counters = count.watch_counters()
     try:
         for item in items:
             count.has_moved = True
             if counters:
-                before = counters.copy()
+                count.counters_before = counters.copy()
             try:
                 result = function(item)
-            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
+            except BaseException as error:  # noqa: BLE001  skip re-raises or records it
                 if count.is_leading and running_task().hand_over_record(error):
                     return
-                count.skip_call(item, error, before)
+                count.skip(item, error)
                 continue
             passed += 1
             yield result
@@ -195,20 +194,19 @@ def _select(
     passed = 0
     count.get_pending = lambda: passed
     skipped = 0
-    counters = count.counters
-    before = None
+    counters = count.watch_counters()
     try:
         for item in items:
             count.has_moved = True
             if counters:
-                before = counters.copy()
+                count.counters_before = counters.copy()
             try:
                 if not function(item):
                     continue
-            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
+            except BaseException as error:  # noqa: BLE001  skip re-raises or records it
                 if count.is_leading and running_task().hand_over_record(error):
                     return
-                count.skip_call(items.whole_row() if get_row else item, error, before)
+                count.skip(items.whole_row() if get_row else item, error)
                 continue
             passed += 1
             if get_row is None:
@@ -334,19 +332,18 @@ def _expand(
     """
     passed = 0
     count.get_pending = lambda: passed
-    counters = count.counters
-    before = None
+    counters = count.watch_counters()
     try:
         for item in items:
             count.has_moved = True
             if counters:
-                before = counters.copy()
+                count.counters_before = counters.copy()
             try:
                 results = function(item)
-            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
+            except BaseException as error:  # noqa: BLE001  skip re-raises or records it
                 if count.is_leading and running_task().hand_over_record(error):
                     return
-                count.skip_call(item, error, before)
+                count.skip(item, error)
                 continue
             if type(results) is list:
                 passed += len(results)
@@ -378,18 +375,17 @@ def _expand_lazily(
     """Finish the interrupted call, expand the other items, and yield the later steps' results."""
     yield reader.read_through_steps(*interrupted)
     del interrupted
-    counters = count.counters
-    before = None
+    counters = count.watch_counters()
     for item in items:
         count.has_moved = True
         if counters:
-            before = counters.copy()
+            count.counters_before = counters.copy()
         try:
             results = function(item)
-        except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
+        except BaseException as error:  # noqa: BLE001  skip re-raises or records it
             if count.is_leading and running_task().hand_over_record(error):
                 return
-            count.skip_call(item, error, before)
+            count.skip(item, error)
             continue
         count.generator_s = 0.0
         yield reader.read_through_steps(results, item)
@@ -450,17 +446,16 @@ def _join(
         lookup.skip_rows(items)
     passed = 0
     count.get_pending = lambda: passed
-    counters = count.counters
-    before = None
+    counters = count.watch_counters()
     try:
         for item in items:
             count.has_moved = True
             if counters:
-                before = counters.copy()
+                count.counters_before = counters.copy()
             try:
                 results = join(item)
-            except BaseException as error:  # noqa: BLE001  skip_call re-raises or records it
-                count.skip_call(item, error, before)
+            except BaseException as error:  # noqa: BLE001  skip re-raises or records it
+                count.skip(item, error)
                 continue
             if not results:
                 continue

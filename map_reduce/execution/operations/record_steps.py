@@ -42,6 +42,7 @@ class StepCount:
         is_leading: whether each call of the step precedes all output of its record.
         skipper: receives the step's bad items, if the task skips any.
         level: see the module's docstring. It is set together with ``skipper``.
+        counters_before: the user's counters before the current call, if the step watches them.
     """
 
     def __init__(self, label: StepLabel) -> None:
@@ -53,38 +54,37 @@ class StepCount:
         self.is_leading = False
         self.skipper: ItemSkipper | None = None
         self.level = 0
+        self.counters_before: dict[str, int] = {}
 
     @property
     def total(self) -> int:
         """The number of emitted items, including those of the running stream."""
         return self.items_out + self.get_pending()
 
-    @property
-    def counters(self) -> dict[str, int] | None:
-        """The user's counters, if the step has to copy them for :meth:`skip_call`."""
-        return self.skipper.counters if self.skipper and self.level else None
+    def watch_counters(self) -> dict[str, int] | None:
+        """Start a stream. Return the user's counters, if the step must copy them for each call."""
+        if not (self.level and self.skipper):
+            return None
+        self.counters_before = {}
+        return self.skipper.counters
 
-    def skip_call(self, item: Any, error: BaseException, counters: dict[str, int] | None) -> None:
-        """Skip an item whose call has failed, and restore the counters from before the call.
+    def skip(self, item: Any, error: BaseException, has_results: bool = False) -> None:
+        """Skip an item for which the step has failed, and roll back the counters of its call.
+
+        Args:
+            has_results: whether a generator has yielded results before its error. They have been
+                passed on, so they and their counts stay.
 
         Raises:
             StepFailure: the item cannot be skipped on its own.
         """
+        skipper = self.skipper
         failed = StepFailure(self.label, item, error)
-        if not (self.skipper and self.level and self.skipper.skip(failed, self.level)):
+        if not (skipper and (self.level or has_results) and skipper.skip(failed, self.level)):
             raise failed from error
-        self.skipper.counters.clear()
-        self.skipper.counters.update(counters or ())
-
-    def skip_rest(self, item: Any, error: BaseException, *, has_results: bool) -> None:
-        """Like :meth:`skip_call`, for an error while the call's results are read.
-
-        The earlier results have been passed on, so they and their counts stay.
-        """
-        failed = StepFailure(self.label, item, error)
-        is_separate = self.level or has_results
-        if not (self.skipper and is_separate and self.skipper.skip(failed, self.level)):
-            raise failed from error
+        if not has_results:
+            skipper.counters.clear()
+            skipper.counters.update(self.counters_before)
 
 
 class ItemSkipper:

@@ -210,7 +210,7 @@ class ResultReader:
                     some = []
         except GeneratorExit:
             raise
-        except BaseException as error:  # noqa: BLE001  skip_rest re-raises or records it
+        except BaseException as error:  # noqa: BLE001  skip re-raises or records it
             failure = error
         finally:
             count.generator_s = 0.0 if interrupted else None
@@ -218,7 +218,7 @@ class ResultReader:
         if failure is None or count.skipper is not None:
             yield some
         if failure is not None:
-            count.skip_rest(item, failure, has_results=has_results or bool(some))
+            count.skip(item, failure, has_results=has_results or bool(some))
 
     def count_results(self, results: Iterator[Any]) -> Iterator[Any]:
         """Return results of the later steps that are not held back, counted toward the limit."""
@@ -375,8 +375,8 @@ def _pull(count: StepCount, results: Any, item: Any) -> Generator[Any, None, Non
             yield result
     except GeneratorExit:
         raise
-    except BaseException as error:  # noqa: BLE001  skip_rest re-raises or records it
-        count.skip_rest(item, error, has_results=count.items_out > before)
+    except BaseException as error:  # noqa: BLE001  skip re-raises or records it
+        count.skip(item, error, has_results=count.items_out > before)
     finally:
         count.generator_s = None
 
@@ -430,8 +430,8 @@ def to_arrow_rows(results: Any, count: StepCount, item: Any) -> Any:
         from map_reduce.execution.operations.returned_frames import keep_in_arrow
 
         return keep_in_arrow(results)
-    except BaseException as error:  # noqa: BLE001  skip_rest re-raises or records it
-        count.skip_rest(item, error, has_results=False)
+    except BaseException as error:  # noqa: BLE001  skip re-raises or records it
+        count.skip(item, error)
         return ()
 
 

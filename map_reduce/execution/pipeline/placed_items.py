@@ -172,7 +172,8 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
     snapshot = ItemSnapshot(batch.item)
     try:
         with counting() as counts:
-            results = _list_batch_results(function, seeder, batch)
+            stream = _expand(function, seeder, batch._replace(item=[*batch.item]))
+            results = [*watch_generator(stream, "the function of map_batches")]
     except MemoryError:
         raise
     except Exception:  # noqa: BLE001  The bad item raises the error again when it is retried.
@@ -186,14 +187,7 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
     return results
 
 
-def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> list[Placed]:
+def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
     if type(placed.item) is not _FromFailedBatch:
         return [placed]
-    return _list_batch_results(function, seeder, placed)
-
-
-def _list_batch_results(
-    function: ItemFunction, seeder: Seeder | None, batch: Placed
-) -> list[Placed]:
-    results = _expand(function, seeder, batch._replace(item=[*batch.item]))
-    return [*watch_generator(results, "the function of map_batches")]
+    return _expand(function, seeder, placed._replace(item=[*placed.item]))

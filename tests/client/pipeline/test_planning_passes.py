@@ -24,9 +24,7 @@ from map_reduce.client.pipeline.planning.limited_steps import warn_about_limited
 from map_reduce.client.pipeline.planning.mixed_columns import warn_of_mixed_columns
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, FUSED_MAX, plan_pipeline
 from map_reduce.client.pipeline.planning.safe_steps import STEPS_MAX, are_stored_rows_safe
-from map_reduce.client.pipeline.planning.skip_boundaries import mark_boundaries
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.step_failures import BorderLabel
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.messages.stages import StageInput
 from map_reduce.scheduling.jobs.partitioning import REDUCE_TASK_BYTES_MAX
@@ -239,51 +237,6 @@ def test_frames_count_as_records_only_in_stages_whose_tasks_can_be_divided():
         last = plan.PlannedStage("", (plan.Feed(StageInput(1), (later,)),), STORE)
         result = frames.with_frames_as_records(plan.PipelinePlan((first, last)), shared_stages)
         assert result.stages[0].operations[0].counts_frames == expected
-
-
-def test_good_pairs_of_a_bad_row_continue_only_if_no_later_stage_can_reject_them():
-    def find_rule(pipeline, output=STORE, *, is_earlier_job=False, skip="skip:3", **options):
-        options = Options(on_bad_record=skip, **options)
-        marked = mark_boundaries(plan_of(pipeline, output, skips=True), options, is_earlier_job)
-        labels = (operation.label for stage in marked.stages for operation in stage.operations)
-        label = next(label for label in labels if isinstance(label, BorderLabel))
-        assert label.is_requested == (options.separate_items is not None)
-        return label.rule
-
-    pairs = ITEMS.join(ITEMS, abs, "left")
-    risky = pairs.rebalance().map(str)
-    totals = pairs.reduce_by_key(reducers.sum)
-    groups = ITEMS.group_by(abs).flat_map(list).rebalance()
-    calls = ITEMS.map_batches(list, 2, per_item=True, dedupe=True)
-    csv = plan.WriteFiles("csv")
-    cases = [
-        (find_rule(pairs.map(str)), "open"),
-        (find_rule(pairs, is_earlier_job=True), "closed"),
-        (find_rule(pairs, separate_items=False), "closed"),
-        (find_rule(risky), "closed"),
-        (find_rule(risky, skip="skip"), "open"),
-        (find_rule(risky, separate_items=True), "open"),
-        (find_rule(pairs.sort()), "open"),
-        (find_rule(pairs.sort().limit(1)), "open"),
-        (find_rule(pairs.sort(), csv), "checked"),
-        (find_rule(pairs.map_batches(list, 2).sort(), csv), "closed"),
-        (find_rule(pairs.count_by()), "open"),
-        (find_rule(pairs.count_by(), csv), "checked"),
-        (find_rule(totals), "checked"),
-        (find_rule(totals.select("a"), csv), "checked"),
-        (find_rule(totals.select(a=len)), "closed"),
-        (find_rule(totals, plan.WritePartitions("csv", ("a",))), "closed"),
-        (find_rule(pairs.reduce_by_key(lambda key, values: 0)), "closed"),
-        (find_rule(pairs.group_by(len)), "open"),
-        (find_rule(pairs.group_by(len), csv), "closed"),
-        (find_rule(pairs.group_by(len).map(str)), "closed"),
-        (find_rule(groups), "open"),
-        (find_rule(groups, csv), "checked"),
-        (find_rule(calls), "open"),
-        (find_rule(calls, csv), "closed"),
-        (find_rule(calls.map(str)), "closed"),
-    ]
-    assert [rule for rule, _ in cases] == [expected for _, expected in cases]
 
 
 def test_costly_step_causes_a_warning_only_if_a_limit_stops_its_tasks():

@@ -5,8 +5,8 @@ import traceback
 
 import pytest
 
-from map_reduce import Csv, Options, reducers
-from map_reduce.errors import ConfigError, FunctionError, MapReduceWarning, UserCodeError
+from map_reduce import Csv, reducers
+from map_reduce.errors import ConfigError, FunctionError, UserCodeError
 
 ROWS = [
     {"city": "Rome", "amount": 5},
@@ -132,26 +132,6 @@ def test_error_names_the_unread_columns_of_its_row(read, tmp_path, run, remark):
         run(read(Csv(path, types={"amount": float})))
     location = str(caught.value).splitlines()[1]
     assert location.endswith(f"}} (this run omits unused columns: {remark})" if remark else "}")
-
-
-@pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
-@pytest.mark.parametrize(
-    "expand",
-    [
-        lambda keys, values: keys.flat_map(lambda key: ["5", "7", "x"]),
-        lambda keys, values: keys.join(values, on=len, how="left").map(lambda pair: pair[1]),
-    ],
-    ids=["flat_map", "join"],
-)
-def test_hint_for_discarded_items_keeps_them(read, expand):
-    def make_items(**options):
-        keys = read(["a"], options=Options(on_bad_record="skip:9", **options))
-        return expand(keys, read(["5", "7", "x"]))
-
-    hint = r"add rebalance\(\) before the failing step, and pass Options\(separate_items=True\)"
-    with pytest.warns(MapReduceWarning, match=hint):
-        assert make_items().map(int).persist().collect() == []
-    assert make_items(separate_items=True).rebalance().map(int).persist().collect() == [5, 7]
 
 
 def test_missing_value_in_a_comparison_suggests_a_test_for_none(read):

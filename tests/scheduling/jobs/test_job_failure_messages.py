@@ -62,13 +62,10 @@ def test_unfit_nodes_are_listed_if_there_are_several_up_to_a_limit():
 
 def test_hints_about_skipped_records_are_added_only_to_skip_limit_failures():
     skipped = [BadRecord("line 1", "", "error"), BadRecord("line 2", "", "error")]
-    for append, some, none in [
-        (job_failures.append_earlier_skips, skipped, []),
-        (job_failures.append_separated_items_hint, 1, 0),
-    ]:
-        assert append(OTHER, some) == OTHER
-        assert append(TOO_MANY_SKIPS, none) == TOO_MANY_SKIPS
-        assert append(TOO_MANY_SKIPS, some).message.startswith("too many\n")
+    append = job_failures.append_earlier_skips
+    assert append(OTHER, skipped) == OTHER
+    assert append(TOO_MANY_SKIPS, []) == TOO_MANY_SKIPS
+    assert append(TOO_MANY_SKIPS, skipped).message.startswith("too many\n")
 
 
 def test_second_declaration_mentions_earlier_calls_only_if_there_are_any():

@@ -15,7 +15,7 @@ from map_reduce.messages import (
     Tally,
 )
 from map_reduce.messages.cache import CachedStage
-from map_reduce.messages.tally import OTHER_STEPS, StepFigures
+from map_reduce.messages.tally import OTHER_STEPS, LevelCount, StepFigures
 from map_reduce.scheduling.jobs import cached_stages, redaction
 from map_reduce.scheduling.jobs.retries import MEMORY_WARNING_SUBJECT
 from map_reduce.scheduling.jobs.stage_totals import InputSize, add_metrics, add_progress
@@ -35,7 +35,6 @@ def make_tally(name, n):
         warnings=((name, "text"),),
         errors=(("ValueError", 4 * n),),
         further_items=2 * n,
-        separated=5 * n,
         defaults=6 * n,
         unread_share=n / 8,
     )
@@ -65,17 +64,19 @@ def test_stage_with_uncertain_or_unlisted_skips_is_not_cached():
 
 def test_subtracting_a_lost_tally_restores_every_sum():
     def make(name, n):
-        sums = {"uncertain": 7 * n, "items_lost": 8 * n, "extra_failed": 9 * n, "unread_bytes": n}
+        sums = {"uncertain": 7 * n, "extra_failed": 9 * n, "unread_bytes": n}
         steps = (StepFigures("step", 0, "map", n, 2 * n, float(n)),)
         tally = replace(make_tally(name, n), records_kept=n / 2, steps=steps, **sums)
+        tally = replace(tally, levels=(LevelCount("map", 1, 8 * n, n),))
         return replace(tally, warnings=(), defaults=0, unread_share=0.0)
 
     tally, first = JobTally(), make("a", 1)
     tally.add("map", (0, 0), first)
     tally.subtract("map", (1, 0), tally.add("map", (1, 0), make("b", 2)))
-    assert tally.build_final_tally() == replace(first, unread_bytes=0, records_kept=0.0)
+    assert tally.build_final_tally() == replace(first, unread_bytes=0, records_kept=0.0, levels=())
     assert (tally.unread_bytes, tally.records_kept) == (1, 0.5)
-    assert (tally.skipped, tally.failures.count) == (2, 13)
+    assert (tally.skipped, tally.failures.count) == (4, 13)
+    assert tally.levels == first.levels
 
 
 def test_job_progress_sums_stages_but_excludes_data_passed_between_them():
