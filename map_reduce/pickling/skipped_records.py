@@ -34,7 +34,8 @@ class SkippedRecord:
             pipeline's step. For a line that cannot be decoded, its bytes.
         key: the key that was passed to map or reduce.
         source: the input record from which the earlier steps of the stage produced ``record``. If
-            there are no such steps, it is ``record`` itself.
+            there are no such steps, it is ``record`` itself. It is None after a batch of several
+            records.
         file: the file that contains the input record, or "".
         number: the zero-based index of the input record in its file or input; None for a key.
         step: "map", "reduce", "read", or the description of a pipeline step.

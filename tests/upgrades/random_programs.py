@@ -444,12 +444,12 @@ class _Program:
         self.add("    show_log(run)")
 
     def also_skip(self) -> None:
-        """Add a job that fails midway through a record, and must discard its partial output."""
+        """Add a job that fails for some items of a record, and must skip only those."""
         self.add(FAILING_FUNCTION.format(number=self.one_of(1, 2)))
         step = self.one_of("map(check)", "filter(check)", "flat_map(lambda part: [check(part)])")
         # Start a new pipeline, because skipping in the earlier steps would hide their errors.
         self.add('rows = server.read(rows.collect(), options=Options(on_bad_record="skip"))')
-        self.add(f"run = rows.flat_map(lambda row: enumerate([row] * 3)).{step}.start()")
+        self.add(f"run = rows.flat_map(lambda row: enumerate([row] * 3)).rebalance().{step}.start()")
         self.show("items", "run.result()")
         self.add('show("skipped records", run.skipped_total)')
 

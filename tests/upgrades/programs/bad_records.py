@@ -1,4 +1,4 @@
-"""A bad record is listed, all that was made from it is discarded, and good records stay.
+"""A bad record is listed, its call gives no items, and good records stay.
 
 Works since 0.4.0.
 """
@@ -12,13 +12,12 @@ parsed = counter("parsed")
 
 
 def parse(line):
-    for word in line.split():
-        yield int(word)
+    return [int(word) for word in line.split()]
 
 
 def to_pairs(_, line):
-    for number in parse(line):
-        yield number, 1
+    for word in line.split():
+        yield int(word), 1
     parsed.add()
 
 
@@ -31,9 +30,9 @@ def show_run(case, run):
 
 with ServerInterface("embedded", slots=1, quiet=True) as server:
     lines = server.read(LINES, options=SKIP)
-    words = lines.flat_map(str.split)
-    show_run("in a generator", lines.flat_map(parse).start())
-    show_run("after flat_map", words.map(int).start())
+    words = server.read(" ".join(LINES).split(), options=SKIP)
+    show_run("in flat_map", lines.flat_map(parse).start())
+    show_run("in a step", words.map(int).start())
     show_run("before a shuffle", words.map(int).sort(reverse=True).start())
     show_run("in a batch", words.map_batches(lambda batch: [*map(int, batch)]).start())
     show_run("map", server.startup(LINES, to_pairs, reducers.sum, options=SKIP))

@@ -1,4 +1,4 @@
-"""Bad items of one batch stay within the limits that their batch kept. Works since 0.5.0."""
+"""The bad items of a batch stay within a limit that covers each of them. Works since 0.5.0."""
 
 import warnings
 
@@ -11,6 +11,6 @@ def invert(numbers):
 
 warnings.simplefilter("ignore")
 with ServerInterface("embedded", slots=1, quiet=True) as server:
-    for limit, calls_max in (("skip:1", None), ("skip:50%", None), ("skip:1", 2)):
+    for limit, calls_max in (("skip:3", None), ("skip:50%", None), ("skip:4", 2)):
         numbers = server.read([1, 0, 0, 0, 1, 2, 4, 8], options=Options(on_bad_record=limit))
         print(numbers.map_batches(invert, 4, per_item=True, calls_max=calls_max).collect()[-4:])
