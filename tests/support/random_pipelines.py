@@ -315,7 +315,8 @@ class _CaseGenerator:
             has_results = False
             try:
                 with counting():
-                    for result in steps[number][1](item):
+                    method, step = steps[number]
+                    for result in [*step(item)] if method == "map_batches" else step(item):
                         has_results = True
                         run(number + 1, result)
             except ValueError:

@@ -115,7 +115,7 @@ def test_percentage_includes_the_items_of_cached_output(read, tmp_path):
         return lines.flat_map(str.split).map(int).count()
 
     assert count("fail", range(99)) == 99
-    assert count("skip:1%", ["n/a"]) == 99
+    assert count("skip:1%", ["none"]) == 99
 
 
 @pytest.mark.parametrize("seed", [None, 1])
@@ -209,7 +209,7 @@ def test_bad_rows_of_frames_are_skipped_singly(read):
     rows = pages.flat_map(lambda page: pa.table({"n": page}))
     handle = rows.map_batches(invert, 4, format="arrow").map_batches(invert, format="arrow").start()
     assert [row["n"] for row in handle.result()] == [1, 2, 3, 4, 6, 12]
-    assert (handle.skipped_total, handle.bad_records()[0].source) == (2, [4, 0, 6])
+    assert (handle.skipped_total, next(iter(handle.bad_records())).source) == (2, [4, 0, 6])
 
 
 def test_flat_map_items_are_skipped_individually_after_join(read):
