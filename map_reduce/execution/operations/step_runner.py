@@ -115,6 +115,11 @@ class _Attempt:
         self.skipper = counts[0].skipper if counts else None
         self.earlier_bad_items = len(self.skipper.bad_items) if self.skipper else 0
 
+    @property
+    def has_bad_items(self) -> bool:
+        """Whether a step has skipped an item. Like ``failure``, that ends the window."""
+        return self.skipper is not None and len(self.skipper.bad_items) > self.earlier_bad_items
+
 
 class StepRunner:
     """Passes the items of one step's generators through the later steps.
@@ -304,7 +309,7 @@ class StepRunner:
             if count.bit_count() == 1:
                 attempt.is_full |= 2 * count * estimate_bytes(attempt.items[-1]) > LIST_BYTES_MAX
             is_late = time.perf_counter() - attempt.start_s > WINDOW_S_MAX
-            if count == length or attempt.is_full or is_late:
+            if count == length or attempt.is_full or is_late or attempt.has_bad_items:
                 return
 
     def _expects_completion(self) -> bool:
@@ -373,7 +378,7 @@ class StepRunner:
 
     def _has_same_results(self, attempt: _Attempt) -> bool:
         """Return whether the steps give the same results for the completed items."""
-        if attempt.failure is not None:
+        if attempt.failure is not None or attempt.has_bad_items:
             return False
         self._reset_counts(attempt)
         try:
@@ -393,7 +398,7 @@ class StepRunner:
         if attempt.failure is not None and attempt.failure.label == self._count.label:
             return False
         # Reference counts show nothing if the generator has finished, or if an error has the item.
-        if attempt.failure is not None or not attempt.following:
+        if attempt.failure is not None or attempt.has_bad_items or not attempt.following:
             return True
         return not attempt.window.grown.keys() <= _find_ids_in_use(attempt)
 

@@ -52,10 +52,12 @@ def embed(read, tmp_path):
         ),
     ],
 )
-def test_bad_items_in_same_batch_count_once_toward_limit(embed, arguments):
+def test_each_bad_item_of_batch_counts_toward_limit(embed, arguments):
     bad = [0, 5, 6, 63]
     good = [number for number in NUMBERS if number not in bad]
-    step = embed(bad, "skip:2", **arguments)
+    with pytest.raises(BadRecordsError):
+        embed(bad, "skip:3", **arguments).collect()
+    step = embed(bad, "skip:4", **arguments)
     job = step.start()
     assert list(job.result()) == good
     assert job.counters["items"] == 60

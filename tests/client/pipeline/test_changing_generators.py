@@ -268,4 +268,4 @@ def test_take_sees_each_state_of_a_reused_row_after_a_bad_record(read):
     items = read([4, 9], options=OPTIONS["skipping"]).flat_map(generate)
     with pytest.warns(MapReduceWarning, match="skip"):
         taken = items.map(lambda pair: (pair[0]["n"], pair[1])).take(5)
-    assert taken == [(number, ["n"]) for number in range(5)]
+    assert taken == [(number, ["n"]) for number in (0, 1, 2, 3, 0)]

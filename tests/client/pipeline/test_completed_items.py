@@ -389,7 +389,7 @@ def test_function_that_starts_to_complete_items_late_warns(read, length):
         assert entries.map(look).collect() == ["[]"] * 3000
 
 
-def test_bad_item_ends_its_generator_once_the_item_is_complete(read, calls):
+def test_generator_that_completes_its_items_continues_after_a_bad_one(read, calls):
     fetch = calls.wrap("fetch", lambda number: {"number": number})
 
     def paginate(query):
@@ -400,5 +400,5 @@ def test_bad_item_ends_its_generator_once_the_item_is_complete(read, calls):
 
     pages = read(["query"], options=Options(on_bad_record="skip:5")).flat_map(paginate)
     with pytest.warns(match="1 bad record was skipped"):
-        assert pages.map(lambda page: 1 / (page["number"] - 2)).collect() == []
-    assert calls.count("fetch") == 4
+        assert pages.map(lambda page: 1 / (page["number"] - 2)).count() == 49
+    assert calls.count("fetch") == 50

@@ -165,9 +165,9 @@ def test_built_in_and_decorated_functions_are_accepted(read):
     assert numbers.map_groups(bool, first).collect() == [3]
 
 
-def test_bad_group_is_skipped_as_a_whole(read):
+def test_group_whose_function_fails_is_skipped(read):
     def invert(numbers):
-        return (1 / n for n in numbers)
+        return [1 / n for n in numbers]
 
     numbers = read([2, 1, 0], options=Options(on_bad_record="skip"))
     with pytest.warns(MapReduceWarning, match="skipped"):
