@@ -147,6 +147,31 @@ def test_good_records_are_mapped_once_while_three_nodes_confirm_bad_records(
     assert calls == {number: 3 if number in bad else 1 for number in range(400)}
 
 
+def test_confirming_bad_items_on_a_ring_repeats_no_successful_batch(local_cluster, tmp_path):
+    log = tmp_path / "sent"
+
+    def reject(bad, number):
+        if number % 100 == bad:
+            raise OSError("the image is truncated")
+        return number
+
+    def send(batch):
+        numbers = [reject(50, number) for number in batch]
+        with open(log, "a") as file:
+            file.write("".join(f"{number}\n" for number in numbers))
+        return numbers
+
+    options = Options(on_bad_record="skip:4%", backups=False)
+    with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
+        pages = server.read(range(0, 400, 100), options=options)
+        rows = pages.flat_map(lambda first: range(first, first + 100)).map(lambda n: reject(30, n))
+        with warns_of_skipped("12 bad records"):
+            kept = rows.map_batches(send, size=8).map(lambda n: reject(70, n)).collect()
+    assert kept == [number for number in range(400) if number % 100 not in (30, 50, 70)]
+    sent = sorted(map(int, log.read_text().split()))
+    assert sent == [number for number in range(400) if number % 100 not in (30, 50)]
+
+
 class InTurn:
     """An engine that distributes calls to its executors round-robin."""
 
