@@ -449,7 +449,9 @@ class _Program:
         step = self.one_of("map(check)", "filter(check)", "flat_map(lambda part: [check(part)])")
         # Start a new pipeline, because skipping in the earlier steps would hide their errors.
         self.add('rows = server.read(rows.collect(), options=Options(on_bad_record="skip"))')
-        self.add(f"run = rows.flat_map(lambda row: enumerate([row] * 3)).rebalance().{step}.start()")
+        self.add(
+            f"run = rows.flat_map(lambda row: enumerate([row] * 3)).rebalance().{step}.start()"
+        )
         self.show("items", "run.result()")
         self.add('show("skipped records", run.skipped_total)')
 
