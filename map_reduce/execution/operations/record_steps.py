@@ -79,9 +79,13 @@ class StepCount:
             StepFailure: the item cannot be skipped on its own.
         """
         skipper = self.skipper
-        failed = StepFailure(self.label, item, error)
-        if not (skipper and (self.level or has_results) and skipper.skip(failed, self.level)):
-            raise failed from error
+        # A variable for the failure would form a reference cycle, which keeps the item in use.
+        if not (
+            skipper
+            and (self.level or has_results)
+            and skipper.skip(StepFailure(self.label, item, error), self.level)
+        ):
+            raise StepFailure(self.label, item, error) from error
         if not has_results:
             skipper.counters.clear()
             skipper.counters.update(self.counters_before)

@@ -70,7 +70,7 @@ def test_bad_records_of_all_stages_can_be_input_of_next_job(server):
     pipeline = server.read(["1 a", "2", "0"], options=ANY).flat_map(str.split).map(int)
     job = pipeline.sort().map(lambda n: 4 // n).start()
     with warns_of_skipped("2 bad records"):
-        assert job.result() == [2]
+        assert job.result() == [4, 2]
     word, zero = job.bad_records()
     assert (word.record, word.source, word.number, zero.record) == ("a", "1 a", 0, 0)
     assert "map(int)" in word.step
