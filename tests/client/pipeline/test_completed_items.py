@@ -338,7 +338,7 @@ def test_generator_that_only_passes_its_items_to_a_function_is_not_watched_for_l
 
     opened = []
     monkeypatch.setattr(ItemWindow, "open_item", lambda _, item: opened.append(item))
-    runner = StepRunner(StepCount(None), LaterSteps(iter), is_held=True, skips=False)
+    runner = StepRunner(StepCount(None), LaterSteps(iter), is_held=True)
     assert len([*runner.run(generate())]) == 50_000
     assert len(opened) < 5 * WATCHED_ITEMS_MAX
 
