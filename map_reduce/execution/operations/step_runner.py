@@ -112,6 +112,13 @@ class _Attempt:
         self.has_hidden_change = False
         self.start_s = time.perf_counter()
         self.items_out = [count.items_out for count in counts]
+        self.skipper = counts[0].skipper if counts else None
+        self.earlier_bad_items = len(self.skipper.bad_items) if self.skipper else 0
+
+    @property
+    def has_bad_items(self) -> bool:
+        """Whether a step has skipped an item. Like ``failure``, that ends the window."""
+        return self.skipper is not None and len(self.skipper.bad_items) > self.earlier_bad_items
 
 
 class StepRunner:
@@ -119,15 +126,13 @@ class StepRunner:
 
     Args:
         is_held: whether the holder keeps the steps' results.
-        skips: whether a bad record ends only its call, so that reading ahead would waste work.
 
     Attributes:
         calls_to_skip: the number of calls before the next sample. The caller can count them down
             and run the steps itself, which is faster for short generators.
     """
 
-    def __init__(self, count: StepCount, steps: LaterSteps, *, is_held: bool, skips: bool) -> None:
-        self._skips = skips
+    def __init__(self, count: StepCount, steps: LaterSteps, *, is_held: bool) -> None:
         self._count = count
         self._steps = steps
         self._is_held = is_held
@@ -179,11 +184,10 @@ class StepRunner:
             self._calls_to_sample = 0
         remaining = chain(_drain(following), items) if following else items
         if holds_back:
-            reads_ahead = not (is_exact or self._skips)
-            if is_sampled and reads_ahead:
+            if is_sampled and not is_exact:
                 sample = read_and_watch(remaining, ITEMS_PER_SAMPLE, self._count.label.text)
                 remaining = chain(_drain(sample), remaining)
-            remaining = _hold_back(remaining, self._count, is_exact, reads_ahead)
+            remaining = _hold_back(remaining, self._count, is_exact)
         elif retained.parts and (self._facts.accumulates or self._verdict is not Verdict.UNCHANGED):
             remaining = chain(forget_if_reused(remaining, retained.parts), remaining)
         yield self._steps.run(remaining)
@@ -305,7 +309,7 @@ class StepRunner:
             if count.bit_count() == 1:
                 attempt.is_full |= 2 * count * estimate_bytes(attempt.items[-1]) > LIST_BYTES_MAX
             is_late = time.perf_counter() - attempt.start_s > WINDOW_S_MAX
-            if count == length or attempt.is_full or is_late:
+            if count == length or attempt.is_full or is_late or attempt.has_bad_items:
                 return
 
     def _expects_completion(self) -> bool:
@@ -374,7 +378,7 @@ class StepRunner:
 
     def _has_same_results(self, attempt: _Attempt) -> bool:
         """Return whether the steps give the same results for the completed items."""
-        if attempt.failure is not None:
+        if attempt.failure is not None or attempt.has_bad_items:
             return False
         self._reset_counts(attempt)
         try:
@@ -386,13 +390,15 @@ class StepRunner:
     def _reset_counts(self, attempt: _Attempt) -> None:
         for count, items_out in zip(self._steps.counts, attempt.items_out, strict=True):
             count.items_out = items_out
+        if attempt.skipper is not None:
+            del attempt.skipper.bad_items[attempt.earlier_bad_items :]
 
     def _is_final(self, attempt: _Attempt) -> bool:
         """Return whether the objects that have grown are not of a kind that is yielded again."""
         if attempt.failure is not None and attempt.failure.label == self._count.label:
             return False
         # Reference counts show nothing if the generator has finished, or if an error has the item.
-        if attempt.failure is not None or not attempt.following:
+        if attempt.failure is not None or attempt.has_bad_items or not attempt.following:
             return True
         return not attempt.window.grown.keys() <= _find_ids_in_use(attempt)
 
@@ -438,9 +444,7 @@ def _drain(items: list[Any]) -> Iterator[Any]:
         yield items.pop()
 
 
-def _hold_back(
-    items: Iterator[Any], count: StepCount, is_exact: bool, reads_ahead: bool
-) -> Iterator[Any]:
+def _hold_back(items: Iterator[Any], count: StepCount, is_exact: bool) -> Iterator[Any]:
     """Yield each item when its generator has released it."""
     held: list[Any] = []
     length = 2
@@ -457,7 +461,7 @@ def _hold_back(
             raise
         if len(held) < wanted:
             break
-        length = choose_length(held, start_s) if reads_ahead else 2
+        length = 2 if is_exact else choose_length(held, start_s)
         finished = held[: _count_released(held)]
         del held[: len(finished)]
         yield from _drain(finished)

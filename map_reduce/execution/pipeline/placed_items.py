@@ -144,11 +144,17 @@ def _iter_seeded_results(
     count = 0
     suspended = SuspendedCall()
     while True:
-        some, _ = result_reader.read_immutable(results, RESULTS_PER_SEED - count % RESULTS_PER_SEED)
+        some: list[Any] = []
+        try:
+            length = RESULTS_PER_SEED - count % RESULTS_PER_SEED
+            result_reader.read_immutable(results, some, length)
+        finally:
+            # The results before an error count too, if bad records are skipped.
+            if some:
+                with suspended:
+                    yield from some
         if not some:
             return
-        with suspended:
-            yield from some
         count += len(some)
         if count % RESULTS_PER_SEED == 0:
             seeder.prepare(function, f"{place}\0after {count}")
@@ -167,7 +173,8 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
     snapshot = ItemSnapshot(batch.item)
     try:
         with counting() as counts:
-            results = _list_batch_results(function, seeder, batch)
+            stream = _expand(function, seeder, batch._replace(item=[*batch.item]))
+            results = [*watch_generator(stream, "the function of map_batches")]
     except Exception as error:
         if isinstance(error, MemoryError) or is_rejected_result(error):
             raise
@@ -182,14 +189,7 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
     return results
 
 
-def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> list[Placed]:
+def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
     if type(placed.item) is not _FromFailedBatch:
         return [placed]
-    return _list_batch_results(function, seeder, placed)
-
-
-def _list_batch_results(
-    function: ItemFunction, seeder: Seeder | None, batch: Placed
-) -> list[Placed]:
-    results = _expand(function, seeder, batch._replace(item=[*batch.item]))
-    return [*watch_generator(results, "the function of map_batches")]
+    return _expand(function, seeder, placed._replace(item=[*placed.item]))
