@@ -10,8 +10,8 @@ from shuffle_fakes import collected_warnings, probe_for
 
 from map_reduce.counters import origin
 from map_reduce.errors import UserCodeError
+from map_reduce.execution.current_step import find_running_label
 from map_reduce.execution.operations import chunk_size, fusion, lazy_rows, result_reader
-from map_reduce.execution.operations.current_step import find_running_label
 from map_reduce.execution.operations.record_steps import ItemSkipper
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.batch_boundaries import rebatch_by_content

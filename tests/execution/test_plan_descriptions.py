@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from map_reduce import reducers
 from map_reduce.calls import CallPolicy
-from map_reduce.execution.operations.current_step import ROWS_READ, with_step_label
+from map_reduce.execution.current_step import ROWS_READ, with_step_label
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline import plan, step_meter
 from map_reduce.execution.pipeline.narrow_rows import DropColumns

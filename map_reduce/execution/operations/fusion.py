@@ -22,8 +22,8 @@ from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
+from map_reduce.execution.current_step import with_step_label
 from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
-from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.lazy_rows import LAZY_ROW_TYPES, RowNarrower, skip_by_key
 from map_reduce.execution.operations.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.operations.result_reader import (

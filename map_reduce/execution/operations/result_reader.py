@@ -63,6 +63,7 @@ from types import FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.errors import shown, with_article
+from map_reduce.execution.current_step import with_step_label
 from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations.changed_items import read_and_watch
 from map_reduce.execution.operations.chunk_size import (
@@ -72,7 +73,6 @@ from map_reduce.execution.operations.chunk_size import (
     choose_length,
     estimate_bytes,
 )
-from map_reduce.execution.operations.current_step import with_step_label
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.operations.step_runner import Demand, LaterSteps, StepRunner
 from map_reduce.execution.shuffle.serialization import SCALARS

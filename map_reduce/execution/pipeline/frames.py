@@ -20,8 +20,8 @@ from typing import Any
 import pyarrow as pa
 
 from map_reduce.execution.batches import Batch
+from map_reduce.execution.current_step import ROWS_READ
 from map_reduce.execution.operations import fusion
-from map_reduce.execution.operations.current_step import ROWS_READ
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.operations.returned_frames import as_frame_or_items

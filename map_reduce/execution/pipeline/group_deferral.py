@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.counters import providing_origins
+from map_reduce.execution.current_step import ROWS_READ
 from map_reduce.execution.diagnostics.error_text import describe_key
-from map_reduce.execution.operations.current_step import ROWS_READ
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
 from map_reduce.execution.operations.record_steps import ItemStream, StepCount
 from map_reduce.execution.pipeline.later_steps import CHECK_S, SLOW_ITEM_S, TIME_CREDIT_S_MAX

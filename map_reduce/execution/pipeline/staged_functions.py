@@ -47,6 +47,8 @@ class StageTask(NamedTuple):
         held_items: watches the held items, if the records come straight from a ``Source``.
         item_cache: set if the job caches slow calls by item.
         count_keys: returns the number of keys in the batch that is being reduced.
+        labels_without_origin: receives the labels of the steps whose items have no origin, although
+            the task's records have one.
         part_size: measures the saved rows, if parts of a ``Source`` can share files.
     """
 
@@ -65,6 +67,7 @@ class StageTask(NamedTuple):
     held_items: HeldItemWatch | None = None
     item_cache: ItemCache | None = None
     count_keys: Callable[[], int] = int
+    labels_without_origin: set[int] | None = None
     part_size: PartSizeMeter | None = None
 
 

@@ -22,7 +22,7 @@ from types import FrameType
 from msgspec.structs import replace
 
 from map_reduce.errors import shortened
-from map_reduce.execution.operations.current_step import ROWS_READ, find_running_label
+from map_reduce.execution.current_step import ROWS_READ, find_running_label
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.narrow_rows import DropColumns

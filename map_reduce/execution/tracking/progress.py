@@ -7,15 +7,18 @@ can determine the current record at any time, and the loop itself does not have 
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from operator import length_hint
 from pathlib import Path
 from queue import SimpleQueue
+from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import Origin, OriginSource
+from map_reduce.execution.current_step import find_running_label
 from map_reduce.execution.tracking.killed_children import KilledChildren
 from map_reduce.execution.tracking.partition_window import SPLIT_REDUCE_S_MIN, PartitionWindow
 from map_reduce.execution.tracking.work_stealing import FIRST_CHECK_S, RecordWindow
@@ -116,6 +119,7 @@ class ProgressTracker:
         has_idle_slots: whether other slots could take over part of the attempt's work.
         is_preempted: whether another job needs the slot, so that records should be released.
         was_origin_queried: whether the job's functions have queried the origin of a record.
+        labels_without_origin: the operations of a pipeline in which that query fails.
         partitions: the partitions of a reduce task. The watcher can release some of them.
         is_alive: whether the job's functions have shown any activity since the last report.
         failures: the records and keys that the attempt has skipped.
@@ -147,6 +151,7 @@ class ProgressTracker:
         self.has_idle_slots = False
         self.is_preempted = False
         self.was_origin_queried = False
+        self.labels_without_origin: set[int] = set()
         self.partitions = PartitionWindow([], 0)
         self.is_alive = False
         self.failures = Failures()
@@ -182,6 +187,10 @@ class ProgressTracker:
     def query_origin(self) -> Origin | None:
         """Return the current record's origin, and record that user code has queried it."""
         self.was_origin_queried = True
+        if self.labels_without_origin:
+            frames = (frame for frame, _ in walk_stack(sys._getframe()))
+            if find_running_label(frames) in self.labels_without_origin:
+                return None
         return self.origin()
 
     def find_item_number(self) -> int | None:

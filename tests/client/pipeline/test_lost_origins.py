@@ -71,6 +71,21 @@ def test_lost_origin_is_an_error_that_is_never_skipped(read, path, steps, calls)
             action()
 
 
+@pytest.mark.parametrize("calls", CALLS)
+def test_origin_after_a_join_is_never_that_of_the_right_item(read, path, tmp_path, calls):
+    large = tmp_path / "large.jsonl"
+    large.write_text("".join(f'{{"n": {n}}}\n' for n in range(200)))
+    few = read(JsonLines(path))
+    many = read(JsonLines(large)).assign(line=lambda row: origin().number)
+    pairs = few.join(many, on="n", merge=True)
+    assert sorted(pairs.map(lambda row: row["line"], **calls).collect()) == [0, 1, 2, 3]
+    for located in pairs.map(locate, **calls), pairs.count_by(locate):
+        with pytest.raises(FunctionError, match=r"origin\(\) works only inside map"):
+            located.collect()
+    located = many.join(few, on="n", merge=True).map(locate)
+    assert sorted(located.collect()) == [(n, (str(large), n)) for n in range(4)]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("calls", [{}, {"retry": 1}, {"batch_size": 2, "concurrency": 2}])
 def test_lost_origin_gets_no_default(read, path, calls):

@@ -33,8 +33,8 @@ def plan_deduplicated_calls(
         records = builder.add(sort(helper, items, 0), helper, plan.MapItems(to_record))
         return builder.finish_stage(records, helper, plan.StoreAtOrigins(with_origins=True))
 
-    if flow.follows_batch:
-        # Store the items first, because the items of a batch have no origins until they are stored.
+    if not flow.has_origins:
+        # Store the items first, so that they have positions of their own.
         flow = builder.store(flow)
     digested = builder.finish_stage(
         builder.add(flow, helper, plan.DigestItems(call.columns)), helper, plan.StoreItems()

@@ -39,6 +39,12 @@ class Flow(NamedTuple):
         return any(map(_has_batches, self.feeds))
 
     @property
+    def has_origins(self) -> bool:
+        """Whether the items can have the origins of the feeds' records."""
+        probes = (plan.find_right_side_probe(feed.operations) for feed in self.feeds)
+        return not self.follows_batch and all(at is None for at in probes)
+
+    @property
     def calls_functions(self) -> bool:
         operations = (operation for feed in self.feeds for operation in feed.operations)
         return any(steps.get_function(operation) is not None for operation in operations)
@@ -73,7 +79,7 @@ class StageBuilder:
         """Add a stage that runs the flow's pending operations, if any, and stores the items."""
         if not any(feed.operations for feed in flow.feeds):
             return flow
-        return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
+        return self.add_stage(flow, plan.StoreItems(with_origins=flow.has_origins))
 
     def finish_stage(
         self, flow: Flow, step: steps.Step, output: StageOutput, name: str = ""

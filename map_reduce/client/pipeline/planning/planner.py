@@ -225,7 +225,7 @@ class _Planner(StageBuilder):
         # Even a bare input is stored. An unreadable file would restart a task and repeat its
         # writes, and the cache could not avoid reading a Source.
         flow = flow._replace(names=flow.names or (f"input of {action.name}",))
-        return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
+        return self.add_stage(flow, plan.StoreItems(with_origins=flow.has_origins))
 
     def _is_last_output(self, flow: Flow) -> bool:
         """Return whether the last stage is a shuffle whose output is exactly this flow."""
@@ -334,7 +334,7 @@ class _Planner(StageBuilder):
         if stage and flow.feeds == (Feed(StageInput(stage)),):
             return flow
         flow = flow._replace(names=flow.names or (f"input of {step.name}",))
-        return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
+        return self.add_stage(flow, plan.StoreItems(with_origins=flow.has_origins))
 
     def _add_to_group(self, flow: Flow, step: steps.Step, operation: ItemOperation) -> Flow:
         """Fuse an operation into the reduce tasks that build the groups."""
