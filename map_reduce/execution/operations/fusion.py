@@ -6,7 +6,7 @@ from back to front: prepending an operation to a chain creates a new chain.
 Each step is a generator that pulls one item at a time from the previous step. As a result, items
 do not accumulate between steps, a dropped item causes no further work, and the most recently read
 record is always the one being processed. The innermost labelled stack frame identifies the running
-step (``current_step.py``).
+step (``execution/current_step.py``).
 
 A chain has two parts. Its *steps* finish each item before they take the next. Its *holder* is
 everything from the first operation that keeps items, such as a batch, a join or the stage's output.
