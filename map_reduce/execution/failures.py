@@ -62,7 +62,7 @@ from map_reduce.execution.diagnostics.failed_calls import (
     pickle_call,
 )
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.step_failures import KnownCrash, StepLabel
 from map_reduce.messages.tally import BadRecord, Handover, Suspect
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS
@@ -151,7 +151,7 @@ class UserCodeFailure(Exception):
         restore_folder(original)
         self.kind = kind
         self.where = where
-        self.headline = headline
+        self.headline = original.error if isinstance(original, KnownCrash) else headline
         self.original = original
         self.location = location
         self.unpicklable = unpicklable
@@ -160,7 +160,7 @@ class UserCodeFailure(Exception):
         self.level = 0
         self.is_additional_item = False
         self.is_separated = False
-        self.is_final = False
+        self.is_final = isinstance(original, KnownCrash)
         self.culprit: UserCodeFailure | None = None
         self.record_number = -1
         self.handovers: Sequence[Handover] = ()

@@ -45,6 +45,18 @@ class BorderLabel(StepLabel):
     is_requested = False
 
 
+class KnownCrash(Exception):
+    """Replaces a call that has crashed, timed out or run out of memory in an earlier attempt.
+
+    The original error is not in the message, because its words would be classified again.
+    """
+
+    def __init__(self, error: str = "", cause: str = "") -> None:
+        super().__init__()
+        self.error = error
+        self.cause = cause
+
+
 class StepFailure(Exception):
     """Raised when the function of a pipeline step fails. Wraps the ``error`` and the ``item``."""
 

@@ -41,6 +41,9 @@ UNCONFIRMED_FAILURES_MAX = 200_000
 EQUAL_ITEM_ERROR = "EqualItemError"
 """Error kind of a record that ``dedupe`` skips because an equal record has failed."""
 
+BETWEEN_CALLS = "between calls"
+"""``Suspect.call`` if a record has become several items, and none of them can be blamed."""
+
 
 class BadRecord(msgspec.Struct, frozen=True, array_like=True):
     """A skipped input record or reduce key. Long strings are truncated.
@@ -112,6 +115,8 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
         cause: a short code for the error, or "" if the error may be transient, such as a lost
             connection.
         sure: whether the record counts as bad without a second failure to confirm it.
+        call: identifies a step's call for one of the record's items, or is "" for the whole record
+            (``execution/tracking/step_tracer.py``).
     """
 
     phase: str
@@ -119,6 +124,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
     bad: BadRecord
     cause: str = ""
     sure: bool = False
+    call: str = ""
 
 
 class Handover(msgspec.Struct, frozen=True, array_like=True):

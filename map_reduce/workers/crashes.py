@@ -60,7 +60,7 @@ class AttemptPosition(NamedTuple):
         if trace_entry is None or trace_entry.phase == READ_PHASE:
             return None
         bad = BadRecord(sanitize_text(trace_entry.where), sanitize_text(trace_entry.record), error)
-        return Suspect(trace_entry.phase, trace_entry.position, bad, cause, sure)
+        return Suspect(trace_entry.phase, trace_entry.position, bad, cause, sure, trace_entry.call)
 
 
 def describe_timeout(

@@ -35,19 +35,21 @@ class TraceEntry(NamedTuple):
     record: str  # the record's truncated repr, or "" if it is not available
     leaked_bytes: int = 0  # the memory that earlier keys have retained
     used_bytes: int = 0  # the worker's memory usage before the key
+    call: str = ""  # as in ``Suspect``
 
     def text(self) -> str:
         where = self.where[:_WHERE_CHARACTERS_MAX].replace(_SEPARATOR, " ")
         numbers = map(str, (self.position, self.begun_s, self.leaked_bytes, self.used_bytes))
-        return _SEPARATOR.join((self.phase, *numbers, where, self.record))
+        return _SEPARATOR.join((self.phase, *numbers, self.call, where, self.record))
 
     @classmethod
     def parse(cls, text: str) -> TraceEntry | None:
         """Parse a string produced by :meth:`text`. Return None if the string is malformed."""
-        parts = text.split(_SEPARATOR, 6)
+        parts = text.split(_SEPARATOR, 7)
         try:
-            phase, position, begun_s, leaked, used, where, record = parts
-            return cls(phase, int(position), float(begun_s), where, record, int(leaked), int(used))
+            phase, position, begun_s, leaked, used, call, where, record = parts
+            memory = int(leaked), int(used)
+            return cls(phase, int(position), float(begun_s), where, record, *memory, call)
         except ValueError:
             return None
 

@@ -54,7 +54,7 @@ from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
-from map_reduce.messages.tally import Skipping, format_bad_records
+from map_reduce.messages.tally import BadRecord, Skipping, format_bad_records
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
 from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.job_local import JobLocal, is_in_script
@@ -140,7 +140,9 @@ class AttemptCalls:
         self._serial_calls = math.inf if self._is_serial else 0
         is_traced = order.careful and order.attempt.number >= TRACED_ATTEMPT
         skipping = order.skipping or Skipping()
-        self._known_bad = {bad.position for bad in skipping.known if bad.phase == "map"}
+        self._known_bad = {
+            bad.position for bad in skipping.known if bad.phase == "map" and not bad.call
+        }
         self._culprits = CulpritSearch(skipping, self._calls.limits.concurrency)
         if (is_traced or skipping.broken_workers) and not self._is_serial:
             self._serial_calls = 4 * self._calls.limits.concurrency + skipping.broken_workers
@@ -442,7 +444,7 @@ class AttemptCalls:
         """
         self._mark_if_final(failure)
         if not failure.is_separated and self._last_length > 1:
-            self._count_failed_batch(failure)
+            self._count_failed_batch(self._last_length, failure.bad_record(), failure.is_final)
         if not failure.is_final or failure.is_additional_item:
             return
         assert failure.original is not None
@@ -460,14 +462,20 @@ class AttemptCalls:
         if self._streak.is_too_long(self._calls.limits.concurrency, now_s - self._streak_since_s):
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
 
-    def _count_failed_batch(self, failure: UserCodeFailure) -> None:
-        self._extra_failed += self._last_length - 1
+    def record_crash(self, record: Any, bad: BadRecord) -> None:
+        """Count the items of a record that is skipped because it has ended an earlier attempt."""
+        if self._calls.limits.has_batches and (length := len(self._managed.pick(record))) > 1:
+            self._counts["extra_items"] += length - 1
+            self._count_failed_batch(length, bad, is_final=True)
+
+    def _count_failed_batch(self, length: int, bad: BadRecord, is_final: bool) -> None:
+        self._extra_failed += length - 1
         # The scheduler checks the limit only when the attempt ends, after further paid calls.
-        self._skips_left -= self._last_length * failure.is_final
+        self._skips_left -= length * is_final
         if self._skips_left < 0:
             text = (
                 "too many records failed: more than on_bad_record allows. A failed batch counts "
-                f"with its {self._last_length:,} items:{format_bad_records([failure.bad_record()])}"
+                f"with its {length:,} items:{format_bad_records([bad])}"
             )
             raise UserCodeFailure(BadRecordsError, "", text)
 

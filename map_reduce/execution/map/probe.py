@@ -23,7 +23,7 @@ from map_reduce.execution.operations.record_steps import MapSections
 from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.skipping.good_records import identify_record
-from map_reduce.execution.skipping.map_wrappers import start_steps
+from map_reduce.execution.skipping.map_wrappers import start_steps, trace_record
 from map_reduce.execution.sources.part_reader import read_for_probe
 from map_reduce.execution.tracking.progress import ProgressTracker, return_none
 from map_reduce.execution.tracking.work_stealing import RecordWindow
@@ -67,9 +67,11 @@ def probe_records(
     try:
         for key, record in _select(cursor, sizer, frozenset(numbers)):
             snapshot = ItemSnapshot([record] if functions.has_batches else [])
-            fault = _find_unconfirmed_cause(passes[0], cursor, key, record)
+            fault = _find_unconfirmed_cause(passes[0], cursor, tracker, key, record)
             if fault is None and functions.has_batches:
-                fault = _find_unconfirmed_cause(passes[1], cursor, key, *snapshot.restore())
+                fault = _find_unconfirmed_cause(
+                    passes[1], cursor, tracker, key, *snapshot.restore()
+                )
             if fault is None:
                 break
             faults[hash(("map", identify_record(cursor)))] = fault
@@ -89,11 +91,14 @@ def _select(
 
 
 def _find_unconfirmed_cause(
-    steps: MapSections, cursor: SplitCursor, key: Any, record: Any
+    steps: MapSections, cursor: SplitCursor, tracker: ProgressTracker, key: Any, record: Any
 ) -> Fault | None:
     """Map the current record. If it raises an error that needs confirmation, return the cause."""
     if type(record) in (Undecodable, UnreadableInput):
         return None
+    # The trace identifies the record's items that are known to crash.
+    if tracker.note is not None:
+        trace_record(tracker.note, cursor, record)
     if steps.skipper is not None:
         # The failures of the record's other bad items need no confirmation.
         steps.skipper.skip = lambda failed, _: _is_certain(map_failure(cursor, failed))

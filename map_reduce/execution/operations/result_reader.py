@@ -112,7 +112,7 @@ class InterruptedCall(NamedTuple):
     item: Any
 
 
-def _is_lazy(results: Any) -> bool:
+def is_lazy(results: Any) -> bool:
     """Return whether iterating over a function's results can run code that changes their items."""
     kind = type(results)
     if kind is GeneratorType or hasattr(kind, "__next__"):
@@ -187,7 +187,7 @@ class ResultReader:
         try:
             is_generator = type(results) is GeneratorType
             remaining = results if is_generator else iterate_results(results)
-            may_change = is_generator or _is_lazy(results)
+            may_change = is_generator or is_lazy(results)
             if may_change and self._steps is None:
                 self._take(remaining, some, length)
                 if has_results := len(some) == length:

@@ -39,6 +39,7 @@ class StageTask(NamedTuple):
         outputs, samples: the files with the task's side inputs, by the stage that produced them.
         locate: returns the location of the record that is being mapped.
         trace_step: receives the step and the item of each call, if the attempt traces crashes.
+        end_step: is then called after each call (``tracking/step_tracer.py``).
         signal_activity: restarts the timeout of the current record or key.
         meter: measures the task's steps.
         side_ends: the names of the blocks that describe the finished stages behind the side inputs.
@@ -58,6 +59,7 @@ class StageTask(NamedTuple):
     samples: Mapping[int, Path]
     locate: Callable[[], RecordSource]
     trace_step: Callable[[StepLabel, Any], None] | None = None
+    end_step: Callable[..., None] = lambda error, has_expanded: None
     signal_activity: Callable[[], None] = return_none
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()

@@ -15,7 +15,8 @@ cheapest of these mechanisms that can identify the bad item:
    appears: its items exceeded ``buffer_limit.py``, or one of its pairs is unusable. The attempt
    then restarts at a higher ``CheckLevel`` (``policy.py``, ``map_wrappers.py``).
 4. **A traced rerun.** After a crash or a timeout, the node repeats the attempt and tracks the
-   current record (``workers/crashes.py``). Later attempts do not map the record that it finds.
+   current record (``workers/crashes.py``). Later attempts do not map the record that it finds,
+   or omit only the call for one of its items (``tracking/step_tracer.py``).
 
 Not every error is the record's fault. A problem with the node, such as a missing package, skips
 nothing (``execution/diagnostics/error_causes.py``). An error that can have either cause, such as an

@@ -75,11 +75,12 @@ class TracingMap:
         self._note = note
 
     def __call__(self, key: Any, record: Any) -> Any:
-        _trace_record(self._note, self._cursor, record)
+        trace_record(self._note, self._cursor, record)
         return self._function(key, record)
 
 
-def _trace_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
+def trace_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
+    """Start the crash trace of the cursor's current record."""
     position = cursor.position
     name = cursor.name()
     # Trace the position first, because the record's repr is user code that can crash too.
@@ -93,7 +94,7 @@ def trace_head(
 ) -> Iterator[Any]:
     """Yield the head's items, tracing each record for crash reports while it is mapped."""
     for given in inputs:
-        _trace_record(note, cursor, given[1] if steps.is_keyed else given)
+        trace_record(note, cursor, given[1] if steps.is_keyed else given)
         try:
             yield from steps.head([given])
         finally:
@@ -133,7 +134,7 @@ class CheckedHead:
         steps, note = self._steps, self._note
         for given in inputs:
             if note is not None:
-                _trace_record(note, self._cursor, given[1] if steps.is_keyed else given)
+                trace_record(note, self._cursor, given[1] if steps.is_keyed else given)
             try:
                 results = steps.head([given])
                 while chunk := [*islice(results, CHECK_CHUNK_SIZE)]:

@@ -12,8 +12,8 @@ The following are skipped:
 - a line that is invalid in its encoding;
 - a file, or the remainder of a file, that cannot be read;
 - a key whose reduce call raises, or returns something that cannot be pickled;
-- a record or key that took down the process of an earlier attempt (``Skipping.known``). It is not
-  processed again.
+- a record, key or item that took down the process of an earlier attempt (``Skipping.known``). It is
+  not processed again.
 
 A problem with the node, such as a missing package, skips nothing
 (``execution/diagnostics/error_causes.py``). Errors that the record or the node can have caused need
@@ -33,6 +33,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -43,6 +44,7 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason
 from map_reduce.execution.skipping.unconfirmed_failures import UnconfirmedFailureTracker
+from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
@@ -82,6 +84,7 @@ class BadRecordFilter:
         doubts: the attempt's unconfirmed failures, which its successive filters share.
         on_transient_failure: called when a record fails for a reason that can be transient.
         on_failure: receives each failure of a record first, and can mark it as final or raise.
+        on_known: receives each skipped record that has ended an earlier attempt, and can raise.
         on_skip: receives the number of skipped records and keys, and the latest of them.
 
     Attributes:
@@ -105,6 +108,7 @@ class BadRecordFilter:
         doubts: UnconfirmedFailureTracker | None = None,
         on_transient_failure: Callable[[], None] = lambda: None,
         on_failure: Callable[[UserCodeFailure], None] | None = None,
+        on_known: Callable[[Any, BadRecord], None] | None = None,
         on_skip: Callable[[int, BadRecord], None] = lambda count, bad: None,
     ) -> None:
         self.caution = caution
@@ -117,9 +121,10 @@ class BadRecordFilter:
         self.doubts = doubts or UnconfirmedFailureTracker(skipping)
         self._on_transient_failure = on_transient_failure
         self._on_failure = on_failure
+        self._on_known = on_known
         self._on_skip = on_skip
         self._skips_left = skipping.left
-        self._known = {(known.phase, known.position): known for known in skipping.known}
+        self._known = {(one.phase, one.position): one for one in skipping.known if not one.call}
         self._file = file
         self._lists_positions = skipping.lists_positions
         self.forget()
@@ -173,6 +178,8 @@ class BadRecordFilter:
         # until the end of their batch.
         if isinstance(reason, Suspect):
             self.settled = self.tally(())
+            if self._on_known is not None:
+                self._on_known(given.value, bad)
         is_item = isinstance(reason, UserCodeFailure) and (
             reason.level > 0 or reason.is_additional_item
         )
@@ -268,6 +275,8 @@ class BadRecordFilter:
             self._on_failure(failure)
         if failure.is_final or failure.fault is not Fault.RECORD:
             self._record_transient_failure()
+        # The cache can omit a whole record, but not one of its items.
+        self.is_storable &= not isinstance(failure.original, KnownCrash)
         is_bad = is_confirmed or failure.is_final
         if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure, number):
             self.skip(phase, failure.bad_record(), given, failure)

@@ -15,6 +15,7 @@ from map_reduce.errors import InputEncodingError, InputUnreadableError
 from map_reduce.execution.batches import TaskInput, UnreadableInput
 from map_reduce.execution.diagnostics.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalEntry
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.system.files import delete_file
@@ -139,8 +140,9 @@ def _describe(
         error = reason.headline or format_error(reason.original)
         step = step if reason.step is None else reason.step.text
         record = reason.items[0] if reason.items else source
-    elif reason is not None:
-        error_type = (reason.cause or error.partition(":")[0]).rpartition(".")[2]
+    crash = reason.original if isinstance(reason, UserCodeFailure) else reason
+    if isinstance(crash, Suspect | KnownCrash):
+        error_type = (crash.cause or error.partition(":")[0]).rpartition(".")[2]
     file, number = given.origin or ("", None)
     texts = map(sanitize_text, (step, error_type, error))
     return skipped_records.SkippedRecord(record, given.key, source, file, number, *texts)

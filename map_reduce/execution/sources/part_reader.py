@@ -63,7 +63,7 @@ class PartReader:
             self._records.crashes = self._second_read.crashes = {
                 suspect.position: suspect.bad.error
                 for suspect in order.skipping.known
-                if suspect.phase == "map" and not suspect.bad.record
+                if suspect.phase == "map" and not (suspect.bad.record or suspect.call)
             }
 
         # Attempts skip and hand over records by their numbers, which are stable only in a spool.

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from operator import length_hint
 from pathlib import Path
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from map_reduce.counters import Origin, OriginSource
 from map_reduce.execution.tracking.killed_children import KilledChildren
@@ -68,11 +68,17 @@ class BatchProgress(NamedTuple):
 
 _NO_BATCH = BatchProgress(0, 0, iter([]), lambda position: "", 0, 0)
 
-TraceRecord = Callable[[str, int, str, str], None]
-"""Callback ``(phase, position, where, record)`` that saves the current record for crash reports.
 
-An empty phase means that the previous record has finished.
-"""
+class TraceRecord(Protocol):
+    """Callback that saves the current record for crash reports, with the fields of a ``Suspect``.
+
+    An empty phase means that the previous record has finished.
+    """
+
+    def __call__(
+        self, phase: str, position: int, where: str, record: str, call: str = "", /
+    ) -> None: ...
+
 
 BATCH_PHASE = "batch"
 """The phase that :data:`TraceRecord` receives while a batched step runs.

@@ -43,6 +43,7 @@ from map_reduce.errors import FunctionError, TaskTimeoutError
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, Tally, TaskRules
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import (
+    BETWEEN_CALLS,
     UNCONFIRMED_FAILURES_MAX,
     Failures,
     find_furthest_record,
@@ -380,8 +381,9 @@ def count_records_to_keep(task: Task, failed: Failed) -> int:
 
 def should_skip(task: Task, suspect: Suspect) -> bool:
     """Return whether later attempts should skip the suspected record."""
-    if suspect.position < 0:
-        # There is no record to skip, for example because a combiner raised the exception.
+    if suspect.position < 0 or suspect.call == BETWEEN_CALLS:
+        # There is no record to skip, for example because a combiner raised the exception, or
+        # skipping it would lose an unknown number of items.
         return False
     return suspect.sure or any(_is_same_record(suspect, ending.suspect) for ending in task.endings)
 
@@ -405,4 +407,7 @@ def _has_new_worker_failed(task: Task, failed: Failed) -> bool:
 
 
 def _is_same_record(suspect: Suspect, other: Suspect | None) -> bool:
-    return other is not None and (suspect.phase, suspect.position) == (other.phase, other.position)
+    """Return whether ``other`` is the same item as ``suspect``, or its whole record."""
+    if other is None or other.call not in ("", suspect.call):
+        return False
+    return (suspect.phase, suspect.position) == (other.phase, other.position)
