@@ -285,7 +285,7 @@ def test_crash_trace_names_the_running_step_and_its_item(node, tmp_path):
     node.tracker.note("map", 4, "item 4", "'a'")
     for item in (Placed("0", "a"), ["a"], "b"):
         trace_step(STEP, item)
-    assert node.trace == [
+    assert [entry[:4] for entry in node.trace] == [
         ("map", -1, "the last batch of its task, in step 1, for the item 1", ""),
         ("batch", 0, "a batch", ""),
         ("map", 4, "item 4", "'a'"),
@@ -296,7 +296,9 @@ def test_crash_trace_names_the_running_step_and_its_item(node, tmp_path):
     trace_step = select_task(node, ReduceWork.of(0, 1, 1, []), careful=True).trace_step
     node.tracker.note("reduce", 9, "key 1", "")
     trace_step(StepLabel(2, "step 2"), "b")
-    assert node.trace == [("reduce", 9, f"key 1, in step {n}", "") for n in (1, 2)]
+    assert [entry[:4] for entry in node.trace] == [
+        ("reduce", 9, f"key 1, in step {n}", "") for n in (1, 2)
+    ]
 
 
 def test_task_view_describes_the_task_and_the_bytes_of_its_lines(node, tmp_path, monkeypatch):

@@ -21,6 +21,7 @@ from map_reduce.execution.placed import Placed
 from map_reduce.execution.places import digest_string, seed_path_of_key
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
+from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.util.harmless import is_flat
 
@@ -178,15 +179,27 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
     except Exception as error:
         if isinstance(error, MemoryError) or is_rejected_result(error):
             raise
-        # The bad item raises the error again when it is retried.
-        numbered = enumerate(snapshot.restore())
-        return [
-            Placed(_child_seed_path(batch.place, at), _FromFailedBatch(item))
-            for at, item in numbered
-        ]
+        return _split_failed_batch(batch.place, snapshot.restore())
     for name, amount in counts.items():
         counter(name).add(amount)
     return results
+
+
+def try_traced_batch(traced: ItemFunction, end_step: Callable[..., None], batch: Placed) -> Any:
+    """Make the traced call for a batch, and treat a batch that is known to crash as failed."""
+    # The record consists of several items, so it must not be skipped as a whole.
+    end_step(None, has_expanded=True)
+    try:
+        return traced(batch)
+    except KnownCrash:
+        return _split_failed_batch(batch.place, batch.item)
+
+
+def _split_failed_batch(place: str, items: list[Any]) -> list[Placed]:
+    """Pass on the items of a batch. The bad item fails again when it is retried."""
+    return [
+        Placed(_child_seed_path(place, at), _FromFailedBatch(item)) for at, item in enumerate(items)
+    ]
 
 
 def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:

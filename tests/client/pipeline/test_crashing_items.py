@@ -87,7 +87,15 @@ def after_calls(read, options, function):
     return read(PAGES, options=options).flat_map(list, concurrency=2).map(function)
 
 
-SHAPES = [after_generator, after_group, after_join, before_batch, in_batch, after_batch, after_calls]
+SHAPES = [
+    after_generator,
+    after_group,
+    after_join,
+    before_batch,
+    in_batch,
+    after_batch,
+    after_calls,
+]
 
 
 def run(pipeline):
@@ -116,8 +124,9 @@ def test_crash_after_flat_map_skips_only_its_item(read):
 )
 def test_only_the_fatal_items_are_skipped(read, shape, function, kind, seed):
     items, bad = run(shape(read, Options(on_bad_record="skip:2", seed=seed), function))
+    is_list = shape is in_batch and seed is None
     assert items == GOOD
-    assert [one.record for one in bad] == ([[n] for n in BAD] if shape is in_batch else BAD)
+    assert [one.record for one in bad] == ([[n] for n in BAD] if is_list else BAD)
     assert {one.error_type for one in bad} == {kind}
 
 
@@ -177,19 +186,19 @@ def test_output_without_a_crashed_item_is_not_cached(read, shape, monkeypatch, t
 @pytest.mark.long
 def test_crash_that_no_item_can_be_blamed_for_fails_the_run(read):
     class Fragile(int):
-        def __reduce__(self):
-            return int, (exits(int(self)),)
+        def __del__(self):
+            exits(int(self))
 
     with pytest.raises(WorkerDiedError, match=r"add rebalance\(\)"):
-        after_list(read, Options(on_bad_record="skip"), Fragile).collect()
+        after_list(read, Options(on_bad_record="skip"), Fragile).map(int).collect()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("function", [exits, needs_memory])
-@pytest.mark.parametrize("per_item", [False, True])
-def test_crashing_batch_of_calls_counts_by_its_items(read, function, per_item):
+@pytest.mark.parametrize(("per_item", "seed"), [(False, None), (True, None), (False, 1)])
+def test_crashing_batch_of_calls_counts_by_its_items(read, function, per_item, seed):
     def start(rule):
-        numbers = read(range(20), options=Options(on_bad_record=rule))
+        numbers = read(range(20), options=Options(on_bad_record=rule, seed=seed))
         return numbers.map_batches(on_batches(function), size=5, concurrency=2, per_item=per_item)
 
     for rule in ("skip:5", "skip:25%"):
@@ -198,3 +207,22 @@ def test_crashing_batch_of_calls_counts_by_its_items(read, function, per_item):
     for rule in ("skip:4", "skip:24%"):
         with pytest.raises(BadRecordsError, match=r"its 5 items|5 of 20 records"):
             start(rule).collect()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("dedupe", [False, True])
+@pytest.mark.parametrize("function", [exits, hangs])
+def test_crashing_batch_with_a_default_counts_by_its_items(read, function, dedupe):
+    def start(rule):
+        options = Options(on_bad_record=rule, timeout_s=1 if function is hangs else 600)
+        rows = read([{"n": number} for number in range(20)], options=options)
+        rows = rows.with_column(
+            "m", on_batches(function), "n", batch_size=5, default=None, dedupe=dedupe
+        )
+        return rows.start()
+
+    handle = start("skip:5")
+    defaults = [row["n"] for row in handle.result() if row["m"] is None]
+    assert (len(defaults), 4 in defaults, handle.skipped_total) == (5, True, 5)
+    with pytest.raises(BadRecordsError):
+        start("skip:4").result()
