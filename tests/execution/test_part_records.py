@@ -192,6 +192,6 @@ def test_only_a_crash_inside_read_makes_the_part_unreadable(tmp_path):
         ("reduce", "", [0, 1]),
     ]:
         bad = SimpleNamespace(error="killed", record=record)
-        known = [SimpleNamespace(phase=phase, position=0, bad=bad)]
+        known = [SimpleNamespace(phase=phase, position=0, bad=bad, call="")]
         with open_reader(tmp_path, lambda part: range(2), known) as reader:
             assert take(reader.start_pass(None)) == expected

@@ -17,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from functools import cached_property, partial
-from itertools import count, islice
+from itertools import count, islice, takewhile
 from traceback import clear_frames
 from typing import Any, NamedTuple
 
@@ -279,7 +279,7 @@ class GoodRecords:
     def _iter_numbers(self, cursor: SplitCursor, inputs: Iterator[Any], run: _Run) -> Iterator[int]:
         """Return the numbers of the records that a run takes from ``inputs``."""
         has_gaps = self._steps.can_omit_rows and type(inputs) in LAZY_ROW_TYPES
-        if has_gaps or run.is_repeat or type(inputs) is filter:
+        if has_gaps or run.is_repeat or type(inputs) in (filter, takewhile):
             return iter(lambda: cursor.number, None)
         # Counting is much faster than asking the cursor for each record.
         return count(cursor.number + 1)

@@ -92,6 +92,7 @@ class BadRecordFilter:
         is_storable: False if such a failure was found after later records had been mapped.
         is_looking_back: whether the bad items of a batch, which belong to earlier records, are
             being reported.
+        with_known_items: the positions of the records with an item that has ended an attempt.
         released_from: the first record that was released because the worker is broken.
     """
 
@@ -117,6 +118,7 @@ class BadRecordFilter:
         self.pickling = pickling
         self.counters = counters
         self.has_known = bool(skipping.known)
+        self.with_known_items = {one.position for one in skipping.known if one.call}
         self.is_looking_back = False
         self.doubts = doubts or UnconfirmedFailureTracker(skipping)
         self._on_transient_failure = on_transient_failure

@@ -5,6 +5,7 @@ passes them through the batched steps.
 
 If a batch crashes the process, the node restarts the attempt (``workers/crashes.py``). From that
 batch on, the records are mapped one by one, so that the next crash identifies the bad record.
+Later attempts do that only for a record with a crashing item (``tracking/step_tracer.py``).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import math
 from collections.abc import Iterator
 from contextlib import closing
 from functools import cached_property
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Any
 
 from map_reduce.counters import TaskFunction
@@ -62,6 +63,10 @@ class _UnbatchedMapper:
             if self._good.is_exhausted:
                 return
 
+    def map_current(self, given: Any) -> ItemLists:
+        """Map the cursor's current record, which has already been taken from its batch."""
+        return self._good.take(self._cursor, iter([given]), None)
+
     def finish(self) -> ItemLists:
         """Yield the results that are still buffered after the last record."""
         yield from ()
@@ -87,13 +92,25 @@ class _BatchedMapper:
     def map(self, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         cursor = self._cursor
         bad_records = self._context.bad_records
-        inputs = self._good.inputs(cursor, keys, records)
+        remaining = self._good.inputs(cursor, keys, records)
+        crashing: list[Any] = []
+
+        def is_batched(given: Any) -> bool:
+            if cursor.position in bad_records.with_known_items:
+                crashing.append(given)
+            return not crashing
+
         while not _is_next_from(cursor, bad_records.released_from):
             if _is_next_from(cursor, bad_records.unbatched_from):
                 yield from self.finish()
                 yield from self._unbatched.map(keys, records)
                 return
+            inputs = takewhile(is_batched, remaining) if bad_records.with_known_items else remaining
             with closing(self._good.take(cursor, inputs, self._runner.missing)) as lists:
                 yield from self._runner.feed(lists)
-            if self._good.is_exhausted:
+            if crashing:
+                yield from self.finish()
+                if cursor.number < bad_records.released_from:
+                    yield from self._unbatched.map_current(crashing.pop())
+            elif self._good.is_exhausted:
                 return

@@ -5,8 +5,8 @@ number, and the number of the call among that step's calls for the record. Readi
 a generator counts as a call. A later attempt counts in the same way, and raises
 :class:`KnownCrash` instead of making the call. The step then skips its item as for any exception.
 
-The items of a batch come from several records, so their calls have ids only in an attempt that
-runs without batches (``skipping/single_pass.py``).
+The items of a batch come from several records, so their calls have ids only while a record is
+mapped without batches (``skipping/single_pass.py``).
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 import os
 import signal
-import time
 
 import pytest
+from waiting import hang
 
 from map_reduce import Options
 from map_reduce.errors import BadRecordsError, WorkerDiedError
@@ -12,7 +12,6 @@ from map_reduce.errors import BadRecordsError, WorkerDiedError
 pytestmark = [
     pytest.mark.workers,
     pytest.mark.filterwarnings("ignore:.*(as on_bad_record allows|given the default)"),
-    pytest.mark.filterwarnings("ignore:.*started again with batches of one item"),
 ]
 
 NUMBERS = range(60)
@@ -39,7 +38,7 @@ def is_killed(number):
 
 def hangs(number):
     if number in BAD:
-        time.sleep(600)
+        hang()
     return number
 
 
@@ -124,9 +123,8 @@ def test_crash_after_flat_map_skips_only_its_item(read):
 )
 def test_only_the_fatal_items_are_skipped(read, shape, function, kind, seed):
     items, bad = run(shape(read, Options(on_bad_record="skip:2", seed=seed), function))
-    is_list = shape is in_batch and seed is None
     assert items == GOOD
-    assert [one.record for one in bad] == ([[n] for n in BAD] if is_list else BAD)
+    assert [one.record[0] if shape is in_batch else one.record for one in bad] == BAD
     assert {one.error_type for one in bad} == {kind}
 
 
@@ -137,6 +135,15 @@ def test_only_the_killed_or_hanging_items_are_skipped(read, shape, function):
     timeout_s = 2 if function is hangs else 600
     items, bad = run(shape(read, Options(on_bad_record="skip:2", timeout_s=timeout_s), function))
     assert (items, [one.record for one in bad]) == (GOOD, BAD)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("function", [exits, needs_memory])
+def test_batches_of_the_other_records_stay_full(read, function):
+    pages = read(PAGES, options=Options(on_bad_record="skip:2")).flat_map(list)
+    sizes = pages.map_batches(lambda batch: [(function(n), len(batch)) for n in batch], size=5)
+    kept = [(n, 1 if key(n) == 1 else 5) for page in PAGES for n in page if n not in BAD]
+    assert sizes.collect() == kept
 
 
 @pytest.mark.long

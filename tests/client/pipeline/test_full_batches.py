@@ -40,7 +40,7 @@ def run_with_stops(read, where, bad, stop, **options):
     handle = items.start()
     numbers, sizes = zip(*handle.result(), strict=True)
     assert [*numbers] == [number for number in range(40) if number not in bad]
-    assert handle.counters == {"items": len(numbers)}
+    assert handle.counters == {"items": 40 if where == "after" else len(numbers)}
     assert [skipped.where.partition(",")[0] for skipped in handle.skipped] == [
         f"item {number}" for number in bad
     ]

@@ -172,6 +172,22 @@ def test_confirming_bad_items_on_a_ring_repeats_no_successful_batch(local_cluste
     assert sent == [number for number in range(400) if number % 100 not in (30, 50)]
 
 
+def test_ring_skips_only_the_items_that_crash_or_fail(local_cluster):
+    def decode(number):
+        if number == 130:
+            os._exit(1)
+        if number == 170:
+            raise OSError("the image is truncated")
+        return number
+
+    with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
+        shards = server.read(range(0, 400, 100), options=Options(on_bad_record="skip:2"))
+        images = shards.flat_map(lambda first: range(first, first + 100)).map(decode)
+        with warns_of_skipped("2 bad records"):
+            kept = images.map_batches(list, size=8).collect()
+    assert kept == [number for number in range(400) if number not in (130, 170)]
+
+
 class InTurn:
     """An engine that distributes calls to its executors round-robin."""
 
