@@ -95,9 +95,9 @@ def test_failed_batch_is_retried_item_by_item_without_its_counters():
         assert [*map(retry, attempt(Placed("p", [1, 2])))] == [[("p\x0011", 6)], [("p\x0012", 3)]]
         good, bad = attempt(Placed("p", [3, 0]))
         assert counts == {"items": 2}
-        assert retry(good) == [("p\x0010\x0011", 2)]
+        assert [*retry(good)] == [("p\x0010\x0011", 2)]
         with pytest.raises(ZeroDivisionError):
-            retry(bad)
+            list(retry(bad))
     with pytest.raises(MemoryError):
         adapt_to_seed_paths(plan.TryBatches(list, None, False), Mock(side_effect=MemoryError))(
             Placed("p", [1])

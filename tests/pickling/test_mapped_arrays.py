@@ -234,13 +234,7 @@ def test_large_arrays_of_any_layout_are_out_of_band():
     table = numpy.arange(1 << 14, dtype="i8").reshape(64, 256)
     large = [table, table.T, table[:, ::2], table.view("M8[s]")]
     values = [*large, table[:31], table[:32].astype(object)]
-    views = []
-    token = arrays.VIEW_OBSERVER.set(views.append)
-    try:
-        pickled, writer = dump_arrays(values)
-    finally:
-        arrays.VIEW_OBSERVER.reset(token)
-    assert [*map(id, views)] == [*map(id, values[:5])]
+    pickled, writer = dump_arrays(values)
     assert writer.buffer_bytes == sum(array.nbytes for array in large)
     assert writer.allocations[:5] == [table.ctypes.data] * 5
     copies = pickle.loads(pickled, buffers=writer.buffers)

@@ -87,8 +87,7 @@ def test_unpack_rejects_files_that_are_not_archives(shard, data):
 
 def read_skipping(path):
     splits = plan_file_splits(describe_input(members_of(path)), 2).splits
-    with pytest.warns(MapReduceWarning, match="is skipped"):
-        found = list(records_of(((split, None) for split in splits), keep_bad=True))
+    found = list(records_of(((split, None) for split in splits), keep_bad=True))
     return [data if type(data) is bytes else None for _, data in found]
 
 

@@ -39,7 +39,7 @@ def list_ids(batch):
 
 
 def write(rows, function=list_ids, size=5000):
-    return rows._write(function, size, awaits_clean_up=False, bytes_max=BYTES_MAX)
+    return rows._write(function, size, bytes_max=BYTES_MAX)
 
 
 def take_batch(rows, size):
