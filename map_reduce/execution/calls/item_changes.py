@@ -13,13 +13,12 @@ it returns, later steps get that object's last state, although the cache has the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import islice
 from typing import Any, NamedTuple
 
 from map_reduce.errors import FunctionError
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.diagnostics.error_causes import reject_result
-from map_reduce.execution.operations.outlines import OBJECTS_MAX, differ, is_plain, read_content
+from map_reduce.execution.operations.outlines import differ, is_plain, read_content
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.util.user_warnings import warn
 
@@ -36,10 +35,13 @@ def outline_item(item: Any) -> list[Any]:
         return []
     outline: list[Any] = []
     parts = [item]
+    seen: set[int] = set()
     # This is a breadth-first search, so the list grows during the loop.
-    for part in islice(parts, OBJECTS_MAX):
+    for part in parts:
         kind: Any = type(part)
-        if not (is_plain(kind) and (values := read_content(part))):
+        is_new = is_plain(kind) and id(part) not in seen
+        seen.add(id(part))
+        if not (is_new and (values := read_content(part, is_whole=True))):
             outline.append(part)
         elif SCALARS.issuperset(map(type, values)):
             outline += values

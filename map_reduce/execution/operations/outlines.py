@@ -126,10 +126,14 @@ def are_alike(first: Any, second: Any) -> bool:
     return True
 
 
-def read_content(part: Any, *, is_deep: bool = False) -> Content:
-    """Return an object's size and first values, or [] if its state cannot be compared."""
+def read_content(part: Any, *, is_deep: bool = False, is_whole: bool = False) -> Content:
+    """Return an object's size and first values, or [] if its state cannot be compared.
+
+    Args:
+        is_whole: whether to include all values of a container or buffer, but no private state.
+    """
     kind: Any = type(part)
-    length = sys.maxsize if is_deep else VALUES_MAX
+    length = sys.maxsize if is_deep or is_whole else VALUES_MAX
     try:
         if issubclass(kind, dict):
             return _list_entries(dict.__len__(part), dict.items(part), length)

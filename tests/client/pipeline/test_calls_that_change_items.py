@@ -219,3 +219,15 @@ def test_only_real_changes_are_detected(statement, is_change):
     before = outline_item(item)
     exec(statement)
     assert has_changed(item, before) == is_change
+
+
+def test_change_at_the_end_of_a_large_cyclic_item_is_found():
+    item = {"rows": [{"number": number} for number in range(3000)], "data": bytearray(1 << 20)}
+    item["self"] = item
+    before = outline_item(item)
+    assert not has_changed(item, before)
+    item["rows"][-1]["number"] = -1
+    assert has_changed(item, before)
+    before = outline_item(item)
+    item["data"][-1] = 1
+    assert has_changed(item, before)
