@@ -15,7 +15,7 @@ Every process imports this module, so its patterns are compiled only on first us
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from map_reduce.util.environment import known_secrets
 
@@ -125,6 +125,26 @@ def redact_argument(word: str) -> str:
     before, scheme, slashes, rest = match.groups()
     address = redact_url(f"{scheme}://{rest}").replace("://", slashes, 1)
     return redact(before) + _hide_variables(address)
+
+
+def mask_arguments(pickled: bytes, words: Sequence[str]) -> bytes:
+    """Overwrite the command-line arguments that look secret in a pickle.
+
+    No length changes, so the pickle stays valid. Each string is matched together with its length
+    prefix, so other strings are not affected.
+    """
+    for before, word in zip(["", *words], words, strict=False):
+        follows_flag = re.fullmatch(rf"(?i)-[\w.-]*(?:{_SECRET})", before) and word[:2] != "--"
+        if follows_flag or re.search(rf"(?i)(?:{_SECRET})=", word) or redact_argument(word) != word:
+            # A parser stores only the value of --name=value.
+            for text in (word, word.partition("=")[2]):
+                secret = text.encode("utf-8", "surrogatepass")
+                size = len(secret)
+                # Pickle's SHORT_BINUNICODE or BINUNICODE opcode, followed by the length.
+                start = b"\x8c%c" % size if size < 256 else b"X" + size.to_bytes(4, "little")
+                if size >= SECRET_LENGTH_MIN:
+                    pickled = pickled.replace(start + secret, start + b"*" * size)
+    return pickled
 
 
 def redact_store_error(text: str, address: str, secrets: Iterable[str]) -> str:

@@ -12,6 +12,7 @@ and from the calls, and are restored from the environment.
 from __future__ import annotations
 
 import pickle
+import sys
 import tempfile
 import traceback
 from collections.abc import Iterator
@@ -33,6 +34,7 @@ from map_reduce.system.files import delete_file, replace_file
 from map_reduce.util.blocking import call_and_wait
 from map_reduce.util.data_folder import make_private
 from map_reduce.util.environment import known_secrets
+from map_reduce.util.redaction import mask_arguments
 from map_reduce.util.secret_values import conceal, reveal
 from map_reduce.util.user_folders import state_folder
 from map_reduce.util.user_warnings import no_warnings
@@ -132,7 +134,8 @@ def _replay_folder() -> Path:
 def store_functions(job_id: str, job: Job) -> None:
     """Store a job's functions, so that another program of the same user can replay its calls.
 
-    The script's arguments and the values of secret variables are removed.
+    The copy has no ``sys.argv`` and no values of secret variables. Arguments that the functions
+    hold in variables are masked if they look secret.
 
     Raises:
         OSError: the state folder is not writable.
@@ -141,7 +144,8 @@ def store_functions(job_id: str, job: Job) -> None:
     data = pickle_functions(job, has_arguments=False)
     if len(data) > BYTES_MAX:
         return
-    data = conceal(data, known_secrets())
+    # An argument that is a secret variable's value must be concealed, so that it can be restored.
+    data = mask_arguments(conceal(data, known_secrets()), [*map(str, sys.argv)])
     folder = _replay_folder()
     make_private(folder)
     with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:

@@ -36,3 +36,27 @@ def test_arguments_are_not_stored(tmp_path, program):
     assert len([*(state / "replay").iterdir()]) == 1
     if program == ["job.py"]:
         assert any(b"job.py" in path.read_bytes() for path in (state / "history").iterdir())
+
+
+PARSING_SCRIPT = """
+import argparse, contextlib
+from map_reduce import ServerInterface
+parser = argparse.ArgumentParser()
+for name in ("--password", "--api-key", "--url", "--db", "--model"):
+    parser.add_argument(name)
+arguments = parser.parse_args()
+with contextlib.suppress(ZeroDivisionError):
+    ServerInterface("embedded", slots=1).read([0]).map(lambda n: (arguments, 1 / n)).collect()
+"""
+
+
+@pytest.mark.long
+def test_secret_arguments_that_a_failed_function_holds_are_masked(tmp_path):
+    arguments = ["--password", "hidden-1", "--api-key=hidden-2", "--url", "mysql://me:hidden-3@db"]
+    arguments += ["--db", "host=db password=hidden-4", "--model", ARGUMENT]
+    environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
+    command = [sys.executable, "-c", PARSING_SCRIPT, *arguments]
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=100)
+    [copy] = (tmp_path / "map-reduce" / "replay").iterdir()
+    assert ARGUMENT.encode() in copy.read_bytes()
+    assert b"hidden-" not in copy.read_bytes()
