@@ -34,7 +34,7 @@ from map_reduce.engines import input_cache
 from map_reduce.engines.network_disk import copy_split
 from map_reduce.engines.stage_parts import make_lost_part_failure
 from map_reduce.engines.stored_objects import is_intact, running_checksums
-from map_reduce.errors import ClusterError, FunctionError
+from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     AttemptId,
     Failed,
@@ -42,7 +42,6 @@ from map_reduce.messages import (
     FileStamp,
     MapOutput,
     Outcome,
-    ReduceOutput,
     ReduceWork,
     SampleWork,
     Source,
@@ -59,8 +58,6 @@ from map_reduce.workers.clean_up_log import CLEAN_UPS
 from map_reduce.workers.interface import Assignment, OutputData
 
 IDLE_S = 60.0
-
-CLEAN_UP_POLL_S = 0.005
 
 HOLD_S = 0.05
 """Time that a no-op call sleeps, so that the engine sends further calls to other workers."""
@@ -127,6 +124,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
             (``stored_objects.py``).
         part_bytes: the size of that stage part.
         missing: the omitted files that were not in the cache, so that the attempt did not run.
+        host: the process that has the attempt's worker (:func:`get_id`).
     """
 
     outcome: Outcome
@@ -137,6 +135,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     checksums: tuple[int, ...] = ()
     part_bytes: int = 0
     missing: tuple[str, ...] = ()
+    host: str = ""
 
 
 class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
@@ -162,6 +161,11 @@ def _compute_site(pid: int) -> str:
 def site() -> str:
     """Return an identifier for this worker's machine, user, working directory and environment."""
     return _compute_site(os.getpid())
+
+
+def get_id() -> str:
+    """Return an identifier that no other process has, not even a fork of this one."""
+    return f"{CLEAN_UPS.id}-{os.getpid()}"
 
 
 class AttemptHost:
@@ -202,7 +206,6 @@ class AttemptHost:
                     ended=lambda outcome, produced: future.set_result((outcome, produced)),
                     wrote=lines.extend,
                     made_entry=partial(_keep_side_file, files),
-                    may_hold_data=False,
                 )
             )
             # Ray cancels a call with an interrupt, which cannot wake a blocked thread.
@@ -210,8 +213,6 @@ class AttemptHost:
                 wait([future], HOLD_S)
             outcome, produced = future.result()
             output = _consume_output(produced)
-            if isinstance(outcome, MapOutput | ReduceOutput) and outcome.tally.clean_ups:
-                outcome = _await_clean_up(hosted.order.attempt.job_id, outcome)
             contents = tuple((name, _consume_output(path)) for name, path in files.items())
         except BaseException:  # For example, the attempt was cancelled by stop() or by the engine.
             workers.pool.stop(*msgspec.structs.astuple(hosted.order.attempt))
@@ -220,7 +221,7 @@ class AttemptHost:
             with self._changed:
                 del self._attempts[future]
                 self._idle_since_s = time.monotonic()
-        reply = HostedOutcome(outcome, tuple(lines), None, site(), contents)
+        reply = HostedOutcome(outcome, tuple(lines), None, site(), contents, host=get_id())
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             return replace(reply, checksums=running_checksums(output, outcome.sizes)), output
         if hosted.keeps_part and output and not isinstance(outcome, Failed):
@@ -234,6 +235,13 @@ class AttemptHost:
             for future, running in self._attempts.items():
                 if running == attempt:
                     future.cancel()
+
+    def end_job(self, job_id: str) -> None:
+        """Start the clean-up of a finished job's workers, if any of them needs one."""
+        if CLEAN_UPS.get_status(job_id).pending:
+            with self._changed:
+                for workers in self._workers.values():
+                    workers.pool.stop(job_id)
 
     def folder(self, hosted: HostedAttempt, name: str) -> Path:
         with self._changed:
@@ -285,16 +293,6 @@ class AttemptHost:
             workers.close()
         self._workers.clear()
         self._changed.notify_all()
-
-
-def _await_clean_up(job_id: str, outcome: MapOutput | ReduceOutput) -> Outcome:
-    """Wait for the clean-up of a worker that held data, and return the attempt's final outcome."""
-    # The pool kills a worker whose clean-up takes too long, so this wait is bounded.
-    while (status := CLEAN_UPS.get_status(job_id)).pending:
-        time.sleep(CLEAN_UP_POLL_S)
-    if status.failure:
-        return Failed(Failure(FunctionError.__name__, status.failure), retry=False)
-    return replace(outcome, tally=replace(outcome.tally, clean_ups=()))
 
 
 def _configured_slot_limit() -> int:
@@ -437,6 +435,14 @@ def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> N
 def stop(attempt: AttemptId) -> None:
     """Cancel an attempt if it is running in this process."""
     HOST.stop(attempt)
+
+
+def end_job(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
+    """Start the clean-up of a job, and return this process's id and ``CleanUpStatus``, encoded."""
+    job_id = argument.decode()
+    HOST.end_job(job_id)
+    time.sleep(HOLD_S)
+    return msgspec.msgpack.encode((get_id(), CLEAN_UPS.get_status(job_id))), b""
 
 
 def greet(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:

@@ -36,6 +36,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
+from map_reduce.engines.clean_ups import EngineCleanUps
 from map_reduce.engines.input_cache import SharedFile, compute_key, split_functions
 from map_reduce.engines.size import EngineSize, await_reply
 from map_reduce.engines.stage_parts import (
@@ -103,6 +104,7 @@ class EnginePool:
         self._engine = engine
         self._sites = SiteRegistry(engine)
         self._copier = PartCopier(engine)
+        self._clean_ups = EngineCleanUps(engine)
         self._hash_seed = hash_seed
         self._scratch = scratch
         self._numbers = itertools.count()
@@ -168,6 +170,7 @@ class EnginePool:
                     self._events.put(partial(_cancel, task, future))
         if not further:
             self._events.put(partial(self._forget, names.job_prefix(job_id)))
+            self._events.put(partial(self._clean_ups.end_job, job_id))
 
     def withdraw(self, attempt: AttemptId) -> bool:
         """Return False, because the engine may start a queued attempt at any time."""
@@ -545,7 +548,7 @@ class EnginePool:
             task.made_entry(name, path)
         if hosted.lines:
             task.wrote(hosted.lines)
-        self._report(task, hosted.outcome, output)
+        self._report(task, self._clean_ups.register(task.order.attempt.job_id, hosted), output)
 
     def _report_engine_error(self, task: Assignment, error: BaseException) -> None:
         reason = str(error) or "it was cancelled or lost"

@@ -54,9 +54,10 @@ def describe_loss(subject: str) -> str:
     """Return the failure for a worker that held data, or for its node, if it has died."""
     return (
         f"{subject} died or stopped responding before its clean-up. It held a compressed file or "
-        "a similar writer, or a per_worker generator of write(), whose buffered data is lost. Run "
-        "the action again. To survive this, complete the output in each call, and return "
-        "per_worker values instead of yielding them"
+        "a similar writer, or write() used a per_worker value that is a generator, a child process "
+        "or an object with your own __del__. Its buffered data is lost. Run the action again. To "
+        "survive this, complete the output in each call, and let per_worker return the plain file "
+        "or connection"
     )
 
 

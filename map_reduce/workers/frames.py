@@ -68,7 +68,6 @@ class Run(_Frame, frozen=True):
     threads: int = 0  # number of processors that the worker can use; 0 means all
     gpus: tuple[str, ...] = ()  # GPUs reserved for the worker
     worker_number: int = 1  # unique among the node's live workers
-    may_hold_data: bool = True  # if false, a worker that holds data is replaced after the attempt
 
 
 class CleanUp(_Frame, frozen=True):
@@ -217,7 +216,6 @@ class SetUpEnded(_Frame, frozen=True):
     """Reports that a ``per_worker`` function has returned, yielded or raised."""
 
     number: int
-    needs_clean_up: bool  # whether any value in this worker has clean-up code
 
 
 class SetUpFailed(_Frame, frozen=True):
@@ -247,7 +245,6 @@ class CleanUpFailed(_Frame, frozen=True):
     """Reports an error in a step of the clean-up."""
 
     text: str
-    is_wrong_thread: bool = False  # whether only the thread that created a value can close it
 
 
 class Recalled(_Frame, frozen=True):

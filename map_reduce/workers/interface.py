@@ -145,8 +145,6 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
         memory_samples: the worker's memory usage in bytes at each report of further records. Only
             tracked for traced attempts.
         is_check: whether the attempt is part of a job's submission rather than one of its tasks.
-        may_hold_data: whether the worker can hold data after the attempt (``clean_up_log.py``).
-            False on an engine, which is not told when the job finishes.
     """
 
     order: StartAttempt
@@ -175,7 +173,6 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
     next_order: StartAttempt | None = None
     memory_samples: list[int] = msgspec.field(default_factory=list)
     is_check: bool = False
-    may_hold_data: bool = True
     job: JobKey = JobKey("", b"")
 
     def __post_init__(self) -> None:

@@ -8,19 +8,20 @@ hide it by catching the exception.
 In a script, a failure is just an exception, and the next call retries the set-up. A job that runs
 inside the script has its own values, as it would in a worker.
 
-Values are cleaned up newest first: a generator runs to its end, and a value with a finalizer is
-released. A generator that the function of a ``write`` has fetched, directly or through another
-value, can hold data (``clean_up_log.py``).
+Values are cleaned up newest first, each in the thread that created it: a generator runs to its end,
+and a value with a finalizer is released. The other values are released later, because clean-up code
+can still fetch them. A value that the function of a ``write`` has fetched, directly or through
+another value, can hold data (``clean_up_log.py``).
 """
 
 from __future__ import annotations
 
 import atexit
+import gc
 import inspect
 import io
 import itertools
 import logging
-import re
 import sys
 import threading
 import traceback
@@ -50,9 +51,10 @@ from map_reduce.pickling import PROCESS
 from map_reduce.system import processes
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import JobLocal, is_in_script
+from map_reduce.util.other_threads import get_running_loop, run_in_thread
 from map_reduce.util.record_clock import task_setup
 from map_reduce.util.write_calls import is_writing
-from map_reduce.workers.child.open_files import has_finalizer
+from map_reduce.workers.child.open_files import can_buffer_data, has_finalizer
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
     CleanUpFailed,
@@ -65,9 +67,6 @@ if TYPE_CHECKING:
     import asyncio
 
 log = logging.getLogger(__name__)
-
-_WRONG_THREAD = r"(same|different|another|other) thread|different Context|un-acquired lock"
-"""Matches the errors of objects that only one thread can use, such as a SQLite connection."""
 
 
 class PerWorkerFunction(Protocol):
@@ -95,6 +94,7 @@ class _Value:
         self.future.set_running_or_notify_cancel()
         self._cause: BaseException | None = None
         self._thread = threading.current_thread()
+        self._thread_loop = get_running_loop()
         # The values that the set-up has fetched.
         self._dependencies: set[_Value] = set()
         self.is_for_write = False
@@ -161,39 +161,59 @@ class _Value:
         self.is_generator = clean_up is not None
         self.is_file = issubclass(type(result), io.IOBase)
         if clean_up is not None or has_finalizer(type(result)):
-            self._store.clean_ups[self] = clean_up or self._release
+            self._store.clean_ups[self] = clean_up or self.release
         if _can_hold_state(result):
             PROCESS.containers_by_maker[self.maker] = result
         self._report_end_of_set_up()
         self.future.set_result(result)
 
     def _report_end_of_set_up(self) -> None:
-        PROCESS.notify_node(SetUpEnded(self.number, needs_clean_up=bool(self._store.clean_ups)))
+        PROCESS.notify_node(SetUpEnded(self.number))
 
-    def _release(self) -> None:
+    def holds_data(self) -> bool:
+        """Return whether a ``write`` can have left data in this value that its clean-up saves."""
+        if not self.is_for_write or not self._is_set_up():
+            return False
+        return self.is_generator or can_buffer_data(self.future.result())
+
+    def clean_up_with(self, step: Callable[[], None]) -> None:
+        """Run a step in the thread of the set-up. Only that one can close a SQLite connection."""
+        with self.cleaning_up():
+            run_in_thread(self._thread, self._thread_loop, step)
+
+    def release(self) -> None:
         """Drop the value, so that Python finalizes it unless something else refers to it."""
-        if self.is_file and PROCESS.is_worker:
+        if not self._is_set_up() or (self.is_file and PROCESS.is_worker):
             # The worker closes all files itself, because their finalizers hide errors.
             return
-        self.forget()
+        if not PROCESS.is_worker:
+            self.forget()
+        PROCESS.containers_by_maker.pop(self.maker, None)
+        self.clean_up_with(self._drop)
+
+    def _is_set_up(self) -> bool:
+        return self.future.done() and self.future.exception() is None
+
+    def _drop(self) -> None:
         errors: list[BaseException | None] = []
         hook = sys.unraisablehook
-        with self.cleaning_up():
-            sys.unraisablehook = lambda unraisable: errors.append(unraisable.exc_value)
-            try:
-                self.future = Future()
-                self.future.set_result(_NONE)
-            finally:
-                sys.unraisablehook = hook
-            for error in filter(None, errors):
-                raise error
+        sys.unraisablehook = lambda unraisable: errors.append(unraisable.exc_value)
+        try:
+            self.future = Future()
+            # A second set-up could truncate the file that the first one has written.
+            self.future.set_exception(FunctionError(f"{self.name} has been cleaned up"))
+            gc.collect()
+        finally:
+            sys.unraisablehook = hook
+        for error in filter(None, errors):
+            raise error
 
     def forget(self) -> None:
         self._store.values.pop((self.maker, self.loop), None)
         self._store.clean_ups.pop(self, None)
 
     def cleaning_up(self) -> AbstractContextManager[None]:
-        return reporting_clean_up_errors(self.name, self._thread, self._store)
+        return reporting_clean_up_errors(self.name, self._store)
 
     def _report_timeout(self, get_stack: Callable[[], traceback.StackSummary]) -> None:
         own = [frame for frame in get_stack() if not frame.filename.startswith(PACKAGE_FOLDER)]
@@ -213,15 +233,20 @@ class _Store:
         self.failure = ""
 
     def has_write_values(self) -> bool:
-        return any(value.is_for_write and value.is_generator for value in [*self.clean_ups])
+        return any(value.holds_data() for value in [*self.values.values()])
 
     def clean_up(self) -> None:
         while self.clean_ups:
             self.clean_ups.popitem()[1]()
 
+    def release(self) -> None:
+        for value in [*self.values.values()][::-1]:
+            value.release()
+
     def end_inline_job(self) -> None:
         """Clean up, and raise FunctionError if that has failed."""
         self.clean_up()
+        self.release()
         if self.failure:
             raise FunctionError(self.failure)
 
@@ -263,27 +288,28 @@ def clean_up() -> None:
     _stores.get().clean_up()
 
 
+def release() -> None:
+    """Release all remaining values. Call after :func:`clean_up`."""
+    _stores.get().release()
+
+
 def holds_files() -> bool:
     """Return whether a ``per_worker`` value is a file object."""
     return any(value.is_file for value in [*_stores.get().values.values()])
 
 
 @contextmanager
-def reporting_clean_up_errors(
-    name: str, creator: threading.Thread | None = None, store: _Store | None = None
-) -> Iterator[None]:
+def reporting_clean_up_errors(name: str, store: _Store | None = None) -> Iterator[None]:
     """Report an error of a clean-up instead of raising it, so that other clean-ups still run."""
     try:
         yield
     except Exception as error:  # noqa: BLE001  user code can raise anything
         text = _describe(f"{name} failed to clean up", error)
-        is_other_thread = creator not in (None, threading.current_thread())
-        is_wrong_thread = is_other_thread and bool(re.search(_WRONG_THREAD, format_error(error)))
         if PROCESS.is_worker:
-            PROCESS.notify_node(CleanUpFailed(text, is_wrong_thread))
+            PROCESS.notify_node(CleanUpFailed(text))
             return
         log.warning("%s", text)
-        if store is not None and not is_wrong_thread:
+        if store is not None:
             store.failure = store.failure or text
 
 
@@ -333,8 +359,7 @@ def _set_up_seeding_context(name: str) -> AbstractContextManager[list[Any]]:
 
 
 def _finish(value: _Value, generator: Iterator[Any]) -> None:
-    with value.cleaning_up():
-        _check_exhausted(next(generator, _NONE))
+    value.clean_up_with(lambda: _check_exhausted(next(generator, _NONE)))
 
 
 async def _get_async(maker: PerWorkerFunction) -> Any:
@@ -372,7 +397,7 @@ async def _hold_async_value(value: _Value) -> None:
                 results.append(
                     _check_yielded_value(await anext(made, _NONE)) if yields else await made
                 )
-            value.keep(results[0], partial(_cancel, value, ended) if yields else None)
+            value.keep(results.pop(), partial(_cancel, value, ended) if yields else None)
         except asyncio.CancelledError as error:
             # Treat cancellation as a failure. Otherwise the callers would retry forever.
             raise RuntimeError("it was cancelled") from error

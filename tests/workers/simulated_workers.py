@@ -130,7 +130,7 @@ class FakeWorker:
     def startup_output(self):
         return "no interpreter"
 
-    def mark_results(self, results, *, only_for_data=False):
+    def mark_results(self, results):
         return results
 
     def start_clean_up(self):

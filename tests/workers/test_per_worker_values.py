@@ -49,7 +49,7 @@ def test_each_form_of_decorator_reports_its_timeout(sent):
         assert decorated() is decorated()
         number = sent[0].number
         started = SetUpStarted(number, "the per_worker function list", timeout_s)
-        assert sent == [started, SetUpEnded(number, needs_clean_up=False)]
+        assert sent == [started, SetUpEnded(number)]
     assert PerWorker.is_used
     assert PROCESS.holds_values
 
@@ -79,7 +79,6 @@ def test_clean_ups_run_once_newest_first_despite_errors(sent, timers):
         yield "extra"
 
     assert (outer(), inner(), closed) == ([None], None, [])
-    assert sent[-1].needs_clean_up
     values.clean_up()
     values.clean_up()
     assert closed == ["outer", "inner"]

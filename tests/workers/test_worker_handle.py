@@ -75,7 +75,7 @@ def test_set_ups_have_deadlines_and_clean_up_is_needed_until_exit(worker):
     started = [SetUpStarted(number, "model", 30) for number in range(3)]
     deliver(worker, *started)
     assert (worker.holds_values, worker.needs_clean_up) == (True, False)
-    deliver(worker, SetUpEnded(0, True), SetUpEnded(2, False))
+    deliver(worker, SetUpEnded(0), SetUpEnded(2))
     assert worker.set_ups == {1: (130 + handle.SET_UP_GRACE_S, started[1])}
     assert (worker.set_up_ended_s, worker.needs_clean_up) == (100, True)
     worker.socket.incoming += [frames.encode_frame(frames.Ready()), b""]

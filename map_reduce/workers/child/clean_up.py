@@ -3,7 +3,8 @@
 Before a worker reports results, it flushes the files that user code keeps open, and tells its node
 whether it needs a clean-up. Most workers need none, and are simply killed. The others run, in this
 order, the ends of ``per_worker`` generators, the exit handlers that calls have registered, the
-finalizers of ``multiprocessing``, and the finalizers of open files.
+finalizers of ``multiprocessing`` and of ``per_worker`` values, and ``logging.shutdown``. Then they
+close their open files, and the pipes to their child processes.
 
 Exit handlers that an import registers do not run, as in the workers of ``multiprocessing``. The
 script has imported the same modules, and can still need what their handlers would delete.
@@ -12,26 +13,28 @@ script has imported the same modules, and can still need what their handlers wou
 from __future__ import annotations
 
 import atexit
+import gc
+import io
 import sys
+import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from map_reduce.pickling import PROCESS
 from map_reduce.workers.child.open_files import OpenFiles, close_writer
-from map_reduce.workers.frames import CleanUpEnded, CleanUpStarted, NeedsCleanUp
+from map_reduce.workers.frames import CLEAN_UP_S_MAX, CleanUpEnded, CleanUpStarted, NeedsCleanUp
+
+CHILD_WAIT_S = CLEAN_UP_S_MAX / 2
+"""Time in which child processes can finish after their input has ended. A server never does."""
 
 
 class WorkerCleanUp:
-    """The clean-up of a worker. Create it before any user code runs.
-
-    Attributes:
-        holds_data: whether results that were reported are complete only after the clean-up.
-    """
+    """The clean-up of a worker. Create it before any user code runs."""
 
     def __init__(self, folder: Path) -> None:
-        self.holds_data = False
         self._files = OpenFiles(folder)
         self._reported: NeedsCleanUp | None = None
         self._exit_handlers: list[partial[Any]] = []
@@ -48,10 +51,10 @@ class WorkerCleanUp:
             FunctionError: a file cannot be written.
         """
         self._files.flush(has_calls=has_calls)
-        self.holds_data = self._files.holds_data or PROCESS.has_write_values()
+        holds_data = self._files.holds_data or PROCESS.has_write_values()
         is_needed = self._files.may_exist or self._exit_handlers or _list_finalizers()
-        state = NeedsCleanUp(self.holds_data)
-        if (is_needed or self.holds_data or self._reported) and state != self._reported:
+        state = NeedsCleanUp(holds_data)
+        if (is_needed or holds_data or self._reported) and state != self._reported:
             self._reported = state
             PROCESS.notify_node(state)
 
@@ -62,20 +65,30 @@ class WorkerCleanUp:
 
         PROCESS.notify_node(CleanUpStarted(is_healthy))
         values.clean_up()
-        for name, step in self._list_steps(values.holds_files()):
+        for name, step in self._list_steps():
             with values.reporting_clean_up_errors(name):
                 step()
         PROCESS.notify_node(CleanUpEnded())
 
-    def _list_steps(self, has_file_values: bool) -> Iterator[tuple[str, Callable[[], object]]]:
+    def _list_steps(self) -> Iterator[tuple[str, Callable[[], object]]]:
+        import logging
+
+        from map_reduce.workers import values
+
         while self._exit_handlers:
             yield "a function of atexit.register", self._exit_handlers.pop()
         for finalizer in _list_finalizers():
             yield "a function of multiprocessing.util.Finalize", finalizer
         # A remote file has no descriptor.
-        if has_file_values or self._files.has_descriptors():
-            for writer in self._files.list_writers():
-                yield f"an open {type(writer).__name__}", partial(close_writer, writer)
+        has_files = values.holds_files() or self._files.has_descriptors()
+        # Keep the files open until they are closed below, because their finalizers hide errors.
+        files = self._files.list_writers() if has_files else []
+        files = [file for file in files if issubclass(type(file), io.IOBase)]
+        yield "a per_worker value", values.release
+        yield "a log handler", logging.shutdown
+        for writer in self._files.list_writers() if has_files else ():
+            yield f"an open {type(writer).__name__}", partial(close_writer, writer)
+        yield "a child process", _finish_children
 
     def _add_exit_handler(self, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
         from map_reduce.pickling.ownership import find_import_site
@@ -89,6 +102,21 @@ class WorkerCleanUp:
     def _remove_exit_handler(self, function: Any, /) -> None:
         self._exit_handlers = [one for one in self._exit_handlers if one.func != function]
         self._unregister(function)
+
+
+def _finish_children() -> None:
+    """Close the input pipes of child processes, and wait until they have processed their input."""
+    subprocess = sys.modules.get("subprocess")
+    if subprocess is None:
+        return
+    children = [one for one in gc.get_objects() if issubclass(type(one), subprocess.Popen)]
+    children = [child for child in children if getattr(child, "stdin", None) is not None]
+    for child in children:
+        child.stdin.close()
+    deadline_s = time.monotonic() + CHILD_WAIT_S
+    for child in children:
+        with suppress(subprocess.TimeoutExpired):
+            child.wait(deadline_s - time.monotonic())
 
 
 def _list_finalizers() -> list[Callable[[], object]]:

@@ -17,8 +17,9 @@ import stat
 import sys
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
+from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 from map_reduce.errors import FunctionError
@@ -26,6 +27,12 @@ from map_reduce.system.files import file_identity, list_written_files
 
 SEARCH_FRACTION_MAX = 0.02
 """Maximum fraction of the time that is spent on searches while calls are running."""
+
+PARTS_MAX = 2000
+"""Maximum number of objects that are inspected in one ``per_worker`` value."""
+
+_ARCHIVE_CLASSES = frozenset({"ZipFile", "Wave_write", "ParquetWriter"})
+"""The writers that are not file objects, and write an index or a header when they are closed."""
 
 _PLAIN_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
 
@@ -76,11 +83,7 @@ class OpenFiles:
         self._plain = [weakref.ref(writer) for writer in writers if _is_plain(writer)]
         self.may_exist = bool(writers)
         if not has_calls:
-            # The finalizers of tempfile only close and delete.
-            self.holds_data = any(
-                not _is_plain(writer) and type(writer).__module__ != "tempfile"
-                for writer in writers
-            )
+            self.holds_data = any(map(_is_incomplete, writers))
 
     def has_descriptors(self) -> bool:
         """Return whether a local file is open for writing. This is much faster than a search."""
@@ -100,6 +103,7 @@ class OpenFiles:
                 is_writer[id(one)] = False
                 held = [visit(part) for part in _list_parts(one)]
                 is_writer[id(one)] = self._is_user_file(one) if _is_file(one) else any(held)
+                is_writer[id(one)] |= _is_open_parquet_file(one)
                 if is_writer[id(one)]:
                     inner_first.append(one)
             return is_writer[id(one)]
@@ -136,6 +140,32 @@ def close_writer(writer: Any) -> None:
         writer.__del__()
 
 
+def can_buffer_data(value: Any) -> bool:
+    """Return whether an object, or one that it contains, can save data when it is finalized.
+
+    The finalizers of installed packages do not count, because they close connections and clients.
+    """
+    # Imported lazily, because only a write needs it.
+    from map_reduce.pickling.ownership import is_user_class
+
+    found = [value]
+    seen = {id(value)}
+    for one in found:
+        kind = type(one)
+        if issubclass(kind, type | ModuleType | FunctionType | FrameType):
+            continue
+        if has_finalizer(kind) and (
+            _is_named(one, {*_ARCHIVE_CLASSES, "Popen", "AbstractBufferedFile"})
+            or any("__del__" in vars(base) and is_user_class(base) for base in kind.__mro__)
+        ):
+            return True
+        for part in gc.get_referents(one)[: PARTS_MAX - len(found)]:
+            if id(part) not in seen:
+                seen.add(id(part))
+                found.append(part)
+    return False
+
+
 def has_finalizer(kind: type) -> bool:
     """Return whether a class has ``__del__``. Generators do not count, and no user code runs."""
     is_suspended_code = kind.__name__ in ("generator", "coroutine", "async_generator")
@@ -156,6 +186,23 @@ def _list_parts(one: Any) -> Iterable[Any]:
     parts = gc.get_referents(one)
     parts += gc.get_referents(*(part for part in parts if type(part) is dict))
     return [part for part in parts if hasattr(type(part), "__del__") and has_finalizer(type(part))]
+
+
+def _is_named(one: Any, names: Collection[str]) -> bool:
+    return any(base.__name__ in names for base in type(one).__mro__)
+
+
+def _is_open_parquet_file(one: Any) -> bool:
+    # Arrow's own files are not file objects with finalizers.
+    state = vars(one) if _is_named(one, ["ParquetWriter"]) else {}
+    return bool(state.get("is_open")) and state.get("file_handle") is not None
+
+
+def _is_incomplete(writer: Any) -> bool:
+    """Return whether a writer's file is complete only after the writer is closed."""
+    if _is_file(writer):
+        return not _is_plain(writer) and type(writer).__module__ != "tempfile"
+    return _is_named(writer, _ARCHIVE_CLASSES)
 
 
 def _is_plain(writer: Any) -> bool:

@@ -235,7 +235,7 @@ class WorkerHandle:
             elif isinstance(message, SetUpEnded):
                 self.set_ups.pop(message.number, None)
                 self.set_up_ended_s = processes.awake_s()
-                self._needs_clean_up |= message.needs_clean_up
+                self._needs_clean_up = True
             elif isinstance(message, NeedsCleanUp):
                 self._needs_clean_up = True
                 self._holds_data = message.holds_data
@@ -245,8 +245,7 @@ class WorkerHandle:
                 self._record_clean_up()
             elif isinstance(message, CleanUpFailed):
                 log.warning("%s", message.text)
-                if self._clean_up_failure is None or self._clean_up_failure.is_wrong_thread:
-                    self._clean_up_failure = message
+                self._clean_up_failure = self._clean_up_failure or message
             else:
                 self.inbox.append(message)
         return True
@@ -256,9 +255,9 @@ class WorkerHandle:
         """Whether the worker must clean up before it is killed."""
         return self._needs_clean_up and not self.closed
 
-    def mark_results(self, results: T, *, only_for_data: bool = False) -> T:
+    def mark_results(self, results: T) -> T:
         """Mark the tally of results, if their script has to wait for this worker's clean-up."""
-        if not (self._holds_data if only_for_data else self._needs_clean_up):
+        if not self._needs_clean_up:
             return results
         # Imported lazily, because few jobs need a clean-up.
         from map_reduce.workers.clean_up_log import CLEAN_UPS
@@ -346,7 +345,7 @@ class WorkerHandle:
         is_healthy = not self.killed and (self._clean_up is None or self._clean_up.is_healthy)
         failure = ""
         if failed is not None:
-            if self._has_unsaved_results or (is_healthy and not failed.is_wrong_thread):
+            if self._has_unsaved_results or is_healthy:
                 failure = failed.text
         elif not is_complete and self._clean_up is not None and is_healthy:
             cause = "terminated the worker" if self.closed else f"exceeded {CLEAN_UP_S_MAX:g} s"

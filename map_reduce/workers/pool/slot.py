@@ -270,7 +270,6 @@ class Slot:
                 self._worker.threads,
                 self._worker.gpus,
                 self._worker.number,
-                task.may_hold_data,
             )
         )
 
@@ -402,7 +401,7 @@ class Slot:
                     discard_file(trace_file_path(folder, task.number))
                 outcome = message.outcome
                 if isinstance(outcome, MapOutput | ReduceOutput):
-                    outcome = worker.mark_results(outcome, only_for_data=not task.may_hold_data)
+                    outcome = worker.mark_results(outcome)
                 self._recycle_worker_if_needed(task, message)
                 if child_kills is not None and isinstance(outcome, Failed):
                     return child_kills.explain(outcome), output

@@ -2,11 +2,19 @@
 
 import atexit
 import gzip
+import logging
+import multiprocessing
 import os
 import signal
+import sqlite3
+import subprocess
+import tempfile
 import threading
+import weakref
 import zipfile
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import closing
+from logging.handlers import MemoryHandler
 from multiprocessing.util import Finalize
 
 import pytest
@@ -264,8 +272,157 @@ def test_failed_clean_up_of_a_broken_worker_does_not_fail_the_action(worker_serv
         assert [executor.submit(query, number).result() for number in range(3)] == [0, 1, 2]
 
 
-@pytest.mark.parametrize("open_file", [open, gzip.open])
-def test_files_are_complete_on_an_engine(tmp_path, open_file):
-    with ThreadPoolExecutor(1) as executor, ServerInterface(executor, quiet=True) as server:
-        ACTIONS["collect"](server, make_logger(tmp_path, open_file))
-        assert read_numbers(tmp_path, open_file) == [*NUMBERS]
+def test_object_with_a_finalizer_and_a_plain_file_survives_its_worker(worker_server, tmp_path):
+    class Log:
+        def __init__(self, path, mode):
+            self.file = path.open(mode)
+            self.write = self.file.write
+
+        def __del__(self):
+            self.file.close()
+
+    die_in_second_task(worker_server, tmp_path, make_logger(tmp_path, Log))
+    assert read_numbers(tmp_path) == [*NUMBERS]
+
+
+@pytest.mark.parametrize("place", ["step", "async step", "earlier step", "loop"])
+def test_value_is_cleaned_up_in_the_thread_that_created_it(any_server, tmp_path, place):
+    @per_worker
+    def database():
+        with closing(sqlite3.connect(new_path(tmp_path))) as connection:
+            connection.execute("create table numbers (n)")
+            yield connection
+            connection.commit()
+
+    def insert(number):
+        database().execute("insert into numbers values (?)", [number])
+
+    async def insert_async(number):
+        insert(number)
+
+    numbers = any_server.read(NUMBERS)
+    if place == "loop":
+        list(any_server.map(insert, NUMBERS, retry=2))
+    elif place == "earlier step":
+        numbers.map(insert).map(str, retry=2).count()
+    else:
+        numbers.map(insert if place == "step" else insert_async, retry=2).count()
+    rows = []
+    for path in tmp_path.glob("*.part"):
+        with closing(sqlite3.connect(path)) as connection:
+            rows += connection.execute("select n from numbers")
+    assert sorted(rows) == [(number,) for number in NUMBERS]
+
+
+def test_value_of_one_of_many_threads_is_finalized_in_it(worker_server, tmp_path):
+    class Owned:
+        def __init__(self):
+            self.thread = threading.get_ident()
+
+        def __del__(self):
+            new_path(tmp_path).write_text(str(int(self.thread == threading.get_ident())))
+
+    owned = per_worker(lambda: [Owned()])
+    worker_server.read(NUMBERS).map(lambda _: take_time(0.01 * len(owned())), concurrency=8).count()
+    assert set(read_numbers(tmp_path)) == {1}
+
+
+def test_contained_cyclic_and_temporary_objects_are_finalized(any_server, tmp_path):
+    class Buffer(list):
+        def __del__(self):
+            new_path(tmp_path).write_text("".join(f"{number}\n" for number in self))
+
+    @per_worker
+    def state():
+        buffer = Buffer()
+        buffer.add = buffer.append
+        folder = tempfile.mkdtemp(dir=tmp_path)
+        weakref.finalize(buffer, os.rmdir, folder)
+        return {"buffer": buffer}
+
+    any_server.read(NUMBERS).map(lambda number: state()["buffer"].add(number)).count()
+    assert read_numbers(tmp_path) == [*NUMBERS]
+    assert not any(path.is_dir() for path in tmp_path.iterdir())
+
+
+def test_exit_handler_can_still_fetch_a_returned_value(worker_server, tmp_path):
+    @per_worker
+    def lines():
+        atexit.register(lambda: new_path(tmp_path).write_text("".join(lines())))
+        return []
+
+    ACTIONS["collect"](worker_server, lambda number: lines().append(f"{number}\n"))
+    assert read_numbers(tmp_path) == [*NUMBERS]
+
+
+def test_buffering_log_handler_is_flushed(worker_server, tmp_path):
+    @per_worker
+    def logger():
+        target = logging.FileHandler(new_path(tmp_path))
+        own = logging.getLogger("buffered")
+        own.propagate = False
+        own.addHandler(MemoryHandler(1000, target=target))
+        return own
+
+    ACTIONS["collect"](worker_server, lambda number: logger().warning("%d", number))
+    assert read_numbers(tmp_path) == [*NUMBERS]
+
+
+@pytest.mark.posix
+def test_child_process_finishes_its_input(worker_server, tmp_path):
+    @per_worker
+    def child():
+        command = ["sh", "-c", 'sleep 0.2; gzip > "$0"', new_path(tmp_path)]
+        return subprocess.Popen(command, stdin=subprocess.PIPE, text=True)
+
+    ACTIONS["collect"](worker_server, lambda number: child().stdin.write(f"{number}\n"))
+    assert read_numbers(tmp_path, gzip.open) == [*NUMBERS]
+
+
+@pytest.fixture(scope="module", params=["threads", "processes"])
+def engine_server(request):
+    if request.param == "threads":
+        executor = ThreadPoolExecutor(1)
+    else:
+        executor = ProcessPoolExecutor(2, multiprocessing.get_context("spawn"))
+    with executor, ServerInterface(executor, quiet=True) as server:
+        yield server
+
+
+@pytest.mark.parametrize("action", ["collect", "earlier stage", "map", "map with limits"])
+def test_engine_sets_up_once_and_waits_for_the_clean_up(engine_server, tmp_path, action):
+    @per_worker
+    def output():
+        with gzip.open(tmp_path / f"{os.getpid()}.part", "wt") as file:
+            yield file
+            take_time(0.1)
+
+    def log(number):
+        take_time(0.005)
+        output().write(f"{number}\n")
+        return number
+
+    ACTIONS[action](engine_server, log)
+    assert {*read_numbers(tmp_path, gzip.open)} == {*NUMBERS}
+    assert len([*tmp_path.glob("*.part")]) <= 4
+
+
+def test_failed_clean_up_on_an_engine_fails_the_action(engine_server):
+    @per_worker
+    def model():
+        yield abs
+        fill_disk()
+
+    with pytest.raises(FunctionError, match="disk is full"):
+        ACTIONS["collect"](engine_server, lambda number: model()(number))
+
+
+def test_compressed_file_of_a_dead_worker_on_an_engine_fails_the_action(engine_server, tmp_path):
+    @per_worker
+    def output():
+        with gzip.open(new_path(tmp_path), "wt") as file:
+            yield file
+            os._exit(1)
+
+    with pytest.raises(FunctionError, match="terminated the worker"):
+        ACTIONS["collect"](engine_server, lambda number: output().write("1"))

@@ -206,6 +206,51 @@ def test_dead_worker_fails_the_write_only_if_its_receipts_count(
         assert write_in_one_worker(worker_server, append) == [*NUMBERS]
 
 
+def write_and_die_once(server, folder, append):
+    seen = per_worker(list)
+
+    def die_once(batch):
+        if seen() and is_first_time(folder / "died"):
+            os._exit(1)
+        seen().append(batch)
+        return append(batch)
+
+    return write_in_one_worker(server, die_once)
+
+
+def test_dead_worker_with_a_returned_buffer_fails_the_write(worker_server, tmp_path):
+    class Buffer(list):
+        def __del__(self):
+            (tmp_path / "rows").write_text(str(self))
+
+    buffers = per_worker(dict)
+    with pytest.raises(FunctionError, match="died or stopped responding"):
+        write_and_die_once(worker_server, tmp_path, lambda batch: buffers().update(a=Buffer(batch)))
+
+
+def test_dead_worker_with_a_returned_parquet_writer_fails_the_write(worker_server, tmp_path):
+    arrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+    schema = arrow.schema({"n": arrow.int64()})
+    writer = per_worker(lambda: parquet.ParquetWriter(tmp_path / uuid4().hex, schema))
+    with pytest.raises(FunctionError, match="died or stopped responding"):
+        write_and_die_once(worker_server, tmp_path, lambda n: writer().write(arrow.table({"n": n})))
+
+
+def test_write_with_a_returned_file_and_connections_survives_its_worker(worker_server, tmp_path):
+    @per_worker
+    def outputs():
+        # An event loop stands for a package's client with a finalizer.
+        file = (tmp_path / uuid4().hex).open("w")
+        return file, sqlite3.connect(":memory:"), asyncio.new_event_loop()
+
+    def append(batch):
+        outputs()[0].writelines(f"{number}\n" for number in batch)
+        return outputs()[0].name
+
+    assert write_and_die_once(worker_server, tmp_path, append) == [*NUMBERS]
+
+
 @pytest.mark.posix
 def test_node_that_dies_during_the_clean_up_fails_the_write(tmp_path):
     def report_and_hang():
