@@ -1,5 +1,6 @@
 """A worker's main loop and watcher, which take turns in the test's thread."""
 
+import atexit
 import contextlib
 from collections import deque
 from types import SimpleNamespace
@@ -101,6 +102,9 @@ class Harness:
 
 @pytest.fixture
 def node(monkeypatch, tmp_path):
+    # A worker replaces these functions for the rest of its process.
+    for name in ("register", "unregister"):
+        monkeypatch.setattr(atexit, name, getattr(atexit, name))
     return Harness(monkeypatch, tmp_path)
 
 
