@@ -181,7 +181,7 @@ class AttemptCalls:
         _state.enter(
             (self._order.attempt.job_id, self._order.attempt.stage),
             self._managed.retry,
-            is_serial=self._is_serial,
+            is_serial=self._calls.limits.concurrency <= 1,
         )
         divert_streams()
         if not self._is_serial:

@@ -217,7 +217,7 @@ class _CallStreamRunner(CallRunner):
         invoker = (
             ScriptInvoker(tracker.inbox.put)
             if is_in_script()
-            else _get_invoker(is_serial=not calls.limits.concurrency)
+            else _get_invoker(is_serial=calls.limits.concurrency <= 1)
         )
         timeout_s = order.rules.timeout_s
         super().__init__(

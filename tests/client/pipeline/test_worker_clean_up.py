@@ -285,7 +285,7 @@ def test_object_with_a_finalizer_and_a_plain_file_survives_its_worker(worker_ser
     assert read_numbers(tmp_path) == [*NUMBERS]
 
 
-@pytest.mark.parametrize("place", ["step", "async step", "earlier step", "loop"])
+@pytest.mark.parametrize("place", ["step", "async step", "earlier step", "loop", "one call"])
 def test_value_is_cleaned_up_in_the_thread_that_created_it(any_server, tmp_path, place):
     @per_worker
     def database():
@@ -303,6 +303,8 @@ def test_value_is_cleaned_up_in_the_thread_that_created_it(any_server, tmp_path,
     numbers = any_server.read(NUMBERS)
     if place == "loop":
         list(any_server.map(insert, NUMBERS, retry=2))
+    elif place == "one call":
+        numbers.map(insert, concurrency=1).count()
     elif place == "earlier step":
         numbers.map(insert).map(str, retry=2).count()
     else:
