@@ -89,6 +89,9 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
         with_others="register_implementations",
         with_subclasses="register_subclasses",
     ),
+    "execution.pipeline.placed_items": _entries_for(
+        "execution.placed", _FromFailedBatch="FromFailedBatch"
+    ),
     # Packages whose modules have all moved.
     "execution.pipeline.plan": _entries_for(
         "execution.pipeline.plan", ProbeRows="ProbeBroadcast", JoinRows="JoinGroups"

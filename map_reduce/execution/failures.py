@@ -131,6 +131,7 @@ class UserCodeFailure(Exception):
         is_separated: whether the other items of the same record or key were kept.
         is_final: whether the record has used up the retries that the job allows.
         culprit: if the failure is inconclusive, the earlier one that can have broken the worker.
+        call: the ``Suspect.call`` of the failure, once the attempt has determined it.
         record_number: the number in its split of the failed record, or of a batch's first record.
         handovers: in a step with call limits, the records whose calls continue in a new worker.
         first_error: the error of the record's first call, if a retry has raised another one.
@@ -162,6 +163,7 @@ class UserCodeFailure(Exception):
         self.is_separated = False
         self.is_final = isinstance(original, KnownCrash)
         self.culprit: UserCodeFailure | None = None
+        self.call = ""
         self.record_number = -1
         self.handovers: Sequence[Handover] = ()
         self.first_error = ""
@@ -252,7 +254,9 @@ class UserCodeFailure(Exception):
         if self.location is not None:
             cause = "" if fault.is_temporary else type(self.original).__qualname__
             position = -1 if fault is Fault.NODE else self.location.position
-            suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
+            suspect = Suspect(
+                self.location.phase, position, self.bad_record(), cause, call=self.call
+            )
         failure = self.failure(attempt, node, advice)
         if isinstance(self.original, CallsMovedError):
             failure = replace(failure, exception=b"")
@@ -297,7 +301,8 @@ class UserCodeFailure(Exception):
         cause = type(culprit.original).__name__
         # A record that has declared its worker broken is owed a call in a new worker.
         sure = not (culprit.fault.is_temporary or HEALTH.is_declared(culprit.original))
-        suspect = Suspect(location.phase, location.position, culprit.bad_record(), cause, sure)
+        bad = culprit.bad_record()
+        suspect = Suspect(location.phase, location.position, bad, cause, sure, culprit.call)
         return replace(failed, suspect=suspect, is_local=culprit.fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:

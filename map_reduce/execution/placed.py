@@ -20,6 +20,17 @@ class Placed(NamedTuple):
         return format_value(self.item)
 
 
+class FromFailedBatch(NamedTuple):
+    """An item from a failed batch, which will be retried as a batch of one."""
+
+    item: Any
+
+    def __repr__(self) -> str:
+        return format_value(self.item)
+
+
 def without_place(value: Any) -> Any:
-    """Unwrap a :class:`Placed` item. Any other value is returned unchanged."""
-    return value.item if type(value) is Placed else value
+    """Return what a step's function gets for a :class:`Placed` item, or else ``value`` itself."""
+    if type(value) is not Placed:
+        return value
+    return [*value.item] if type(value.item) is FromFailedBatch else value.item

@@ -46,7 +46,7 @@ class BorderLabel(StepLabel):
 
 
 class KnownCrash(Exception):
-    """Replaces a call that has crashed, timed out or run out of memory in an earlier attempt.
+    """Replaces a call that has crashed, timed out, run out of memory or broken a worker before.
 
     The original error is not in the message, because its words would be classified again.
     """

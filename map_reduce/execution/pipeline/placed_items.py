@@ -9,15 +9,17 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
+from map_reduce._legacy import serve_former_names
 from map_reduce.counters import counter, counting
 from map_reduce.execution.diagnostics.error_causes import is_rejected_result
+from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.operations import result_reader
 from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.joins import join_key_function
 from map_reduce.execution.pipeline.keys import key_function
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.placed import FromFailedBatch, Placed
 from map_reduce.execution.places import digest_string, seed_path_of_key
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
@@ -161,15 +163,6 @@ def _iter_seeded_results(
             seeder.prepare(function, f"{place}\0after {count}")
 
 
-class _FromFailedBatch(NamedTuple):
-    """An item from a failed batch, which will be retried as a batch of one."""
-
-    item: Any
-
-    def __repr__(self) -> str:
-        return repr(Placed("", self.item))
-
-
 def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> list[Placed]:
     snapshot = ItemSnapshot(batch.item)
     try:
@@ -179,6 +172,8 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
     except Exception as error:
         if isinstance(error, MemoryError) or is_rejected_result(error):
             raise
+        # If the batch has broken the worker, the first item that is retried must not be blamed.
+        HEALTH.judge(error)
         return _split_failed_batch(batch.place, snapshot.restore())
     for name, amount in counts.items():
         counter(name).add(amount)
@@ -198,11 +193,14 @@ def try_traced_batch(traced: ItemFunction, end_step: Callable[..., None], batch:
 def _split_failed_batch(place: str, items: list[Any]) -> list[Placed]:
     """Pass on the items of a batch. The bad item fails again when it is retried."""
     return [
-        Placed(_child_seed_path(place, at), _FromFailedBatch(item)) for at, item in enumerate(items)
+        Placed(_child_seed_path(place, at), FromFailedBatch(item)) for at, item in enumerate(items)
     ]
 
 
 def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
-    if type(placed.item) is not _FromFailedBatch:
+    if type(placed.item) is not FromFailedBatch:
         return [placed]
     return _expand(function, seeder, placed._replace(item=[*placed.item]))
+
+
+serve_former_names(__name__)

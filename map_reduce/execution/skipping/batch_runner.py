@@ -3,7 +3,8 @@
 Each ``map_batches`` runs together with the steps up to the next one. The results of such a *call*
 wait until it has finished. If the batch function fails, they are discarded, and the function gets
 the items one by one, from a copy that was taken before the call. If a later step fails, only its
-item is skipped. So **a batch that has succeeded never runs again because of another one**.
+item is skipped. So **a batch that has succeeded never runs again because of another one**, unless
+the failed call cannot be undone. The task then restarts with batches of one (``attempt.py``).
 
 The results of a batch cannot be traced to its items. So only the bad items of the first
 ``map_batches`` are reported with their records (``record_marks.py``).
@@ -210,25 +211,16 @@ class BatchRunner:
         failure = self._to_failure(outcome.failed, call)
         # Running out of memory is not fatal here, because one of the items can be the cause.
         verdict = HEALTH.judge(failure.original, is_fatal=failure.affects_whole_job)
-        if verdict in (Verdict.HAND_OVER, Verdict.FAIL):
+        if verdict in (Verdict.HAND_OVER, Verdict.FAIL) or not _can_repeat(outcome, batch):
             self._give_up(failure, outcome, call)
-        # A second call would repeat the results that have escaped, or find iterators consumed.
-        is_lost = outcome.has_escaped or _has_iterators(batch)
-        if outcome.has_escaped:
-            yield from self._commit(outcome, call)
-        else:
-            self._undo(outcome, call)
+        self._undo(outcome, call)
         for index, item in enumerate(_split_frames(restore(), batcher)):
             self._context.tracker.is_alive = True
             own = call
             if call.step == 0:
                 number = self.marks.find(call.offset + index)
                 own = _Call(0, number, number, call.offset + index)
-            if is_lost:
-                failed = StepFailure(outcome.failed.label, [item], outcome.failed.error)
-                self._skip_own(self._to_failure(failed, own), own)
-            else:
-                yield from self._run_item(item, own)
+            yield from self._run_item(item, own)
 
     def _run_item(self, item: Any, call: _Call) -> ItemLists:
         """Run a batch of one item, and skip the item if that fails."""
@@ -241,7 +233,7 @@ class BatchRunner:
             return
         failure = self._to_failure(outcome.failed, call)
         record = "map", identify_record(self._locate(call.last))
-        can_repeat = failure.is_skippable and not (outcome.has_escaped or _has_iterators([item]))
+        can_repeat = failure.is_skippable and _can_repeat(outcome, [item])
         if can_repeat and (
             children.wait_for_second_try(failure.original)
             or bad_records.needs_second_try(record, failure)
@@ -346,7 +338,7 @@ class BatchRunner:
         return self.marks.is_record_start(call.offset) and window.can_release_from(call.first)
 
     def _give_up(self, failure: UserCodeFailure, outcome: _Outcome, call: _Call) -> None:
-        """Leave a call to another worker if this one is broken, or else fail the attempt."""
+        """Leave a call to another worker if this one is broken, or else abort the pass."""
         is_declared = HEALTH.is_declared(failure.original)
         is_broken = is_declared or (failure.is_skippable and HEALTH.needs_replacement)
         window = self._context.tracker.window
@@ -428,8 +420,10 @@ def _save(batch: list[Any], batcher: Batcher) -> Callable[[], list[Any]]:
     return ItemSnapshot(batch).restore if batcher.count_rows is None else batch[:].copy
 
 
-def _has_iterators(batch: list[Any]) -> bool:
-    return any(is_pickled_as_list(type(part)) for part in find_mutable_objects(batch).values())
+def _can_repeat(outcome: _Outcome, batch: list[Any]) -> bool:
+    """Return False if a second call would repeat escaped results, or find iterators consumed."""
+    kinds = map(type, find_mutable_objects(batch).values())
+    return not (outcome.has_escaped or any(map(is_pickled_as_list, kinds)))
 
 
 def _split_frames(batch: list[Any], batcher: Batcher) -> list[Any]:

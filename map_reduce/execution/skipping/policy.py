@@ -82,6 +82,7 @@ class BadRecordFilter:
         can_repeat: whether a record can be mapped a second time.
         pickling: whether to check that all results of user code can be pickled.
         doubts: the attempt's unconfirmed failures, which its successive filters share.
+        find_call: returns the ``Suspect.call`` of a failure that has just occurred.
         on_transient_failure: called when a record fails for a reason that can be transient.
         on_failure: receives each failure of a record first, and can mark it as final or raise.
         on_known: receives each skipped record that has ended an earlier attempt, and can raise.
@@ -107,6 +108,7 @@ class BadRecordFilter:
         pickling: bool,
         unbatched_from: float = math.inf,
         doubts: UnconfirmedFailureTracker | None = None,
+        find_call: Callable[[UserCodeFailure], str] = lambda failure: "",
         on_transient_failure: Callable[[], None] = lambda: None,
         on_failure: Callable[[UserCodeFailure], None] | None = None,
         on_known: Callable[[Any, BadRecord], None] | None = None,
@@ -122,6 +124,7 @@ class BadRecordFilter:
         self.is_looking_back = False
         self.doubts = doubts or UnconfirmedFailureTracker(skipping)
         self._on_transient_failure = on_transient_failure
+        self._find_call = find_call
         self._on_failure = on_failure
         self._on_known = on_known
         self._on_skip = on_skip
@@ -218,6 +221,9 @@ class BadRecordFilter:
 
     def is_conclusive(self, failure: UserCodeFailure, *, can_move: bool = False) -> bool:
         """Record a failure as soon as it occurs. Return whether it counts against its record."""
+        # No call was made, so the worker is as healthy as before.
+        if isinstance(failure.original, KnownCrash):
+            return True
         # A step with call limits has recorded the error when its call ended.
         match HEALTH.judge(failure.original, counts=self.can_repeat, can_move=can_move):
             case Verdict.REPEAT_ELSEWHERE:
@@ -235,6 +241,7 @@ class BadRecordFilter:
         """Make a failure the culprit, unless an earlier one has already broken the worker."""
         culprit = self.doubts.culprit
         if not (HEALTH.needs_replacement and culprit and HEALTH.can_break_worker(culprit.original)):
+            failure.call = self._find_call(failure)
             self.doubts.culprit = failure
 
     def release_from(self, window: RecordWindow, number: int, *, is_handover: bool = False) -> bool:

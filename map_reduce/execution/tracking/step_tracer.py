@@ -1,4 +1,4 @@
-"""Traces the calls of a pipeline's steps, so that a crash can be attributed to one item.
+"""Traces the calls of a pipeline's steps, to attribute a crash or a broken worker to one item.
 
 Once a step has turned a record or key into several items, each further call gets an id: the step's
 number, and the number of the call among that step's calls for the record. Reading the next item of
@@ -20,7 +20,7 @@ from map_reduce.execution.step_failures import KnownCrash, StepLabel
 from map_reduce.execution.tracking.progress import BATCH_PHASE, TraceRecord
 from map_reduce.messages.tally import BETWEEN_CALLS, Skipping
 
-_BETWEEN_CALLS_HINT = (
+BETWEEN_CALLS_HINT = (
     "outside the calls for its items (to skip one of them, add rebalance() after the step that "
     "produces them)"
 )
@@ -99,10 +99,12 @@ class StepTracer:
             self._raised = id(error), self._call
         if has_expanded or self._call:
             self._call = BETWEEN_CALLS
-            where = f"{self._where}, {_BETWEEN_CALLS_HINT}"
+            where = f"{self._where}, {BETWEEN_CALLS_HINT}"
             self._note(self._phase, self._position, where, self._record, self._call)
 
-    def find_call(self, error: BaseException | None) -> str:
-        """Return the ``Suspect.call`` for the error that has ended the attempt."""
+    def find_call(self, error: BaseException | None) -> str | None:
+        """Return the ``Suspect.call`` for the latest error, or None if calls were not counted."""
+        if self._is_in_batch:
+            return None
         raised, call = self._raised
         return call if raised == id(error) else self._call

@@ -36,9 +36,11 @@ def is_wearing_out_workers(task: Task, failed: Failed) -> bool:
     """Record a second declaration, and return whether the task's earlier records are the cause.
 
     A task that cannot be divided repeats them in each new worker. If they use that worker up, every
-    later record would be skipped, one after the other.
+    later record or item would be skipped, one after the other.
     """
-    calls_before = failed.record - task.place[1] - len(task.known_bad)
+    assert failed.suspect is not None
+    items_before = int(failed.suspect.call.partition(":")[2] or 1) - 1
+    calls_before = failed.record - task.place[1] + items_before - len(task.known_bad)
     task.worker_lifetimes = (*task.worker_lifetimes, calls_before)[-WORN_OUT_WORKERS_MAX:]
     return calls_before > 0 and task.worker_lifetimes.count(calls_before) == WORN_OUT_WORKERS_MAX
 

@@ -39,6 +39,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
+from msgspec.structs import replace
+
 from map_reduce.errors import FunctionError, TaskTimeoutError
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, Tally, TaskRules
 from map_reduce.messages.identifiers import Member
@@ -82,6 +84,12 @@ CROWDED_KILLS_MAX = 8
 """Maximum number of a task's attempts whose deaths are blamed on other records' memory usage.
 
 The limit is reached if the task cannot be shortened, or if other tasks never let it run alone.
+"""
+
+UNIDENTIFIED_CULPRITS_MAX = 2
+"""Number of retries for a record that breaks workers, if none of its items can be blamed.
+
+A task's first attempt and its backup are both untraced.
 """
 
 MEMORY_WARNING_SUBJECT = "memory pressure"
@@ -206,7 +214,18 @@ class RetryPolicy:
             return None
         if failed.is_local and self._tries_other_node(task, attempt.node.member, culprit):
             return None
-        if culprit.sure or any(_is_same_record(culprit, other) for other in task.culprits):
+        return self._blame(task, failed, culprit)
+
+    def _blame(self, task: Task, failed: Failed, culprit: Suspect) -> Failure | None:
+        """Skip a confirmed culprit. If its item is unknown, the next attempts trace their calls."""
+        earlier = sum(_is_same_record(culprit, other) for other in task.culprits)
+        if culprit.call == BETWEEN_CALLS:
+            if earlier >= UNIDENTIFIED_CULPRITS_MAX:
+                return failed.failure
+        elif culprit.sure or earlier:
+            is_declared = failed.cause is Cause.DECLARED_BROKEN
+            if is_declared and is_wearing_out_workers(task, failed):
+                return declared_twice(task, failed)
             return self._skip_record(task, culprit)
         task.culprits += (culprit,)
         return None
@@ -216,13 +235,13 @@ class RetryPolicy:
         suspect = failed.suspect
         if not self._rules.skips or suspect is None:
             return declared_twice(task, failed)
-        if suspect.position < 0:
-            # A batch hides its bad record, so the next attempt maps the records one by one.
+        if suspect.position < 0 or suspect.call == BETWEEN_CALLS:
+            # A batch hides its bad item, so the next attempt maps the items one by one.
             task.broken_workers += 1
+        if suspect.position < 0:
             return None
-        if is_wearing_out_workers(task, failed):
-            return declared_twice(task, failed)
-        return self._skip_record(task, suspect)
+        # The record's first declaration can have come from another one of its items.
+        return self._blame(task, failed, replace(suspect, sure=not suspect.call))
 
     def record_connection_errors(self, attempt: Attempt, failed: Failed, now_s: float) -> None:
         """Record an attempt's connection errors, and direct moved records to the best nodes."""
@@ -274,6 +293,7 @@ class RetryPolicy:
         task.last_crash = None
         task.crowded_kills = 0
         task.first_failed = None
+        task.culprits = tuple(one for one in task.culprits if one.call != BETWEEN_CALLS)
         if any(_is_same_record(suspect, known) for known in task.known_bad):
             # The attempt, such as a backup, started before the record was known to be bad.
             return None
@@ -407,7 +427,7 @@ def _has_new_worker_failed(task: Task, failed: Failed) -> bool:
 
 
 def _is_same_record(suspect: Suspect, other: Suspect | None) -> bool:
-    """Return whether ``other`` is the same item as ``suspect``, or its whole record."""
-    if other is None or other.call not in ("", suspect.call):
+    """Return whether ``other`` is the same item as ``suspect``, or names only its record."""
+    if other is None or other.call not in ("", BETWEEN_CALLS, suspect.call):
         return False
     return (suspect.phase, suspect.position) == (other.phase, other.position)

@@ -232,7 +232,8 @@ class Task(msgspec.Struct, eq=False):
     @property
     def needs_tracing(self) -> bool:
         """Whether the next attempt traces its records, so that a crash can be attributed to one."""
-        return bool(self.endings or self.known_bad or self.unfit) or self.crowded_kills > 1
+        has_failed = self.endings or self.known_bad or self.unfit
+        return bool(has_failed) or self.crowded_kills > 1 or any(one.call for one in self.culprits)
 
     def list_handovers(self) -> tuple[Handover, ...]:
         """Return the handovers of the records that the task still covers."""

@@ -124,7 +124,7 @@ def test_crash_after_flat_map_skips_only_its_item(read):
 def test_only_the_fatal_items_are_skipped(read, shape, function, kind, seed):
     items, bad = run(shape(read, Options(on_bad_record="skip:2", seed=seed), function))
     assert items == GOOD
-    assert [one.record[0] if shape is in_batch else one.record for one in bad] == BAD
+    assert [one.record for one in bad] == [[n] if shape is in_batch else n for n in BAD]
     assert {one.error_type for one in bad} == {kind}
 
 
