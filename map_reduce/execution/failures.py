@@ -127,6 +127,7 @@ class UserCodeFailure(Exception):
         step: the pipeline step that failed, if ``where`` names a step.
         items: a tuple with the item that this step received, or () if the item is unknown.
         level: the level of that item (``operations/record_steps.py``).
+        is_whole: as in ``StepFailure``.
         is_additional_item: whether another item of the same batch of calls was skipped earlier.
         is_separated: whether the other items of the same record or key were kept.
         is_final: whether the record has used up the retries that the job allows.
@@ -159,6 +160,7 @@ class UserCodeFailure(Exception):
         self.step: StepLabel | None = None
         self.items: tuple[Any, ...] = ()
         self.level = 0
+        self.is_whole = False
         self.is_additional_item = False
         self.is_separated = False
         self.is_final = isinstance(original, KnownCrash)

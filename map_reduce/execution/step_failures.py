@@ -58,10 +58,17 @@ class KnownCrash(Exception):
 
 
 class StepFailure(Exception):
-    """Raised when the function of a pipeline step fails. Wraps the ``error`` and the ``item``."""
+    """Raised when the function of a pipeline step fails. Wraps the ``error`` and the ``item``.
 
-    def __init__(self, label: StepLabel, item: Any, error: BaseException) -> None:
+    Args:
+        is_whole: whether the item is known to be all that its record or key has produced.
+    """
+
+    def __init__(
+        self, label: StepLabel, item: Any, error: BaseException, is_whole: bool = False
+    ) -> None:
         super().__init__(label, item, error)
+        self.is_whole = is_whole
         self.label = label
         self.item = item
         self.error = error

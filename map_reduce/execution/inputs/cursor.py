@@ -239,6 +239,7 @@ class SplitCursor:
         detail = "" if is_record else f"; the step got {item}"
         failure = UserCodeFailure(MapError, detail + failed.hint, original=failed.error)
         failure.items = (without_place(failed.item),)
+        failure.is_whole = failed.is_whole
         return self._failure(failure, failed.label, (failed.label.number, (failed.item,)))
 
     def _failure(

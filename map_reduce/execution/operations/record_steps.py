@@ -79,12 +79,10 @@ class StepCount:
             StepFailure: the item cannot be skipped on its own.
         """
         skipper = self.skipper
+        if not (skipper and (self.level or has_results)):
+            raise StepFailure(self.label, item, error, is_whole=skipper is not None) from error
         # A variable for the failure would form a reference cycle, which keeps the item in use.
-        if not (
-            skipper
-            and (self.level or has_results)
-            and skipper.skip(StepFailure(self.label, item, error), self.level)
-        ):
+        if not skipper.skip(StepFailure(self.label, item, error), self.level):
             raise StepFailure(self.label, item, error) from error
         if not has_results:
             skipper.counters.clear()
