@@ -168,8 +168,9 @@ class WorkerHealth:
         self._has_spare_calls = True
         self._has_call_limits = self._is_searching = False
         self._has_succeeded = self._has_attempt_succeeded = False
-        # The class of the last call's error, or None if that call has succeeded.
-        self._last_error_class: type | None = None
+        # The class name of the last call's error, or "" if that call has succeeded. The class
+        # itself would keep an inline script's objects from being finalized.
+        self._last_error_name = ""
         self._inconclusive: list[BaseException | None] = []
         self._rollback_watch: RollbackWatch | None = None
 
@@ -245,7 +246,7 @@ class WorkerHealth:
         if _is_closed(error, symptom) and self._can_be_stale(can_move):
             blame = _Blame.WORKER
         self.failures += 1
-        self._last_error_class = type(error)
+        self._last_error_name = type(error).__qualname__
         is_inconclusive = {
             _Blame.RECORD: False,
             _Blame.RECORD_IF_ALONE: not is_alone,
@@ -296,7 +297,7 @@ class WorkerHealth:
             return Diagnosis(Symptom.NONE)
         diagnosis = diagnose_wrapped(error, self.per_worker_values)
         # Without a spare call, a false alarm would fail the run, so the error has to recur first.
-        is_confirmed = self._has_spare_calls or type(error) is self._last_error_class
+        is_confirmed = self._has_spare_calls or type(error).__qualname__ == self._last_error_name
         if diagnosis.is_weak and not is_confirmed:
             return Diagnosis(Symptom.NONE)
         return diagnosis
@@ -312,7 +313,7 @@ class WorkerHealth:
         self._has_succeeded = self._has_attempt_succeeded = True
         if earlier_failures and earlier_failures == self.failures:
             self._advance(_Event.SUCCESS)
-            self._last_error_class = None
+            self._last_error_name = ""
 
     def is_inconclusive(self, error: BaseException | None) -> bool:
         """Return whether another record can have caused this recorded error."""

@@ -67,8 +67,8 @@ def test_damaged_end_of_a_shared_part_is_one_bad_record(wide):
         yield from shuffle(count)
         raise EOFError
 
-    rows = wide.read(Source([RECORDS], damaged), options=Options(on_bad_record="skip:1"))
-    with pytest.warns(match=f"is skipped from record {RECORDS} on"):
+    rows = wide.read(Source([RECORDS], damaged), options=Options(on_bad_record="skip"))
+    with pytest.warns(match=f"1 bad record was skipped.*from record {RECORDS} on"):
         assert sorted(rows.map(work).collect()) == [*range(RECORDS)]
 
 

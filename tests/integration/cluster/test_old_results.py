@@ -296,7 +296,9 @@ def test_suspect_old_results_are_reused_with_one_warning(versions):
 
 
 def test_results_of_this_release_cause_no_warning(versions):
-    first, second = (run(versions, None, SUSPECTS) for _ in range(2))
+    # New calls that change their item are errors.
+    cases = SUSPECTS + 'del CASES["filter"], CASES["with_column"]\n'
+    first, second = (run(versions, None, cases) for _ in range(2))
     assert get_field(second, "calls") == {"batch": 1}
     assert get_field(first, "warnings") == get_field(second, "warnings") == {}
 
