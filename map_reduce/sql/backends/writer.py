@@ -67,6 +67,14 @@ class LoadedColumn(NamedTuple):
         return f"CASE WHEN {source}.{self.flag} THEN {value} ELSE {fallback} END"
 
 
+class Changes(NamedTuple):
+    """The numbers of the target's rows that a load with a key has written."""
+
+    inserted: int = 0
+    updated: int = 0
+    deleted: int = 0
+
+
 class Writer:
     """Changes one table. Its statements call the table ``target``, and the work table ``given``.
 
@@ -104,8 +112,13 @@ class Writer:
         for batch in read_batches():
             self._insert(self._table.quoted, batch)
 
-    def upsert(self, read_batches: ReadBatches) -> None:
-        """Update the rows whose key exists, and insert the others."""
+    def upsert(self, read_batches: ReadBatches, *, deletes_absent: bool = False) -> Changes:
+        """Update the rows whose key exists and whose values differ, and insert the new keys.
+
+        Args:
+            deletes_absent: whether to delete the rows whose key is not given, which follows the
+                table's foreign keys. There can then be no batches, and only the key's columns.
+        """
         raise NotImplementedError
 
     def list_warnings(self) -> list[str]:
