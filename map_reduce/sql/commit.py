@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -13,10 +12,10 @@ import sqlalchemy as sa
 
 from map_reduce.errors import OutputError
 from map_reduce.sql.backends.base import LOCK_WAIT_S_MAX
-from map_reduce.sql.backends.writer import LoadedColumn, Writer
+from map_reduce.sql.backends.writer import Changes, LoadedColumn
 from map_reduce.sql.batches import Receipt
 from map_reduce.sql.columns import Column
-from map_reduce.sql.failures import describe_error, is_from_database, report_with_own_type
+from map_reduce.sql.failures import report_with_own_type
 from map_reduce.sql.known_types import KnownTypes
 from map_reduce.sql.lock_waits import run_watched
 from map_reduce.sql.new_table import NewTable
@@ -26,12 +25,10 @@ from map_reduce.sql.table import Table
 from map_reduce.util.user_warnings import warn
 from map_reduce.writers.columns import PIPELINE, is_placeholder, name_columns
 
-log = logging.getLogger(__name__)
-
 
 @dataclass(frozen=True)
 class Commit:
-    """The function that ``Pipeline.write`` calls with the receipts. It returns the number of rows.
+    """Loads the batches that the receipts name. For a load with a key, it returns the changes.
 
     Attributes:
         columns: the columns against which the workers have checked the rows, or None if the table
@@ -45,7 +42,7 @@ class Commit:
     key: tuple[str, ...]
     known_types: KnownTypes
 
-    def __call__(self, receipts: Sequence[Receipt]) -> int:
+    def __call__(self, receipts: Sequence[Receipt]) -> Changes:
         database = self.table.database
         names = _list_names(receipts)
         new = None
@@ -54,30 +51,28 @@ class Commit:
         transaction = partial(self._run_transaction, receipts, new)
         failed = f"the load has failed, and {self.table} in {database} is unchanged"
         with report_with_own_type(failed):
-            warnings = run_watched(database, f"the load of {self.table}", transaction)
-        for text in warnings:
-            warn(text)
-        return sum(receipt.size for receipt in receipts)
+            changes = run_watched(database, f"the load of {self.table}", transaction)
+        if changes is None:
+            warn(
+                f"{self.table} was not created, because the pipeline has no rows, and its columns "
+                "are unknown. If the table must exist, create it first"
+            )
+        return changes or Changes()
 
     def _run_transaction(
         self, receipts: Sequence[Receipt], new: NewTable | None, connection: sa.Connection
-    ) -> list[str]:
-        """Load all rows, and return the warnings."""
+    ) -> Changes | None:
+        """Load all rows. Return None if the table is missing, and its columns are unknown."""
         read_batches = partial(self._read_batches, connection, receipts)
         self._begin(connection, read_batches)
         filled = self.table
-        warnings = []
         columns = self.table.find_columns(connection, self.key)
         if columns is None and new is not None:
             if not new.types:
-                return [
-                    f"{self.table} was not created, because the pipeline has no rows, and its "
-                    "columns are unknown. If the table must exist, create it first"
-                ]
+                return None
             filled = self._choose_new_name()
             new.create(connection, filled)
             columns = filled.find_columns(connection)
-            warnings = new.list_warnings()
         elif not self._accepts_rows(columns, new):
             raise OutputError(
                 f"{self.table} was created, changed or dropped during the load, and its columns do "
@@ -85,13 +80,16 @@ class Commit:
             )
         assert columns is not None
         writer = filled.make_writer(connection, self._describe_loaded(receipts, columns))
-        if self.overwrites:
-            writer.delete_all()
-        if receipts:
-            write = writer.upsert if self.key else writer.append
-            write(read_batches)
+        changes = Changes()
+        if not self.key:
+            if self.overwrites:
+                writer.delete_all()
+            if receipts:
+                writer.append(read_batches)
+        elif receipts or self.overwrites:
+            changes = writer.upsert(read_batches, deletes_absent=self.overwrites)
         self._finish(connection, filled)
-        return [*warnings, *_inspect_result(writer)]
+        return changes
 
     def _begin(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
         """Start the transaction, after the commit of any other load into the same table.
@@ -127,7 +125,8 @@ class Commit:
     def _describe_loaded(
         self, receipts: Sequence[Receipt], columns: dict[str, Column]
     ) -> list[LoadedColumn]:
-        names = dict.fromkeys(chain.from_iterable(one.names.values() for one in receipts))
+        given = chain.from_iterable(one.names.values() for one in receipts)
+        names = dict.fromkeys([*given, *self.key])
         complete = {*names}
         for receipt in receipts:
             complete &= {*receipt.names.values()} - receipt.omitted
@@ -179,17 +178,6 @@ class Commit:
                 f"the connection was lost during the commit, so {self.table} has either all new "
                 "rows or none. Check which before you run the load again"
             ) from error.orig
-
-
-def _inspect_result(writer: Writer) -> list[str]:
-    """Return the writer's warnings. An error must not fail a load that has been committed."""
-    try:
-        return writer.list_warnings()
-    except Exception as error:
-        if not is_from_database(error):
-            raise
-        log.debug("cannot inspect a loaded table: %s", describe_error(error))
-        return []
 
 
 def _list_names(receipts: Sequence[Receipt]) -> list[str]:

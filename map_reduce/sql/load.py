@@ -18,11 +18,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import sqlalchemy as sa
 
-from map_reduce.errors import ConfigError, shown
+from map_reduce.errors import ConfigError, OutputError, shown
 from map_reduce.sql.batches import StageBatch
 from map_reduce.sql.columns import Column
 from map_reduce.sql.commit import Commit
@@ -41,8 +41,21 @@ BATCH_BYTES = 4 << 20
 """The size of a batch of large rows. A worker holds several copies of it."""
 
 
+class StagingJob(Protocol):
+    """The pipeline whose rows are loaded."""
+
+    def write(self, function: Callable[[Any], Any], size: int, bytes_max: int) -> list[Any]:
+        """Pass the rows to ``function`` in batches, and return its receipts."""
+
+    def has_omissions(self) -> bool:
+        """Return whether rows are missing from the finished write, because they were skipped."""
+
+    def summarize(self, text: str) -> None:
+        """Add a line to the summary of the finished write."""
+
+
 def load_table(
-    write: Callable[..., Any],
+    job: StagingJob,
     find_schemas: Callable[[], tuple[Schema, Schema]],
     url: str,
     name: str,
@@ -51,10 +64,10 @@ def load_table(
     key: str | Sequence[str] | None = None,
     skips_bad_rows: bool,
 ) -> int:
-    """Implement ``Pipeline.to_sql``, given the pipeline's method ``write`` and its schemas."""
+    """Implement ``Pipeline.to_sql``, given the pipeline and its schemas."""
     if mode not in ("append", "overwrite"):
         raise ConfigError(f"mode must be 'append' or 'overwrite', got {shown(mode)}")
-    key_columns = _parse_key(key, mode)
+    key_columns = _parse_key(key)
     database = parse_database(url)
     if database.rules.writer is None:
         raise ConfigError(
@@ -67,21 +80,30 @@ def load_table(
     known_types = KnownTypes.from_schemas(*find_schemas()) if columns is None else KnownTypes()
     with open_staging(table) as staging:
         stage = StageBatch(table, columns, staging, checks_nulls=skips_bad_rows, key=key_columns)
-        commit = Commit(table, columns, staging, mode == "overwrite", key_columns, known_types)
-        count: int = write(stage, size=BATCH_ROWS, bytes_max=BATCH_BYTES, commit=commit)
-    return count
+        receipts = job.write(stage, BATCH_ROWS, BATCH_BYTES)
+        overwrites = mode == "overwrite"
+        if overwrites and key_columns and job.has_omissions():
+            raise OutputError(
+                "the run has skipped bad records, so a key that is absent can belong to one of "
+                f"them. mode='overwrite' would delete its row, so {table} is unchanged. Give the "
+                "step that fails a default=, or pass key= without mode='overwrite', which deletes "
+                "nothing"
+            )
+        changes = Commit(table, columns, staging, overwrites, key_columns, known_types)(receipts)
+    if key_columns:
+        job.summarize(
+            f"Rows of {table}: {changes.inserted:,} inserted, {changes.updated:,} updated, "
+            f"{changes.deleted:,} deleted"
+        )
+    return sum(receipt.size for receipt in receipts)
 
 
-def _parse_key(key: str | Sequence[str] | None, mode: str) -> tuple[str, ...]:
+def _parse_key(key: str | Sequence[str] | None) -> tuple[str, ...]:
     if key is None:
         return ()
     names = tuple(key) if isinstance(key, list | tuple) else (key,)
     if not names or not all(isinstance(name, str) for name in names):
         raise ConfigError(f"key must be a column's name or a list of names, got {shown(key)}")
-    if mode == "overwrite":
-        raise ConfigError(
-            "key updates existing rows, but mode='overwrite' deletes them all. Omit one of the two"
-        )
     return tuple(dict.fromkeys(map(str, names)))
 
 

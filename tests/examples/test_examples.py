@@ -19,6 +19,7 @@ EXAMPLES = REPOSITORY / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py") if path.stem != "embeddings")
 PIPELINES = (
     "clean_posts",
+    "document_index",
     "join_orders",
     "keywords",
     "label_reviews",

@@ -21,13 +21,14 @@ from map_reduce.util.schema import Schema
 def load(db, *batches, meanwhile=lambda stage, receipts: None, mode="append", skips=False):
     """Load batches into the table t, and call ``meanwhile`` before the commit."""
 
-    def write(stage, size, bytes_max, commit):
+    def write(stage, size, bytes_max):
         receipts = [*map(stage, batches)]
         meanwhile(stage, receipts)
-        return commit(receipts)
+        return receipts
 
+    job = SimpleNamespace(write=write)
     return load_table(
-        write, lambda: (Schema(), Schema()), db.url, "t", mode=mode, skips_bad_rows=skips
+        job, lambda: (Schema(), Schema()), db.url, "t", mode=mode, skips_bad_rows=skips
     )
 
 

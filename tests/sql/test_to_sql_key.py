@@ -208,7 +208,5 @@ def test_invalid_key_is_rejected_before_any_step_runs(server, db, users):
     for key in [], 1, ["id", None], {"id"}:
         with pytest.raises(ConfigError, match="key must be"):
             rows.to_sql(db.url, "t", key=key)
-    with pytest.raises(ConfigError, match="Omit one of the two"):
-        rows.to_sql(db.url, "t", key="id", mode="overwrite")
     with pytest.raises(OutputError, match="did you mean 'mail'"):
         rows.to_sql(db.url, "t", key="mial")

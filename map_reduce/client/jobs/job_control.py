@@ -23,6 +23,7 @@ from map_reduce.client.jobs.result_reader import ResultReader
 from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.reporting.failures import mention_unread_columns, to_exception
+from map_reduce.client.reporting.progress_bar import print_line
 from map_reduce.client.reporting.task_output import print_stored_output_notice
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.client.results.fetch import fetch_result
@@ -59,6 +60,7 @@ class EarlierJob(NamedTuple):
     skipped_total: int
     # The bad records, or the error that occurred while fetching them.
     bad_records: BadRecords | MapReduceError
+    has_omissions: bool
 
 
 @with_short_tracebacks
@@ -525,7 +527,22 @@ class JobControl(StoredInput):
             bad_records = error
         # Listing the skipped records imports many modules.
         skipped = self.skipped if self.skipped_total else []
-        return EarlierJob(self.counters, skipped, self.skipped_total, bad_records)
+        return EarlierJob(
+            self.counters, skipped, self.skipped_total, bad_records, self._has_omissions()
+        )
+
+    def _has_omissions(self) -> bool:
+        """Return whether the finished run has skipped anything without giving it a default."""
+        tally = self._monitor.status(tally=True).tally
+        is_own = tally.records_skipped + tally.keys_skipped > tally.defaults
+        return is_own or any(job.has_omissions for job in self._earlier_jobs)
+
+    def _print_summary_line(self, text: str) -> None:
+        """Add a line to the job's summary, or log the line if no progress is shown."""
+        if self._monitor.new_bar().is_shown:
+            print_line(text)
+        else:
+            log.info("job %s: %s", self.id, text)
 
     def _prefetch_bad_records(self) -> None:
         """Fetch a successful job's bad records before they are deleted along with the job."""

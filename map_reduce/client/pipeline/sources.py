@@ -19,6 +19,7 @@ from map_reduce.client.inputs.input_files import are_paths, find_file_arguments
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.errors import InputError, shortened, with_article
 from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.files import Csv, Files, Parquet
@@ -75,6 +76,11 @@ class PipelineSource:
         self._taken: list[Any] = []
         self._rest = stable_items(data) if isinstance(data, Iterator) else None
         self._is_lost = False
+
+    @property
+    def job(self) -> JobControl | None:
+        """The job whose results are the input, if any."""
+        return self._data if isinstance(self._data, JobControl) else None
 
     def _find(self, skip_unreadable: bool, names: dict[str, str] | None = None) -> AnyInput:
         with explain_missing_local_files(has_cluster=self._has_cluster):

@@ -39,7 +39,7 @@ def list_ids(batch):
 
 
 def write(rows, function=list_ids, size=5000):
-    return rows._write(function, size, bytes_max=BYTES_MAX)
+    return rows._start_write(function, size, bytes_max=BYTES_MAX).result()
 
 
 def take_batch(rows, size):
