@@ -36,12 +36,10 @@ def test_rows_that_omit_simple_defaults_share_a_statement(server, db, monkeypatc
         "create table t (id int, a int default 7, b varchar(9) default 'it''s', "
         "c timestamp(6) null default current_timestamp(6))"
     )
-    writer, name = (
-        (MySqlWriter, "_run_insert") if db.kind == "mysql" else (PostgreSqlWriter, "_copy")
-    )
+    writer, name = (MySqlWriter, "_write") if db.kind == "mysql" else (PostgreSqlWriter, "_copy")
     run = getattr(writer, name)
     calls = []
-    monkeypatch.setattr(writer, name, lambda *arguments: calls.append(run(*arguments)))
+    monkeypatch.setattr(writer, name, lambda *arguments: calls.append(1) or run(*arguments))
     rows = [{"id": 0, "a": 1, "b": "x", "c": None}, {"id": 1}] * 200
     server.read(rows).to_sql(db.url, "t")
     assert db.run("select distinct id, a, b from t order by id") == [(0, 1, "x"), (1, 7, "it's")]

@@ -100,8 +100,10 @@ class MySql(Backend):
         modes -= {"", "EMPTY_STRING_IS_NULL"}
         connection.exec_driver_sql(
             f"SET SESSION sql_mode = '{','.join(sorted(modes))}', "
-            f"lock_wait_timeout = {min(timeout_s, LOCK_WAIT_S_MAX)}"
+            f"lock_wait_timeout = {min(timeout_s, LOCK_WAIT_S_MAX)}, sql_safe_updates = 0"
         )
+        # At lower levels, InnoDB does not lock the keys that a load has found to be missing.
+        connection.exec_driver_sql("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         connection.commit()
 
     def begin_read(self, connection: sa.Connection) -> None:

@@ -1,21 +1,23 @@
 """Writes rows into a table of MySQL or MariaDB, with INSERT statements of many rows.
 
 InnoDB checks a foreign key after each row, and cannot defer the check. So if a row refers to a
-later row of its table, the writer inserts the remaining rows without checks, and then checks all
+later row of its table, the writer writes the remaining rows without checks, and then checks all
 rows.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
-from functools import cached_property
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
 import sqlalchemy as sa
 
-from map_reduce.sql.backends.writer import POSITION, WORK_TABLE, Writer
+from map_reduce.errors import OutputError
+from map_reduce.sql.backends.stepwise_writer import DIFFERS, ForeignKey, StepwiseWriter
+from map_reduce.sql.backends.writer import POSITION, WORK_TABLE, Changes, LoadedColumn
 from map_reduce.sql.staged_batch import ReadBatches, StagedBatch
 
 STATEMENT_BYTES = 200_000
@@ -24,22 +26,23 @@ STATEMENT_BYTES = 200_000
 _PARAMETERS_MAX = 65_535
 """The server's limit for a prepared statement, which some drivers use."""
 
-_COLUMNS_MAX = 1016
-"""InnoDB's limit, without the work table's position."""
+_COLUMNS_MAX = 1015
+"""InnoDB's limit, without the work table's own two columns."""
 
-_ROW_IS_REFERENCED = 1451
 _NO_REFERENCED_ROW = 1452
+
+_UNDELETABLE_CODES = (1296, 1451, 3008, 6575)
+"""The errors for a row to which another refers, and for a cascade through more than 15 rows."""
 
 _BAD_VALUE_CODES = frozenset(
     (1153, 1264, 1265, 1292, 1300, 1366, 1367, 1406, 1416, 3037, 3140, 3144, 3157, 3988, 4025, 6137)
 )
 """The errors for a value that is too large, out of range, malformed or in another character set."""
 
-_FOREIGN_KEYS = sa.text(
-    "SELECT constraint_name, column_name, referenced_table_schema, referenced_table_name, "
-    "referenced_column_name, referenced_table_schema = table_schema "
-    "AND referenced_table_name = table_name FROM information_schema.key_column_usage "
-    "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name "
+_FOREIGN_KEYS = (
+    "SELECT table_schema, table_name, constraint_name, column_name, referenced_table_schema, "
+    "referenced_table_name, referenced_column_name FROM information_schema.key_column_usage "
+    "WHERE {0}table_schema = COALESCE(:schema, DATABASE()) AND {0}table_name = :name "
     "AND referenced_table_name IS NOT NULL"
 )
 
@@ -53,69 +56,26 @@ _INDEPENDENT_DEFAULT = re.compile(r"NULL|CURRENT_TIMESTAMP|-?[\d.]+|b?'([^']|'')
 """Matches a literal, and a call such as ``uuid()`` or ``now(6)``."""
 
 
-class _ForeignKey(NamedTuple):
-    """A foreign key, with the parent's column for each of the table's. All names are quoted."""
-
-    parent: str
-    is_own_parent: bool
-    columns: dict[str, str]
-
-
-class MySqlWriter(Writer):
+class MySqlWriter(StepwiseWriter):
     """The writer for MySQL and MariaDB."""
 
-    locking_read = "LOCK IN SHARE MODE"
+    read_lock = "LOCK IN SHARE MODE"
+    write_lock = "FOR UPDATE"
     temporary_options = "ENGINE=InnoDB CHARSET=utf8mb4"
+    # With sql_require_primary_key, even a temporary table needs one.
+    trial_key = f"{POSITION} BIGINT AUTO_INCREMENT PRIMARY KEY, "
 
     _deferred: Exception | None = None
-    """The error because of which the foreign keys are not being checked."""
-
-    def delete_all(self) -> None:
-        try:
-            super().delete_all()
-        except Exception as error:
-            if not self._can_be_reference_to_itself(error, _ROW_IS_REFERENCED):
-                raise
-            for key in self._foreign_keys.values():
-                if key.is_own_parent:
-                    # A key refers to no row if any of its columns is NULL.
-                    nulls = ", ".join(f"{name} = NULL" for name in self._list_nullable(key))
-                    if not nulls:
-                        raise
-                    self._run(f"UPDATE {self._table.quoted} SET {nulls}")
-            super().delete_all()
+    """The error because of which rows have been written without checks of their foreign keys."""
 
     def append(self, read_batches: ReadBatches) -> None:
-        batches = read_batches()
-        # The keyword DEFAULT is evaluated before the statement's later columns have their values.
-        if self._has_dependent_default():
-            batches = chain.from_iterable(map(_split_runs, batches))
-        for batch in batches:
-            for statement, values in self._build_inserts(self._table.quoted, batch):
-                self._run_insert(statement, values)
+        self._append(read_batches())
         self._check_deferred_keys()
 
-    def upsert(self, read_batches: ReadBatches) -> None:
-        self._check_width(_COLUMNS_MAX)
-        fields = [f"{column.cell} {column.described.declaration} NULL" for column in self._columns]
-        fields += (f"{column.flag} BOOL" for column in self._optional)
-        self._run(
-            f"CREATE TEMPORARY TABLE {WORK_TABLE} ({POSITION} BIGINT AUTO_INCREMENT PRIMARY KEY, "
-            f"{', '.join(fields)}, UNIQUE ({', '.join(column.cell for column in self._key)})) "
-            f"{self.temporary_options}"
-        )
-        merge = self._merge_repeated_key("VALUES({})")
-        self._fill_work_table(read_batches(), f"ON DUPLICATE KEY UPDATE {merge}")
-        # The update runs first if it can, because it can free a unique value for a new row.
-        try:
-            self._update()
-        except Exception as error:
-            if not self._can_be_reference_to_itself(error, _NO_REFERENCED_ROW):
-                raise
-            self._insert_new()
-            self._update()
-        else:
-            self._insert_new()
+    def upsert(self, read_batches: ReadBatches, *, deletes_absent: bool = False) -> Changes:
+        changes = super().upsert(read_batches, deletes_absent=deletes_absent)
+        self._check_deferred_keys()
+        return changes
 
     @staticmethod
     def is_bad_value(error: BaseException) -> bool:
@@ -135,33 +95,77 @@ class MySqlWriter(Writer):
             if name in optional and (is_marked or is_mariadb)
         )
 
-    def _update(self) -> None:
-        if self._others:
-            self._run(
-                f"UPDATE {WORK_TABLE} AS given STRAIGHT_JOIN {self._table.quoted} AS target "
-                f"ON {self._match_key()} SET {self._assign_given('target.')}"
-            )
+    def _create_work_table(self) -> str:
+        self._check_width(_COLUMNS_MAX)
+        fields = [f"{column.cell} {column.described.declaration} NULL" for column in self._columns]
+        fields += (f"{column.flag} BOOL" for column in self._optional)
+        self._run(
+            f"CREATE TEMPORARY TABLE {WORK_TABLE} ({self.trial_key}{', '.join(fields)}, "
+            f"{DIFFERS} BOOL, UNIQUE ({', '.join(self._key_cells)})) {self.temporary_options}"
+        )
+        return f"ON DUPLICATE KEY UPDATE {self._merge_repeated_key('VALUES({})')}"
 
-    def _insert_new(self) -> None:
-        for statement in self._list_inserts():
-            self._run_insert(statement)
-        self._check_deferred_keys()
+    def _is_identical(self, column: LoadedColumn) -> str:
+        old = f"target.{column.quoted}"
+        new = f"given.{column.cell}"
+        same_bytes = f"CAST({old} AS BINARY) <=> CAST({new} AS BINARY)"
+        # The text of a FLOAT has only six digits, and a TIMESTAMP's has no offset.
+        is_inexact = column.described.type.kind in ("float", "datetime")
+        return f"{same_bytes} AND {old} <=> {new}" if is_inexact else same_bytes
+
+    def _select_exactly(self, column: LoadedColumn) -> str:
+        kind = column.described.type.kind
+        if kind == "float":
+            return f"{column.cell} + 0e0"
+        is_text = kind in ("str", "Decimal", "date", "datetime", "time")
+        return f"CAST({column.cell} AS CHAR)" if is_text else column.cell
+
+    def _delete(self, condition: str) -> None:
+        # Without the checks, the server would not follow other tables' foreign keys either.
+        self._run("SET SESSION foreign_key_checks = 1")
+        try:
+            super()._delete(condition)
+        except Exception as error:
+            if _get_code(error) not in _UNDELETABLE_CODES:
+                raise
+            # A key refers to no row if any of its columns is NULL.
+            nulls = ", ".join(f"{name} = NULL" for name in self._list_nullable_references())
+            if not nulls:
+                raise
+            self._run(f"UPDATE {self._table.quoted} SET {nulls} WHERE {condition}")
+            super()._delete(condition)
+
+    def _update(self, values: dict[str, str], condition: str) -> int:
+        assignments = ", ".join(f"target.{name} = {value}" for name, value in values.items())
+        return self._write(
+            f"UPDATE {WORK_TABLE} AS given STRAIGHT_JOIN {self._table.quoted} AS target "
+            f"ON {self._match_key()} SET {assignments} WHERE {condition}"
+        )
+
+    def _append(self, batches: Iterable[StagedBatch]) -> int:
+        # The keyword DEFAULT is evaluated before the statement's later columns have their values.
+        if self._has_dependent_default():
+            batches = chain.from_iterable(map(_split_runs, batches))
+        inserts = (self._build_inserts(self._table.quoted, batch) for batch in batches)
+        return sum(self._write(*insert) for insert in chain.from_iterable(inserts))
 
     def _insert(self, table: str, batch: StagedBatch, suffix: str = "") -> None:
-        for statement, values in self._build_inserts(table, batch):
-            self._run(f"{statement} {self._escape(suffix)}", values)
+        for statement, values in self._build_inserts(table, batch, suffix):
+            self._run(statement, values)
 
     def _escape(self, text: str) -> str:
         """Escape a part of a statement that has parameters."""
         return text if self._connection.dialect.paramstyle == "qmark" else text.replace("%", "%%")
 
-    def _build_inserts(self, table: str, batch: StagedBatch) -> Iterator[tuple[str, list[Any]]]:
+    def _build_inserts(
+        self, table: str, batch: StagedBatch, suffix: str = ""
+    ) -> Iterator[tuple[str, list[Any]]]:
         """Yield statements of limited size, with their parameters."""
         has_too_many = len(batch.rows) * len(batch.names) > _PARAMETERS_MAX
         is_too_large = has_too_many or batch.measure_rows() > STATEMENT_BYTES
         if is_too_large and len(batch.rows) > 1:
             for half in batch.halve():
-                yield from self._build_inserts(table, half)
+                yield from self._build_inserts(table, half, suffix)
             return
         target = self._escape(f"{table} ({', '.join(map(self._quote, batch.names))})")
         placeholder = "?" if self._connection.dialect.paramstyle == "qmark" else "%s"
@@ -174,58 +178,76 @@ class MySqlWriter(Writer):
             for row, omitted in zip(batch.rows, batch.omitted, strict=True)
         )
         values = ",".join(map(templates.__getitem__, batch.omitted))
-        yield f"INSERT INTO {target} VALUES {values}", [*chain.from_iterable(rows)]
+        statement = f"INSERT INTO {target} VALUES {values} {self._escape(suffix)}"
+        parameters = [*chain.from_iterable(rows)]
+        if is_too_large:
+            self._check_packet(statement, parameters, batch)
+        yield statement, parameters
 
-    def _run_insert(self, statement: str, *parameters: Sequence[Any]) -> None:
-        """Execute an insert. If it can refer to later rows, defer the checks of foreign keys."""
+    def _check_packet(self, statement: str, parameters: list[Any], row: StagedBatch) -> None:
+        """Raise OutputError for a statement at which the server would close the connection."""
+        size = row.measure_rows()
+        cursor: Any = self._connection.connection.cursor()
+        with closing(cursor):
+            # A driver with this method sends the values as escaped text.
+            if hasattr(cursor, "mogrify"):
+                size = len(cursor.mogrify(statement, parameters).encode(errors="replace"))
+        [[size_max]] = self._run("SELECT @@max_allowed_packet")
+        if size + 1 >= size_max:
+            raise OutputError(
+                f"a row for {self._table} needs a statement of {size:,} bytes, but the server's "
+                f"max_allowed_packet is {size_max:,}. Raise that setting, or store smaller values"
+            )
+
+    def _write(self, statement: str, *parameters: Sequence[Any]) -> int:
+        """Insert or update rows. If they can refer to later rows, defer the foreign keys."""
         try:
-            self._run(statement, *parameters)
+            return super()._write(statement, *parameters)
         except Exception as error:
-            if not self._can_be_reference_to_itself(error, _NO_REFERENCED_ROW):
+            if _get_code(error) != _NO_REFERENCED_ROW or not self._own_keys:
                 raise
             # The server has rolled back only this statement.
             self._deferred = error
             self._run("SET SESSION foreign_key_checks = 0")
-            self._run(statement, *parameters)
+            return super()._write(statement, *parameters)
 
     def _check_deferred_keys(self) -> None:
         if self._deferred is None:
             return
-        for name, key in self._foreign_keys.items():
+        for key in self._foreign_keys:
             own = [f"child.{column}" for column in key.columns]
-            match = " AND ".join(f"parent.{to} = child.{one}" for one, to in key.columns.items())
             # The locks keep other transactions from deleting a parent before the commit.
             orphans = self._run(
                 f"SELECT {', '.join(own)} FROM {self._table.quoted} AS child "
                 f"WHERE {' AND '.join(f'{column} IS NOT NULL' for column in own)} AND NOT EXISTS "
-                f"(SELECT 1 FROM {key.parent} AS parent WHERE {match} {self.locking_read}) LIMIT 1"
+                f"(SELECT 1 FROM {key.parent} AS parent WHERE {key.match('parent')} "
+                f"{self.read_lock}) LIMIT 1"
             )
             if orphans:
-                values = ", ".join(map(repr, orphans[0]))
-                text = f"the foreign key {name} fails, because {key.parent} has no row for {values}"
-                raise type(self._deferred)(_NO_REFERENCED_ROW, text)
+                raise type(self._deferred)(
+                    _NO_REFERENCED_ROW,
+                    f"the foreign key on {', '.join(key.columns)} fails, because {key.parent} has "
+                    f"no row for {', '.join(map(repr, orphans[0]))}",
+                )
         self._run("SET SESSION foreign_key_checks = 1")
 
-    def _can_be_reference_to_itself(self, error: Exception, code: int) -> bool:
-        if _get_code(error) != code:
-            return False
-        return any(key.is_own_parent for key in self._foreign_keys.values())
-
-    def _list_nullable(self, key: _ForeignKey) -> list[str]:
+    def _list_nullable_references(self) -> list[str]:
+        """Return the nullable columns with which the table refers to itself."""
         described = self._run(f"SHOW COLUMNS FROM {self._table.quoted}")
-        nullable = {self._quote(name) for name, _, null, *_ in described if null == "YES"}
-        return [name for name in key.columns if name in nullable]
+        nullable = [self._quote(name) for name, _, null, *_ in described if null == "YES"]
+        return [name for name in nullable if any(name in key.columns for key in self._own_keys)]
 
-    @cached_property
-    def _foreign_keys(self) -> dict[str, _ForeignKey]:
+    def _find_foreign_keys(self, *, as_parent: bool) -> list[ForeignKey]:
+        # The rules do not matter, because InnoDB immediately rejects what it does not cascade.
         quote = self._quote
+        query = sa.text(_FOREIGN_KEYS.format("referenced_" if as_parent else ""))
         names = {"schema": self._table.schema, "name": self._table.name}
-        keys: dict[str, _ForeignKey] = {}
-        for row in self._connection.execute(_FOREIGN_KEYS, names):
-            name, column, schema, parent, parent_column, is_own_parent = row
-            new = _ForeignKey(f"{quote(schema)}.{quote(parent)}", bool(is_own_parent), {})
-            keys.setdefault(quote(name), new).columns[quote(column)] = quote(parent_column)
-        return keys
+        keys: dict[tuple[str, str], ForeignKey] = {}
+        for row in self._connection.execute(query, names):
+            schema, table, name, column, parent_schema, parent, parent_column = map(quote, row)
+            new = ForeignKey(f"{schema}.{table}", f"{parent_schema}.{parent}", {})
+            keys.setdefault((new.child, name), new).columns[column] = parent_column
+        return [*keys.values()]
 
 
 def _split_runs(batch: StagedBatch) -> Iterator[StagedBatch]:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, TypeVar
 
 import sqlalchemy as sa
 
-from map_reduce.sql.backends.writer import WORK_TABLE, TableName, Writer
+from map_reduce.errors import OutputError
+from map_reduce.sql.backends.sqlite_keys import find_two_spellings
+from map_reduce.sql.backends.stepwise_writer import DIFFERS, ForeignKey, StepwiseWriter
+from map_reduce.sql.backends.writer import WORK_TABLE, Changes, LoadedColumn, TableName
 from map_reduce.sql.staged_batch import ReadBatches, StagedBatch
+
+T = TypeVar("T")
 
 _UNIQUE_COLUMNS = sa.text(
     "SELECT list.name, info.name, info.coll FROM pragma_index_list(:name, :schema) AS list, "
@@ -21,117 +26,189 @@ _UNIQUE_COLUMNS = sa.text(
 )
 
 _HAS_CONFLICT_CLAUSE = sa.text(
-    "SELECT count(*) FROM sqlite_master WHERE type = 'table' AND name = :name COLLATE NOCASE "
-    "AND upper(sql) GLOB '*[^A-Z_]CONFLICT[^A-Z_]*'"
+    "SELECT upper(sql) GLOB '*[^A-Z_]CONFLICT[^A-Z_]*' FROM sqlite_master WHERE type = 'table' "
+    "AND name = :name COLLATE NOCASE"
 )
 
-_FOREIGN_KEYS = sa.text('SELECT "table" = :name COLLATE NOCASE FROM pragma_foreign_key_list(:name)')
+# A foreign key without the parent's columns refers to its primary key.
+_FOREIGN_KEYS = sa.text(
+    'SELECT child.name, id, parent.name, "from", COALESCE("to", (SELECT info.name FROM '
+    "pragma_table_info(parent.name) AS info WHERE pk = seq + 1)), on_delete, on_update "
+    "FROM sqlite_master AS child, pragma_foreign_key_list(child.name) "
+    "LEFT JOIN sqlite_master AS parent ON parent.type = 'table' "
+    'AND parent.name = "table" COLLATE NOCASE '
+    "WHERE child.type = 'table' AND iif(:as_parent, parent.name, child.name) = :name COLLATE NOCASE"
+)
+
+_PASSIVE_RULES = ("NO ACTION", "RESTRICT")
 
 _COLUMNS_MAX = 2000
 
 
-class SqliteWriter(Writer):
+class SqliteWriter(StepwiseWriter):
     """The writer for SQLite.
 
     SQLite only counts the violations of foreign keys, so a repaired old violation cancels a new one
     that is checked at the same time. The writer therefore checks each row on its own if it can.
     """
 
-    position = "given.rowid"
+    position = "rowid"
+
+    _is_deferred = False
+
+    def delete_all(self) -> None:
+        self._write_in_any_order(super().delete_all)
 
     def append(self, read_batches: ReadBatches) -> None:
-        self._write_in_any_order(partial(super().append, read_batches))
+        self._write_in_any_order(lambda: self._append(read_batches()))
 
-    def upsert(self, read_batches: ReadBatches) -> None:
-        self._check_width(_COLUMNS_MAX)
+    def _create_work_table(self) -> str:
+        self._check_width(_COLUMNS_MAX - 1)
         # The work table gets each column's affinity, so both tables convert a key in the same way.
         fields = [f"{column.quoted} AS {column.cell}" for column in self._columns]
         fields += (f"0 AS {column.flag}" for column in self._optional)
         self._run(
-            f"CREATE TEMPORARY TABLE {WORK_TABLE} AS SELECT {', '.join(fields)} "
+            f"CREATE TEMPORARY TABLE {WORK_TABLE} AS SELECT {', '.join(fields)}, NULL AS {DIFFERS} "
             f"FROM {self._table.quoted} LIMIT 0"
         )
-        key = ", ".join(self._collated_key.values())
+        key = ", ".join(self._key_cells)
         self._run(f"CREATE UNIQUE INDEX {WORK_TABLE}_key ON {WORK_TABLE} ({key})")
-        merge = self._merge_repeated_key("excluded.{}")
-        self._fill_work_table(read_batches(), f"ON CONFLICT ({key}) DO UPDATE SET {merge}")
-        self._write_in_any_order(self._apply_work_table)
+        return f"ON CONFLICT ({key}) DO UPDATE SET {self._merge_repeated_key('excluded.{}')}"
 
-    def _apply_work_table(self) -> None:
-        by_row = f" AND {self.position} = ?" if self._foreign_keys else ""
-        run = self._run_for_each_row if by_row else self._run
-        # A table's ON CONFLICT REPLACE would delete another row. The override is used only if it
-        # is needed, because it also applies to the statements of triggers.
-        has_clause = self._connection.scalar(_HAS_CONFLICT_CLAUSE, {"name": self._table.name})
-        override = " OR ABORT" if has_clause else ""
-        if self._others:
-            run(
-                f"UPDATE{override} {self._table.quoted} AS target SET {self._assign_given()} "
-                f"FROM {WORK_TABLE} AS given WHERE {self._match_key()}{by_row}"
+    def _apply_work_table(self, boundaries: list[int], deletes_absent: bool) -> Changes:
+        self._check_spellings()
+        apply = partial(super()._apply_work_table, boundaries, deletes_absent)
+        return self._write_in_any_order(apply)
+
+    def _check_spellings(self) -> None:
+        cells = [column.cell for column in self._key]
+        stored = ", ".join(f"{column.quoted} AS {column.cell}" for column in self._key)
+        database: Any = self._connection.connection.dbapi_connection
+        pair = find_two_spellings(
+            database,
+            f"SELECT {', '.join(cells)} FROM {WORK_TABLE} AS given WHERE {self._is_new()}",
+            f"SELECT {stored} FROM {self._table.quoted}",
+            cells,
+        )
+        if pair:
+            raise OutputError(
+                f"the load would add the key {pair[0]} to {self._table}, beside a key in the form "
+                f"{pair[1]}. SQLite takes different forms of a value as different keys, so the "
+                "load has changed nothing. Convert the rows' keys to the form that the table uses, "
+                "for example with strftime(), and all times to one zone"
             )
-        for statement in self._list_inserts(f"INSERT{override}", by_row):
-            run(statement)
 
-    def _run_for_each_row(self, statement: str) -> None:
-        """Execute a statement with the position of each of the work table's rows."""
-        [[count]] = self._run(f"SELECT count(*) FROM {WORK_TABLE}")
-        cursor: Any = self._connection.connection.cursor()
-        with closing(cursor):
-            cursor.executemany(statement, zip(range(1, count + 1)))
+    def _is_identical(self, column: LoadedColumn) -> str:
+        old = f"target.{column.quoted}"
+        new = f"given.{column.cell}"
+        return f"{old} IS {new} COLLATE BINARY AND typeof({old}) = typeof({new})"
 
-    def _write_in_any_order(self, write: Callable[[], None]) -> None:
+    def _delete(self, condition: str) -> None:
+        super()._delete(condition)
+        if left := self._count(condition):
+            raise OutputError(
+                f"a trigger has kept {left} rows of {self._table} that the load must delete, so "
+                "the load has changed nothing. Change the trigger, or do not overwrite the table"
+            )
+
+    def _update(self, values: dict[str, str], condition: str) -> int:
+        assignments = ", ".join(f"{name} = {value}" for name, value in values.items())
+        statement = (
+            f"{self._verb('UPDATE')} {self._table.quoted} AS target SET {assignments} "
+            f"FROM {WORK_TABLE} AS given WHERE {self._match_key()} AND {condition}"
+        )
+        if not self._foreign_keys:
+            return self._write(statement)
+        database: Any = self._connection.connection
+        with closing(database.cursor()) as positions, closing(database.cursor()) as cursor:
+            positions.execute(f"SELECT rowid FROM {WORK_TABLE} WHERE {DIFFERS}")
+            return int(cursor.executemany(f"{statement} AND given.rowid = ?", positions).rowcount)
+
+    def _needs_separate_rows(self) -> bool:
+        return bool(self._foreign_keys) or super()._needs_separate_rows()
+
+    def _append(self, batches: Iterable[StagedBatch]) -> int:
+        start = f"{self._verb('INSERT')} INTO {self._table.quoted}"
+        total = 0
+        for batch in batches:
+            count = self._insert_runs(start, batch)
+            # SQLite does not count the rows that a view's triggers insert.
+            if self._has_conflict_clause is not None:
+                self._check_effect("inserted", count, len(batch.rows))
+            total += count
+        return total
+
+    def _verb(self, verb: str) -> str:
+        # A table's ON CONFLICT clause would skip the row, or delete another. The override is used
+        # only if it is needed, because it also applies to the statements of triggers.
+        return f"{verb} OR ABORT" if self._has_conflict_clause else verb
+
+    @cached_property
+    def _has_conflict_clause(self) -> int | None:
+        """Whether the table's definition has ON CONFLICT, or None for a view."""
+        return self._connection.execute(_HAS_CONFLICT_CLAUSE, {"name": self._table.name}).scalar()
+
+    def _write_in_any_order(self, write: Callable[[], T]) -> T:
         """Call a function. If a row can refer to a later row, repeat it with deferred checks."""
-        if not any(self._foreign_keys):
-            write()
-            return
+        if not self._own_keys:
+            return write()
         integrity_error = self._connection.dialect.loaded_dbapi.IntegrityError
-        self._run("SAVEPOINT map_reduce_attempt")
-        try:
-            write()
-        except integrity_error as error:
-            if "FOREIGN KEY" not in str(error):
-                raise
-        else:
-            return
-        self._run("ROLLBACK TO map_reduce_attempt")
-        self._run("PRAGMA defer_foreign_keys = ON")
-        write()
+        if not self._is_deferred:
+            self._run("SAVEPOINT map_reduce_attempt")
+            try:
+                return write()
+            except integrity_error as error:
+                if "FOREIGN KEY" not in str(error):
+                    raise
+            self._run("ROLLBACK TO map_reduce_attempt")
+            self._run("PRAGMA defer_foreign_keys = ON")
+            self._is_deferred = True
+        result = write()
         check = f"PRAGMA foreign_key_check({self._quote(self._table.name)})"
         if orphan := self._connection.exec_driver_sql(check).first():
             raise integrity_error(
                 f"FOREIGN KEY constraint failed: a row refers to a missing row of {orphan.parent!r}"
             )
+        return result
+
+    def _find_foreign_keys(self, *, as_parent: bool) -> list[ForeignKey]:
+        quote = self._quote
+        keys: dict[tuple[str, int], ForeignKey] = {}
+        names = {"name": self._table.name, "as_parent": as_parent}
+        for row in self._connection.execute(_FOREIGN_KEYS, names):
+            child, number, parent, column, parent_column, *rules = row
+            acts = (rule not in _PASSIVE_RULES for rule in rules)
+            # SQLite accepts a foreign key whose parent is missing, until a statement needs it.
+            new = ForeignKey(quote(child), quote(parent or ""), {}, *acts)
+            key = keys.setdefault((child, number), new)
+            key.columns[quote(column)] = quote(parent_column or "")
+        return [*keys.values()]
 
     @cached_property
-    def _foreign_keys(self) -> list[bool]:
-        """For each column of a foreign key, whether it refers to the table itself."""
-        return [*map(bool, self._connection.scalars(_FOREIGN_KEYS, {"name": self._table.name}))]
-
-    @cached_property
-    def _collated_key(self) -> dict[str, str]:
-        """For each column of the key, its cell with the collation of the table's unique index."""
+    def _key_cells(self) -> list[str]:
         names = {column.name for column in self._key}
         indexes = find_unique_indexes(self._connection, self._table)
         index = next(index for index in indexes if {*index} == names)
-        return {one.quoted: f"{one.cell} COLLATE {index[one.name]}" for one in self._key}
-
-    def _match_key(self) -> str:
-        pairs = self._collated_key.items()
-        return " AND ".join(f"target.{name} = given.{cell}" for name, cell in pairs)
+        return [f"{column.cell} COLLATE {index[column.name]}" for column in self._key]
 
     def _insert(self, table: str, batch: StagedBatch, suffix: str = "") -> None:
+        self._insert_runs(f"INSERT INTO {table}", batch, suffix)
+
+    def _insert_runs(self, start: str, batch: StagedBatch, suffix: str = "") -> int:
         statements: dict[tuple[int, ...], str] = {}
+        count = 0
         cursor: Any = self._connection.connection.cursor()
         with closing(cursor):
             for present, rows in batch.iter_runs():
                 if (columns := tuple(present)) not in statements:
                     names = ", ".join(self._quote(batch.names[index]) for index in present)
                     marks = ", ".join("?" * len(present))
-                    statements[columns] = f"INSERT INTO {table} ({names}) VALUES ({marks}) {suffix}"
+                    statements[columns] = f"{start} ({names}) VALUES ({marks}) {suffix}"
                 values = rows
                 if len(present) < len(batch.names):
                     values = [[row[index] for index in present] for row in rows]
-                cursor.executemany(statements[columns], values)
+                count += cursor.executemany(statements[columns], values).rowcount
+        return count
 
 
 def find_unique_indexes(connection: sa.Connection, table: TableName) -> list[dict[str, str]]:

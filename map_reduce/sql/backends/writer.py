@@ -79,14 +79,12 @@ class Writer:
     """Changes one table. Its statements call the table ``target``, and the work table ``given``.
 
     Attributes:
-        position: the work table's column that numbers its rows in their order.
-        locking_read: the clause that makes a subquery see the latest rows, instead of a snapshot.
         temporary_options: the options of a temporary table.
+        trial_key: the start of the definition of the table for :meth:`try_rows`.
     """
 
-    position = POSITION
-    locking_read = ""
     temporary_options = ""
+    trial_key = ""
 
     def __init__(
         self,
@@ -121,10 +119,6 @@ class Writer:
         """
         raise NotImplementedError
 
-    def list_warnings(self) -> list[str]:
-        """Return the warnings about the table's state after the commit."""
-        return []
-
     def try_rows(
         self, declarations: Mapping[str, str], key: Sequence[str], batch: StagedBatch
     ) -> None:
@@ -132,7 +126,8 @@ class Writer:
         columns = ", ".join(
             f"{self._quote(name)} {declarations[name]} NULL" for name in batch.names
         )
-        self._run(f"CREATE TEMPORARY TABLE {WORK_TABLE} ({columns}) {self.temporary_options}")
+        definition = f"({self.trial_key}{columns}) {self.temporary_options}"
+        self._run(f"CREATE TEMPORARY TABLE {WORK_TABLE} {definition}")
         self._insert(WORK_TABLE, batch)
 
     @staticmethod
@@ -182,29 +177,13 @@ class Writer:
         given = {name for index, name in enumerate(batch.names) if index not in omitted}
         return tuple(int(column.name in given) for column in self._optional)
 
-    def _merge_repeated_key(self, new: str) -> str:
-        """Return the assignments that merge a row into an earlier row of the work table.
-
-        Args:
-            new: the template for a column of the new row.
-        """
-        assignments = []
-        for column in self._columns:
-            value = new.format(column.cell)
-            if column.is_optional:
-                flag = new.format(column.flag)
-                value = f"CASE WHEN {flag} THEN {value} ELSE {column.cell} END"
-                assignments.append(f"{column.flag} = {column.flag} OR {flag}")
-            assignments.append(f"{column.cell} = {value}")
-        return ", ".join(assignments)
-
     def _match_key(self) -> str:
         return " AND ".join(f"target.{one.quoted} = given.{one.cell}" for one in self._key)
 
     def _is_new(self) -> str:
         """Return the condition for a row of the work table whose key does not exist."""
         existing = f"SELECT 1 FROM {self._table.quoted} AS target WHERE {self._match_key()}"
-        return f"NOT EXISTS ({existing} {self.locking_read})"
+        return f"NOT EXISTS ({existing})"
 
     def _assign_given(self, prefix: str = "") -> str:
         """Return the assignments of the update."""
@@ -212,31 +191,3 @@ class Writer:
             f"{prefix}{column.quoted} = {column.select_or(f'target.{column.quoted}')}"
             for column in self._others
         )
-
-    def _list_inserts(self, verb: str = "INSERT", suffix: str = "") -> list[str]:
-        """Return a statement for each set of columns that the work table's new rows have.
-
-        Args:
-            suffix: extends each statement's WHERE clause.
-        """
-        # For all other columns, the work table's NULL is as good as an omission.
-        decisive = [
-            column
-            for column in self._optional
-            if column.described.has_default or column.described.rejects_null
-        ]
-        new_rows = f"FROM {WORK_TABLE} AS given WHERE {self._is_new()}"
-        flags = "".join(f", {column.flag}" for column in decisive)
-        statements = []
-        for _, *are_given in self._run(f"SELECT DISTINCT 1{flags} {new_rows}"):
-            pairs = [*zip(decisive, are_given, strict=True)]
-            omitted = {column.name for column, is_given in pairs if not is_given}
-            present = [column for column in self._columns if column.name not in omitted]
-            names = ", ".join(column.quoted for column in present)
-            cells = ", ".join(column.cell for column in present)
-            same = "".join(f" AND {column.flag} = {is_given}" for column, is_given in pairs)
-            statements.append(
-                f"{verb} INTO {self._table.quoted} ({names}) "
-                f"SELECT {cells} {new_rows}{same}{suffix} ORDER BY {self.position}"
-            )
-        return statements
