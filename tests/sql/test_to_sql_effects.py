@@ -188,30 +188,37 @@ def test_sqlite_updates_exactly_the_different_values(server, db):
     check_updates(server, db, "real", [1, 0.1 + 0.2, 0.3])
 
 
+MYSQL_VALUES = {
+    "varchar(9) collate utf8mb4_general_ci": ["a", "A", "a ", "á", "", None],
+    "text character set latin1": ["é", "E"],
+    "blob": [b"\xff", b"\xff\0", b""],
+    "float": [1.0000001, 1.0000002, 16777216.0],
+    "double": [0.3, 0.1 + 0.2, 1e-300],
+    "decimal(30, 20)": [Decimal("1e-20"), 0],
+    "bigint unsigned": [2**64 - 1, 2**64 - 2],
+    "json": ['{"a": 1}', '{"a": 1.0}', '"é"', "null", None],
+    "timestamp(6) null": [NOON, NOON.replace(microsecond=1)],
+    "time(6)": [timedelta(microseconds=-1), timedelta(hours=30)],
+    "enum('2', '1')": ["1", "2"],
+    "set('a', 'b')": ["", "a,b"],
+    "bit(9)": [0, 257],
+    "year": [0, 2000],
+    "geometry": [bytes(4) + b"\1\1\0\0\0" + bytes(15) + end for end in (b"\0", b"@")],
+}
+
+
 @on_mysql_family
 @pytest.mark.filterwarnings("ignore:Did not recognize type")
-def test_server_updates_exactly_the_different_values(server, db):
-    kinds = {
-        "varchar(9) collate utf8mb4_general_ci": ["a", "A", "a ", "á", "", None],
-        "text character set latin1": ["é", "E"],
-        "blob": [b"\xff", b"\xff\0", b""],
-        "float": [1.0000001, 1.0000002, 16777216.0],
-        "double": [0.3, 0.1 + 0.2, 1e-300],
-        "decimal(30, 20)": [Decimal("1e-20"), 0],
-        "bigint unsigned": [2**64 - 1, 2**64 - 2],
-        "json": ['{"a": 1}', '{"a": 1.0}', '"é"', "null", None],
-        "timestamp(6) null": [NOON, NOON.replace(microsecond=1)],
-        "time(6)": [timedelta(microseconds=-1), timedelta(hours=30)],
-        "enum('2', '1')": ["1", "2"],
-        "set('a', 'b')": ["", "a,b"],
-        "bit(9)": [0, 257],
-        "year": [0, 2000],
-        "geometry": [bytes(4) + b"\1\1\0\0\0" + bytes(15) + end for end in (b"\0", b"@")],
-    }
-    if db.name == "mariadb":
-        kinds |= {"uuid": [ID, UUID(int=1)], "inet6": ["::1", "::2"]}
-    for kind, values in kinds.items():
-        check_updates(server, db, kind, values)
+@pytest.mark.parametrize("kind", MYSQL_VALUES)
+def test_server_updates_exactly_the_different_values(server, db, kind):
+    check_updates(server, db, kind, MYSQL_VALUES[kind])
+
+
+@on_mariadb
+@pytest.mark.filterwarnings("ignore:Did not recognize type")
+def test_mariadb_updates_exactly_the_different_values_of_its_own_types(server, db):
+    check_updates(server, db, "uuid", [ID, UUID(int=1)])
+    check_updates(server, db, "inet6", ["::1", "::2"])
 
 
 @on_all_three

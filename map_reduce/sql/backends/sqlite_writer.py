@@ -37,7 +37,8 @@ _FOREIGN_KEYS = sa.text(
     "FROM sqlite_master AS child, pragma_foreign_key_list(child.name) "
     "LEFT JOIN sqlite_master AS parent ON parent.type = 'table' "
     'AND parent.name = "table" COLLATE NOCASE '
-    "WHERE child.type = 'table' AND iif(:as_parent, parent.name, child.name) = :name COLLATE NOCASE"
+    "WHERE child.type = 'table' "
+    "AND CASE WHEN :as_parent THEN parent.name ELSE child.name END = :name COLLATE NOCASE"
 )
 
 _PASSIVE_RULES = ("NO ACTION", "RESTRICT")
