@@ -196,7 +196,7 @@ MYSQL_VALUES = {
     "double": [0.3, 0.1 + 0.2, 1e-300],
     "decimal(30, 20)": [Decimal("1e-20"), 0],
     "bigint unsigned": [2**64 - 1, 2**64 - 2],
-    "json": ['{"a": 1}', '{"a": 1.0}', '"é"', "null", None],
+    "json": ['{"a": 1}', '{"a": 1.5}', '"a"', '"A"', '"a "', '"é"', "null", None],
     "timestamp(6) null": [NOON, NOON.replace(microsecond=1)],
     "time(6)": [timedelta(microseconds=-1), timedelta(hours=30)],
     "enum('2', '1')": ["1", "2"],

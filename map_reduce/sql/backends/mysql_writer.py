@@ -108,6 +108,9 @@ class MySqlWriter(StepwiseWriter):
     def _is_identical(self, column: LoadedColumn) -> str:
         old = f"target.{column.quoted}"
         new = f"given.{column.cell}"
+        # MySQL's UPDATE never replaces 1 with 1.0 in a document. MariaDB's "JSON" is text.
+        if column.described.declaration == "json":
+            return f"{old} <=> {new}"
         same_bytes = f"CAST({old} AS BINARY) <=> CAST({new} AS BINARY)"
         # The text of a FLOAT has only six digits, and a TIMESTAMP's has no offset.
         is_inexact = column.described.type.kind in ("float", "datetime")
