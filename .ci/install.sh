@@ -69,6 +69,7 @@ install_programs() (
     set +e
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
     if is_chosen postgres; then install_postgres; fi
+    if is_chosen postgres; then install_pgbouncer; fi
     if is_chosen postgres; then install_mariadb; fi
     if is_chosen postgres; then install_mysql; fi
     if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
@@ -107,6 +108,10 @@ install_postgres() {
     $sudo mkdir -p $settings &&
         echo 'create_main_cluster = false' | $sudo tee $settings/no-main-cluster.conf >/dev/null &&
         apt_install postgresql
+}
+
+install_pgbouncer() {
+    [ -n "$(find_pgbouncer)" ] || apt_install pgbouncer
 }
 
 # These packages have only the programs, and start no server for the system.

@@ -97,7 +97,6 @@ class Commit:
         Otherwise both loads could create the table, or an overwrite could keep the other's rows.
         """
         backend = self.table.database.rules
-        backend.prepare_for_load(connection)
         schema = self.table.schema or connection.dialect.default_schema_name
         if not backend.take_lock(connection, f"{schema}.{self.table.name}", wait=True):
             raise OutputError(

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import logging
 import os
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 import sqlalchemy as sa
@@ -21,6 +23,11 @@ from map_reduce.sql.backends.base import Backend
 from map_reduce.sql.failures import describe_error
 from map_reduce.util import hints
 from map_reduce.util.sealed_text import SealedText, seal
+
+log = logging.getLogger(__name__)
+
+CONNECTION_NOTICE_S = 10.0
+"""The duration after which a wait for a connection is reported."""
 
 _DRIVER_PACKAGES = {
     "psycopg": "'psycopg[binary]'",
@@ -65,15 +72,33 @@ class Database:
     @contextmanager
     def connect(self) -> Iterator[sa.Connection]:
         """Open a connection. On exit, anything that has not been committed is rolled back."""
-        connection = self._open()
-        try:
+        notice = (
+            "waiting for a connection to %s. If a pooler is in between, its pool may be too small: "
+            "a load needs 3 connections, and up to 2 more for each slot. Enlarge the pool, or use "
+            "fewer slots"
+        )
+        timer = threading.Timer(CONNECTION_NOTICE_S, log.warning, (notice, self))
+        timer.daemon = True
+        with ExitStack() as stack:
+            stack.callback(timer.cancel)
+            if not self.path:
+                timer.start()
+            connection = stack.enter_context(self._open())
+            try:
+                self.rules.claim_session(connection)
+                timer.cancel()
+                yield connection
+            except BaseException:
+                # A rollback would first receive the rest of a result, or fail without a server.
+                connection.invalidate()
+                raise
+
+    @contextmanager
+    def connect_for_load(self) -> Iterator[sa.Connection]:
+        """Open a connection with the settings of ``Backend.prepare_for_load``."""
+        with self.connect() as connection:
+            self.rules.prepare_for_load(connection)
             yield connection
-        except BaseException:
-            # A rollback would first receive the rest of a result, or fail if the server is gone.
-            connection.invalidate()
-            raise
-        finally:
-            connection.close()
 
     def _open(self) -> sa.Connection:
         try:

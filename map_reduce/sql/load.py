@@ -114,7 +114,6 @@ def _find_columns(table: Table, key: tuple[str, ...]) -> dict[str, Column] | Non
         return None
 
     def inspect(connection: sa.Connection) -> dict[str, Column] | None:
-        database.rules.prepare_for_load(connection)
         return table.find_columns(connection, key)
 
     with report_with_own_type(f"the load of {table} in {database} cannot start"):

@@ -1,8 +1,9 @@
 """Runs statements so that a wait for a lock is reported, and Ctrl-C ends it.
 
 Some drivers block signals while they wait, and a server continues a statement after its client has
-gone. So the statements run in another thread, and the calling thread watches their session through
-a second connection. SQLite has no sessions, and is retried with a short timeout instead.
+gone. So the statements run in another thread, and their session is watched through a second
+connection. That connection has its own thread too, because it can wait for a pooler. SQLite has no
+sessions, and is retried with a short timeout instead.
 """
 
 from __future__ import annotations
@@ -44,16 +45,20 @@ def run_watched(
     Args:
         subject: the activity for the message about a wait, such as "the load of the table 't'".
         work: executes the statements. In SQLite, it is repeated if it finds the file locked.
-        connect: opens the connection, instead of ``database.connect``.
+        connect: opens the connection, instead of ``database.connect_for_load``.
     """
     notice = (
         f"{subject} in {database} is waiting for a lock that another connection holds. Commit or "
         "close that connection, or press Ctrl-C to stop"
     )
-    connect = connect or database.connect
+    connect = connect or database.connect_for_load
     if database.path:
         return _SqliteRetries(notice).run(connect, work)
     return _WatchedCall(database, connect, work).run(notice)
+
+
+def _start_thread(function: Callable[..., object], *arguments: object) -> None:
+    threading.Thread(target=function, args=arguments, name="map-reduce SQL", daemon=True).start()
 
 
 class _SqliteRetries:
@@ -113,34 +118,40 @@ class _WatchedCall(Generic[_Result]):
         self._connect = connect
         self._work = work
         self._outcome: Future[_Result] = Future()
-        self._session_id: int | None = None
+        self._session_id: Any = None
         self._is_aborted = False
 
     def run(self, notice: str) -> _Result:
-        thread = threading.Thread(target=self._call, name="map-reduce SQL", daemon=True)
-        is_reported = False
         try:
-            thread.start()
-            while not wait([self._outcome], POLL_S).done:
-                if not is_reported and self._ask_server(self._database.rules.waits_for_lock):
-                    log.warning("%s", notice)
-                    is_reported = True
+            _start_thread(self._call)
+            _start_thread(self._report_wait, notice)
+            # On Windows, Ctrl-C does not interrupt a wait without a timeout.
+            while not self._outcome.done():
+                wait([self._outcome], POLL_S)
         except BaseException:
             self._is_aborted = True
-            self._ask_server(self._database.rules.end_session)
+            _start_thread(self._ask_server, self._database.rules.end_session)
             wait([self._outcome], ABORT_S_MAX)
             raise
         return self._outcome.result()
+
+    def _report_wait(self, notice: str) -> None:
+        while not wait([self._outcome], POLL_S).done:
+            if self._ask_server(self._database.rules.waits_for_lock):
+                log.warning("%s", notice)
+                return
 
     def _call(self) -> None:
         try:
             with self._connect() as connection:
                 # Even if the session cannot be terminated, an interrupted load must not commit.
                 sa.event.listen(connection, "commit", self._check_not_aborted)
-                # A commit after this query would end a transaction that connect() has started.
                 if query := self._database.rules.session_id_query:
                     self._session_id = connection.exec_driver_sql(query).scalar_one()
+                self._check_not_aborted(connection)
                 result = self._work(connection)
+                # After a rollback, a pooler would reuse a session that is about to be terminated.
+                self._check_not_aborted(connection)
         except BaseException as error:  # noqa: BLE001 - the calling thread raises it
             self._outcome.set_exception(error)
         else:
@@ -150,7 +161,7 @@ class _WatchedCall(Generic[_Result]):
         if self._is_aborted:
             raise InterruptedError("the script was interrupted")
 
-    def _ask_server(self, request: Callable[[sa.Connection, int], bool | None]) -> bool:
+    def _ask_server(self, request: Callable[[sa.Connection, Any], bool | None]) -> bool:
         """Make a request about the session. It can fail, for example at the connection limit."""
         if self._session_id is None:
             return False

@@ -3,7 +3,10 @@
 A server's batches are rows of a staging table. SQLite's batches are files in a folder beside the
 database, because a writer would have to wait for all readers, including the pipeline's own.
 
-The script holds a lock from before it creates its staging area until it has removed it. The lock
+A staging table gets the grants and default privileges of its schema, which can be wider than the
+target's. So its batches are encrypted, with a key that only the script and its workers have.
+
+The script holds a lock from before it creates its staging area until the load is over. The lock
 ends with the script, so an area whose lock is free has been abandoned. Workers are started as new
 programs, and do not inherit the lock. If a lock is lost early, another load can remove the area,
 and the commit then fails, because it needs every batch.
@@ -14,9 +17,10 @@ from __future__ import annotations
 import os
 import re
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import sqlalchemy as sa
@@ -28,6 +32,7 @@ from map_reduce.sql.lock_waits import run_watched
 from map_reduce.sql.sqlite_file import CLUSTER_HINT
 from map_reduce.sql.table import Table
 from map_reduce.system.files import DELETABLE, discard_file, lock_file, remove_tree
+from map_reduce.util.sealed_text import apply_key, get_key_name
 from map_reduce.util.user_warnings import warn
 
 PREFIX = "_map_reduce_load_"
@@ -46,6 +51,7 @@ class StagingTable:
     """The staging area on a server."""
 
     table: Table
+    key_name: str = field(default_factory=lambda: get_key_name(PREFIX))
 
     def define(self) -> sa.Table:
         backend = self.table.database.rules
@@ -57,32 +63,36 @@ class StagingTable:
         )
 
     def create(self, connection: sa.Connection) -> None:
-        self.table.database.rules.prepare_for_load(connection)
         self.define().create(connection)
         connection.commit()
 
     def drop(self, connection: sa.Connection) -> None:
-        self.table.database.rules.prepare_for_load(connection)
         for name in (self.table.name + NEW_TABLE_SUFFIX, self.table.name):
-            replace(self.table, name=name).define().drop(connection, checkfirst=True)
+            table = replace(self.table, name=name).define()
+            connection.execute(sa.schema.DropTable(table, if_exists=True))
         connection.commit()
+
+    def drop_if_abandoned(self, connection: sa.Connection) -> None:
+        if self.table.database.rules.take_lock(connection, self.table.name):
+            self.drop(connection)
 
     def put(self, batch_id: str, data: bytes) -> None:
         database = self.table.database
         insert = self.define().insert()
+        data = apply_key(self.key_name, data, nonce=batch_id)
         context = f"a batch cannot be staged in {database}"
         with report_as(StagingError, context), database.connect() as connection:
-            # Without a transaction, a frozen worker holds no lock that could block the cleanup.
-            connection.execution_options(isolation_level="AUTOCOMMIT")
+            database.rules.begin_staging(connection)
             for start in range(0, len(data), CHUNK_BYTES):
                 chunk = data[start : start + CHUNK_BYTES]
                 connection.execute(insert, {"batch_id": batch_id, "start": start, "data": chunk})
+            connection.commit()
 
     def get(self, batch_id: str, connection: sa.Connection) -> bytes:
         """Return a batch's data, which is empty or incomplete if the batch has been lost."""
         columns = self.define().c
         query = sa.select(columns.data).where(columns.batch_id == batch_id).order_by(columns.start)
-        return b"".join(connection.scalars(query))
+        return apply_key(self.key_name, b"".join(connection.scalars(query)), nonce=batch_id)
 
 
 @dataclass(frozen=True)
@@ -120,32 +130,35 @@ def _open_table(target: Table, name: str) -> Iterator[Staging]:
     database = target.database
     staging = StagingTable(replace(target, name=name))
     _drop_abandoned_tables(target)
-    with database.connect() as holder:
+    with ExitStack() as cleanup, database.connect_for_load() as holder:
         get_server_backend(holder).disable_idle_timeouts(holder)
         if not database.rules.take_lock(holder, name):
             raise OutputError(f"{database} has not granted a lock for the load. Try again")
-        try:
-            run_watched(database, f"the load of {target}", staging.create)
-            yield staging
-        finally:
-            # A new connection works even if the idle one has been lost.
-            _drop_tables(staging.table)
+        # The removal follows the holder's end, because a full pool has no other connection for it.
+        cleanup.callback(_drop_tables, staging, StagingTable.drop)
+        run_watched(database, f"the load of {target}", staging.create)
+        yield staging
+        # A rollback would fail the finished load if this idle connection has been lost.
+        holder.invalidate()
 
 
 def _drop_abandoned_tables(target: Table) -> None:
-    with target.database.connect() as connection:
-        matches = map(_NAME.fullmatch, sa.inspect(connection).get_table_names(target.schema))
-        for name in {match[1] for match in matches if match}:
-            if target.database.rules.take_lock(connection, name):
-                _drop_tables(replace(target, name=name))
+    def list_tables(connection: sa.Connection) -> list[str]:
+        return sa.inspect(connection).get_table_names(target.schema)
+
+    names = run_watched(target.database, f"the load of {target}", list_tables)
+    for name in {match[1] for match in map(_NAME.fullmatch, names) if match}:
+        _drop_tables(StagingTable(replace(target, name=name)), StagingTable.drop_if_abandoned)
 
 
-def _drop_tables(staging: Table) -> None:
+def _drop_tables(
+    staging: StagingTable, drop: Callable[[StagingTable, sa.Connection], None]
+) -> None:
     """Drop a load's tables. A failure only warns, because it does not change any load's outcome."""
-    context = f"{staging} is no longer needed, but cannot be dropped"
+    table = staging.table
     try:
-        with report_as(StagingError, context):
-            run_watched(staging.database, f"the removal of {staging}", StagingTable(staging).drop)
+        with report_as(StagingError, f"{table} is no longer needed, but cannot be dropped"):
+            run_watched(table.database, f"the removal of {table}", partial(drop, staging))
     except StagingError as error:
         warn(f"{error}. A later load will try again")
 

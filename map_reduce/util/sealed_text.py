@@ -33,25 +33,35 @@ class SealedText:
         Raises:
             ConfigError: this process does not have the key.
         """
-        key = dict(known_secrets()).get(self.key_name)
-        if key is None:
-            raise ConfigError(
-                "a database's password is not stored, so only the script that has the URL can "
-                "connect. Run that script again"
-            )
-        return _apply_key(key, self.encrypted).decode("utf-8", "surrogatepass")
+        return apply_key(self.key_name, self.encrypted).decode("utf-8", "surrogatepass")
+
+
+def seal(text: str) -> SealedText:
+    """Encrypt a string with a key that is used for no other string."""
+    key_name = get_key_name(text)
+    return SealedText(key_name, apply_key(key_name, text.encode("utf-8", "surrogatepass")))
 
 
 @functools.cache
-def seal(text: str) -> SealedText:
-    """Encrypt a string with a new key, which is used for no other string."""
+def get_key_name(purpose: str) -> str:
+    """Return the name of this process's random key for a purpose."""
     key_name = KEY_NAME_PREFIX + os.urandom(_RANDOM_BYTES).hex()
-    key = os.urandom(_RANDOM_BYTES).hex().encode()
-    receive_secrets(((key_name, key),))
-    return SealedText(key_name, _apply_key(key, text.encode("utf-8", "surrogatepass")))
+    receive_secrets(((key_name, os.urandom(_RANDOM_BYTES).hex().encode()),))
+    return key_name
 
 
-def _apply_key(key: bytes, data: bytes) -> bytes:
-    """Encrypt or decrypt, by XOR with a key stream."""
-    stream = hashlib.shake_256(key).digest(len(data))
-    return bytes(left ^ right for left, right in zip(data, stream, strict=True))
+def apply_key(key_name: str, data: bytes, *, nonce: str = "") -> bytes:
+    """Encrypt or decrypt, by XOR with a key stream. Each message of a key needs its own nonce.
+
+    Raises:
+        ConfigError: this process does not have the key.
+    """
+    key = dict(known_secrets()).get(key_name)
+    if key is None:
+        raise ConfigError(
+            "a database's password is not stored, nor is a load's key, so only the script that has "
+            "the URL can connect. Run that script again"
+        )
+    stream = hashlib.shake_256(key + nonce.encode()).digest(len(data))
+    mixed = int.from_bytes(data, "little") ^ int.from_bytes(stream, "little")
+    return mixed.to_bytes(len(data), "little")

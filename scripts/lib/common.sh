@@ -136,6 +136,9 @@ find_postgres() {
 # Print the path of MariaDB's server, or nothing.
 find_mariadb() { PATH=$PATH:/usr/sbin command -v mariadbd || true; }
 
+# Print the path of PgBouncer, or nothing.
+find_pgbouncer() { PATH=$PATH:/usr/sbin command -v pgbouncer || true; }
+
 # Print the path of MySQL's server, or nothing. MariaDB also installs a program named mysqld.
 find_mysql() {
     local program

@@ -27,7 +27,7 @@ TABLE = "chaos_load"
 STAGING_PREFIX = "_map_reduce_load_"
 NEW_ROWS = [(number, f"row {number}") for number in range(ROWS)]
 
-MODES = ("append", "overwrite", "key")
+MODES = tuple(script.ARGUMENTS)
 
 LATE_FAULTS = ("transaction", "commit")
 """These kill the script after the last row has been produced. "transaction" kills it as soon as it
@@ -64,12 +64,17 @@ class Load:
         table = "an existing" if self.has_table else "a new"
         return f"{self.mode} to {table} table, fault {self.fault} at row {self.pause_row}"
 
+    @property
+    def has_key(self) -> bool:
+        return "key" in script.ARGUMENTS[self.mode]
+
     def list_old_rows(self) -> Rows | None:
-        """Return the table's rows before the load. A load with a key updates half of them."""
+        """Return the table's rows before the load. With a key, half are absent from the load."""
         if not self.has_table:
             return None
-        numbers = range(-ROWS // 2, ROWS // 2) if self.mode == "key" else range(-2, 0)
-        return [(number, "old", "old") for number in numbers]
+        numbers = range(-ROWS // 2, ROWS // 2) if self.has_key else range(-2, 0)
+        # The load does not change the rows with odd numbers.
+        return [(number, f"row {number}" if number % 2 else "old", "old") for number in numbers]
 
     def list_new_rows(self) -> Rows:
         """Return the table's rows after the load, which omits the column ``origin``."""
@@ -77,7 +82,7 @@ class Load:
         if old is None:
             return NEW_ROWS
         origins = {number: origin for number, _, origin in old}
-        kept = [] if self.mode == "overwrite" else [row for row in old if row[0] < 0]
+        kept = [] if self.mode.endswith("overwrite") else [row for row in old if row[0] < 0]
         return [*kept, *((number, label, origins.get(number, "new")) for number, label in NEW_ROWS)]
 
 
@@ -134,7 +139,7 @@ class _Loader:
         """Run a load, check the table, and describe the outcome."""
         old = load.list_old_rows()
         complete = load.list_new_rows()
-        self._reset_table(old, has_key=load.mode == "key")
+        self._reset_table(old, has_key=load.has_key)
         done = self._run_script(load)
         self._cluster.heal()
         self._cluster.await_copies()

@@ -2,9 +2,9 @@
 
     python script.py NODE FOLDER TABLE MODE ROWS PAUSE_ROW
 
-``MODE`` is "append", "overwrite", or "key" for a load with ``key="id"``. The database's URL is in
-``DATABASE_URL``. The first worker to reach ``PAUSE_ROW`` writes its process ID to
-``FOLDER/paused``, and waits until ``FOLDER/resume`` exists.
+``MODE`` is a key of ``ARGUMENTS``. The database's URL is in ``DATABASE_URL``. The first worker to
+reach ``PAUSE_ROW`` writes its process ID to ``FOLDER/paused``, and waits until ``FOLDER/resume``
+exists.
 """
 
 from __future__ import annotations
@@ -23,6 +23,14 @@ PART_ROWS = 12_000
 """The size of a part, which is several of the load's batches."""
 
 POLL_S = 0.005
+
+ARGUMENTS: dict[str, dict[str, Any]] = {
+    "append": {},
+    "overwrite": {"mode": "overwrite"},
+    "key": {"key": "id"},
+    "key_overwrite": {"key": "id", "mode": "overwrite"},
+}
+"""The arguments of ``to_sql`` for each mode."""
 
 
 def main(node: str, folder: str, table: str, mode: str, rows: str, pause_row: str) -> None:
@@ -46,10 +54,9 @@ def main(node: str, folder: str, table: str, mode: str, rows: str, pause_row: st
 
     numbers = range(int(rows))
     parts = [numbers[start : start + PART_ROWS] for start in numbers[::PART_ROWS]]
-    arguments: dict[str, Any] = {"key": "id"} if mode == "key" else {"mode": mode}
     with ServerInterface(node, quiet=True) as server:
         pipeline = server.read(Source(parts, read)).map(to_row)
-        print(pipeline.to_sql(os.environ["DATABASE_URL"], table, **arguments))
+        print(pipeline.to_sql(os.environ["DATABASE_URL"], table, **ARGUMENTS[mode]))
 
 
 if __name__ == "__main__":

@@ -4,7 +4,14 @@ import tracemalloc
 
 import pytest
 import sqlalchemy as sa
-from databases import on, on_every_driver, on_mysql_family, on_postgres, on_sqlite
+from databases import (
+    POOLED_DRIVERS,
+    POSTGRES_DRIVERS,
+    on,
+    on_every_driver,
+    on_mysql_family,
+    on_sqlite,
+)
 from waiting import eventually
 
 from map_reduce import Sql
@@ -62,7 +69,7 @@ def check_cancel_ends_query(server, db, query):
     eventually(lambda: db.run(RUNNING[db.kind]) == [(0,)])
 
 
-@on_postgres
+@on(*POSTGRES_DRIVERS, *POOLED_DRIVERS)
 @pytest.mark.parametrize("value", ["pg_sleep(600)::text", "count(*)"])
 def test_cancel_ends_slow_query_in_postgres(worker_server, db, value):
     rows = ", ".join(f"generate_series(1, 10000) {name}" for name in "abc")

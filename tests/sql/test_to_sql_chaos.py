@@ -1,7 +1,7 @@
 """Many loads on a ring, each with a killed worker, node or script."""
 
 import pytest
-from databases import on_every_database, on_sqlite
+from databases import MYSQL_FAMILY, on, on_sqlite
 
 from simulation.real_loads import run
 from simulation.real_loads.run import BrokenLoadError, run_loads
@@ -9,9 +9,11 @@ from simulation.real_loads.run import BrokenLoadError, run_loads
 pytestmark = [pytest.mark.slow, pytest.mark.posix]
 
 
-@on_every_database
+@on("sqlite", "psycopg", "pgbouncer-psycopg", *MYSQL_FAMILY)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("modes", [("append", "overwrite"), ("key",)], ids="-".join)
+@pytest.mark.parametrize(
+    "modes", [("append", "overwrite"), ("key",), ("key_overwrite",)], ids="-".join
+)
 def test_interrupted_loads_leave_the_old_or_the_new_table(db, modes):
     lines = [*run_loads(db.url, 20, seed=1, modes=modes)]
     assert len(lines) == 20

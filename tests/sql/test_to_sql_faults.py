@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -273,3 +274,16 @@ def test_rejected_row_fails_the_same_way_in_workers(worker_server, db):
     db.run("create table t (n int)")
     with pytest.raises(OutputError, match=r"cannot store 0\.5"):
         worker_server.read(numbered([0.5])).to_sql(db.url, "t")
+
+
+@on("psycopg", "mariadb", "mysql")
+def test_staged_rows_cannot_be_decoded_from_the_database(db, tmp_path):
+    # The two batches have the same rows.
+    with paused_load(db, tmp_path, numbered([1] * 25 + [2])) as future:
+        query = f"select data from {list_staging(db)[0]}"
+        eventually(lambda: len(db.run(query)) == 2)
+        first, second = (data for [data] in db.run(query))
+    assert future.result() == 26
+    assert first != second
+    with pytest.raises(zlib.error):
+        zlib.decompress(first)

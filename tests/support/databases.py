@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,9 +12,10 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from mysql_server import mysql_server
-from postgres_server import needs_postgres, postgres_server
+from postgres_server import PostgresServer, needs_postgres, postgres_server
 
 POSTGRES_DRIVERS = ("psycopg", "psycopg2", "pg8000")
+POOLED_DRIVERS = tuple(f"pgbouncer-{driver}" for driver in POSTGRES_DRIVERS)
 MYSQL_FAMILY = ("mariadb", "mysql")
 SERVERS = (*POSTGRES_DRIVERS, *MYSQL_FAMILY)
 
@@ -25,7 +27,7 @@ def on(*names: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("db", cases, indirect=True)
 
 
-on_every_driver = on("sqlite", *SERVERS)
+on_every_driver = on("sqlite", *SERVERS, *POOLED_DRIVERS)
 on_every_database = on("sqlite", "psycopg", *MYSQL_FAMILY)
 on_servers = on(*SERVERS)
 on_postgres = on(*POSTGRES_DRIVERS)
@@ -38,7 +40,8 @@ class Db:
     """A database, which tests access without the library.
 
     Attributes:
-        name: "sqlite", "mariadb", "mysql", or the driver if the database is PostgreSQL.
+        name: "sqlite", "mariadb", "mysql", or the driver if the database is PostgreSQL. Behind
+            PgBouncer, the driver has the prefix "pgbouncer-".
         kind: "sqlite", "postgresql" or "mysql", which includes MariaDB.
     """
 
@@ -86,6 +89,14 @@ class Servers:
         self._stack = stack
         self._urls: dict[str, str] = {}
 
+    @functools.cached_property
+    def postgres(self) -> PostgresServer:
+        return self._stack.enter_context(postgres_server())
+
+    @functools.cached_property
+    def _pooled_url(self) -> str:
+        return self._stack.enter_context(self.postgres.pooler())
+
     def reset(self, name: str) -> Db:
         """Return an empty database."""
         if name in MYSQL_FAMILY:
@@ -94,9 +105,8 @@ class Servers:
             db = Db(self._urls[name], name)
             db.run("drop database if exists other", "drop database tests", "create database tests")
             return db
-        if "postgres" not in self._urls:
-            self._urls["postgres"] = self._stack.enter_context(postgres_server()).url
-        db = Db(self._urls["postgres"].replace("://", f"+{name}://"), name)
+        url = self._pooled_url if name in POOLED_DRIVERS else self.postgres.url
+        db = Db(url.replace("://", f"+{name.removeprefix('pgbouncer-')}://"), name)
         db.run("drop schema if exists public, other cascade", "create schema public")
         return db
 

@@ -20,6 +20,8 @@ from waiting import WAIT_S, eventually
 PROGRAMS_VARIABLE = "POSTGRES_PROGRAMS"
 """Environment variable that names the folder of ``initdb``. ``scripts/suites/postgres`` sets it."""
 
+POOLER_VARIABLE = "POOLER_PROGRAM"
+
 HOST = "127.0.0.1"
 USER = "tests"
 DATABASE = "postgres"
@@ -96,6 +98,35 @@ class PostgresServer:
             f"select pg_terminate_backend(pid, {WAIT_S * 1000}) from pg_stat_activity "
             "where backend_type = 'client backend' and pid <> pg_backend_pid()"
         )
+
+    @contextlib.contextmanager
+    def pooler(self, size: int = 20, *settings: str) -> Iterator[str]:
+        """Run PgBouncer in transaction mode, with ``size`` server connections. Yield its URL."""
+        with socket.create_server((HOST, 0)) as listener:
+            port = listener.getsockname()[1]
+        lines = (
+            f"[databases]\n* = host={HOST} port={self._port}\n[pgbouncer]",
+            f"listen_addr={HOST}\nlisten_port={port}\nunix_socket_dir=",
+            "auth_type=plain\nauth_file=users\npool_mode=transaction",
+            # Consecutive transactions then get different server processes, as in a busy pool.
+            f"server_round_robin=1\ndefault_pool_size={size}",
+            *settings,
+        )
+        files = {f"{port}.ini": "\n".join(lines), "users": f'"{USER}" "{self._password}"'}
+        for name, text in files.items():
+            (self._folder / name).write_text(f"{text}\n")
+            (self._folder / name).chmod(0o644)
+        log = self._folder / f"{port}.log"
+        command = os.environ[POOLER_VARIABLE], f"{port}.ini"
+        with log.open("wb") as output:
+            process = subprocess.Popen(command, cwd=self._folder, stderr=output, **self._account)
+        try:
+            eventually(lambda: "process up" in log.read_text() or process.poll() is not None)
+            assert process.poll() is None, log.read_text()
+            yield self.url.replace(f":{self._port}/", f":{port}/")
+        finally:
+            process.kill()
+            process.wait()
 
     def _is_ready(self) -> bool:
         assert self._process is not None

@@ -84,6 +84,9 @@ class Backend:
         """Return the driver's arguments that apply unless the URL has them."""
         return {}
 
+    def claim_session(self, connection: sa.Connection) -> None:
+        """Make a new connection keep one session of the server until it commits or closes."""
+
     def disable_idle_timeouts(self, connection: sa.Connection) -> None:
         """Keep the server from closing a connection that waits for the pipeline."""
 
@@ -99,6 +102,10 @@ class Backend:
     def begin_read(self, connection: sa.Connection) -> None:
         """Start a transaction that cannot change any data."""
 
+    def begin_staging(self, connection: sa.Connection) -> None:
+        """Keep a frozen worker from holding a lock that would block the staging table's removal."""
+        connection.execution_options(isolation_level="AUTOCOMMIT")
+
     def begin_write(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
         """Start the transaction that writes these batches, and raise an error unless it is open."""
         # A server rejects one of these statements if it commits each statement.
@@ -106,23 +113,21 @@ class Backend:
         connection.exec_driver_sql("RELEASE SAVEPOINT map_reduce_needs_a_transaction")
 
     def take_lock(self, connection: sa.Connection, name: str, *, wait: bool = False) -> bool:
-        """Take a named lock until the connection closes. Return whether it was granted.
+        """Take a named lock, and return whether it was granted. Do not commit while it is needed.
 
-        This also ends the current transaction, so that the next one sees the last holder's changes.
+        After :meth:`prepare_for_load`, the next statement sees the last holder's changes.
         """
         digest = hashlib.blake2b(name.encode(), digest_size=8).digest()
-        is_taken = self._request_lock(connection, digest, wait=wait)
-        connection.commit()
-        return is_taken
+        return self._request_lock(connection, digest, wait=wait)
 
     def _request_lock(self, connection: sa.Connection, digest: bytes, *, wait: bool) -> bool:
         raise NotImplementedError
 
-    def waits_for_lock(self, connection: sa.Connection, session_id: int) -> bool:
+    def waits_for_lock(self, connection: sa.Connection, session_id: Any) -> bool:
         """Return whether another of the user's sessions is waiting for a lock."""
         raise NotImplementedError
 
-    def end_session(self, connection: sa.Connection, session_id: int) -> None:
+    def end_session(self, connection: sa.Connection, session_id: Any) -> None:
         """Abort the statement and the transaction of another of the user's sessions."""
         raise NotImplementedError
 

@@ -1,4 +1,8 @@
-"""PostgreSQL's sessions, types and locks."""
+"""PostgreSQL's sessions, types and locks.
+
+A pooler can pass a server process to another client after each transaction. So a connection has one
+transaction, and no lock, setting or prepared statement outlasts it.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +27,19 @@ from map_reduce.sql.backends.postgresql_writer import PostgreSqlWriter
 from map_reduce.sql.backends.writer import TableName
 from map_reduce.sql.columns import MICROSECOND_DIGITS, Column, ColumnType
 from map_reduce.sql.encoding import encode_for_copy
-from map_reduce.sql.staged_batch import ReadBatches
 from map_reduce.sql.values import UnfitValue
 
 CONNECT_S_MAX = 30
 
+FROZEN_WORKER_S = 60
+"""The idle time after which the server ends a transaction that stages a batch."""
+
 _NAME_BYTES_MAX = 63
+
+# The process id alone could by now stand for another client's transaction.
+_SAME_TRANSACTION = (
+    "FROM pg_stat_activity WHERE pid || ' ' || extract(epoch FROM xact_start) = :session_id"
+)
 
 _INTERVAL_UNITS = {
     "minute": timedelta(minutes=1),
@@ -78,64 +89,78 @@ class PostgreSql(Backend):
     }
     # An unlogged table is faster, and is not replicated.
     staging_prefixes = ("UNLOGGED",)
-    session_id_query = "SELECT pg_backend_pid()"
+    session_id_query = "SELECT pg_backend_pid() || ' ' || extract(epoch FROM now())"
 
     def get_default_parameters(self, driver: str) -> dict[str, Any]:
-        return {"connect_timeout": CONNECT_S_MAX} if driver in ("psycopg", "psycopg2") else {}
+        timeout = {"connect_timeout": CONNECT_S_MAX}
+        # psycopg would prepare each statement that is repeated.
+        by_driver = {"psycopg": {**timeout, "prepare_threshold": None}, "psycopg2": timeout}
+        return dict(by_driver.get(driver, {}))
+
+    def claim_session(self, connection: sa.Connection) -> None:
+        driver_connection: Any = connection.connection.dbapi_connection
+        driver_connection.autocommit = False
+        # Any statement starts the transaction. Unlike a query, SHOW leaves its isolation open.
+        connection.exec_driver_sql("SHOW transaction_isolation").close()
 
     def disable_idle_timeouts(self, connection: sa.Connection) -> None:
         # Older servers do not have all of these settings.
         connection.exec_driver_sql(
-            "SELECT set_config(name, '0', false) FROM pg_settings "
-            "WHERE name IN ('idle_session_timeout', 'idle_in_transaction_session_timeout')"
+            "SELECT set_config(name, '0', true) FROM pg_settings "
+            "WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')"
         )
-        connection.commit()
 
     def stop_with_client(self, connection: sa.Connection) -> None:
         try:
-            connection.exec_driver_sql(
-                "SELECT set_config(name, '1s', false) FROM pg_settings "
-                "WHERE name = 'client_connection_check_interval' AND setting = '0'"
-            )
+            with connection.begin_nested():
+                connection.exec_driver_sql(
+                    "SELECT set_config(name, '1s', true) FROM pg_settings "
+                    "WHERE name = 'client_connection_check_interval' AND setting = '0'"
+                )
         except sa.exc.DBAPIError as error:
             # A server rejects the setting if it cannot detect a closed socket, as on Windows.
             if error.connection_invalidated:
                 raise
-            connection.rollback()
-        connection.commit()
 
     def limit_lock_wait(self, connection: sa.Connection, seconds: int) -> None:
         connection.exec_driver_sql(f"SET LOCAL statement_timeout = '{seconds}s'")
 
     def prepare_for_load(self, connection: sa.Connection) -> None:
+        # A stricter level keeps its first snapshot, which would hide the changes of a lock's last
+        # holder, and hold back vacuum.
+        connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         connection.exec_driver_sql(
-            f"SELECT set_config('lock_timeout', '{LOCK_WAIT_S_MAX}s', false) "
+            f"SELECT set_config('lock_timeout', '{LOCK_WAIT_S_MAX}s', true) "
             "WHERE current_setting('lock_timeout') = '0'"
         )
-        connection.commit()
 
     def begin_read(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql("SET TRANSACTION READ ONLY")
 
-    def begin_write(self, connection: sa.Connection, read_batches: ReadBatches) -> None:
-        driver_connection: Any = connection.connection.dbapi_connection
-        driver_connection.autocommit = False
-        super().begin_write(connection, read_batches)
+    def begin_staging(self, connection: sa.Connection) -> None:
+        # Without a transaction, a pooler could send the parts of one of pg8000's statements to
+        # different server processes.
+        connection.exec_driver_sql(
+            f"SET LOCAL idle_in_transaction_session_timeout = '{FROZEN_WORKER_S}s'"
+        )
 
     def _request_lock(self, connection: sa.Connection, digest: bytes, *, wait: bool) -> bool:
-        key = sa.cast(int.from_bytes(digest, "big", signed=True), sa.BigInteger)
+        # With a parameter, the statement would keep its snapshot until the next statement.
+        key = int.from_bytes(digest, "big", signed=True)
         if not wait:
-            return bool(connection.scalar(sa.select(sa.func.pg_try_advisory_lock(key))))
-        # This function raises an error after the session's lock_timeout.
-        connection.execute(sa.select(sa.func.pg_advisory_lock(key)))
+            query = f"SELECT pg_try_advisory_xact_lock({key})"
+            return bool(connection.exec_driver_sql(query).scalar())
+        # This function raises an error after the lock_timeout.
+        connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({key})")
         return True
 
-    def waits_for_lock(self, connection: sa.Connection, session_id: int) -> bool:
-        query = f"SELECT cardinality(pg_blocking_pids({session_id}))"
-        return bool(connection.exec_driver_sql(query).scalar())
+    def waits_for_lock(self, connection: sa.Connection, session_id: str) -> bool:
+        query = sa.text(f"SELECT cardinality(pg_blocking_pids(pid)) {_SAME_TRANSACTION}")
+        return bool(connection.scalar(query, {"session_id": session_id}))
 
-    def end_session(self, connection: sa.Connection, session_id: int) -> None:
-        connection.exec_driver_sql(f"SELECT pg_terminate_backend({session_id})")
+    def end_session(self, connection: sa.Connection, session_id: str) -> None:
+        query = sa.text(f"SELECT pg_terminate_backend(pid) {_SAME_TRANSACTION}")
+        connection.execute(query, {"session_id": session_id})
 
     def check_name(self, name: str) -> None:
         super().check_name(name)
