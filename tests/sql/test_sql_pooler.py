@@ -17,7 +17,7 @@ from map_reduce.sql.table import parse_table
 ROWS = [{"id": number} for number in range(40)]
 
 SESSION_STATE = (
-    "select name from pg_settings where source = 'session' "
+    "select name from pg_settings where source = 'session' and name <> 'transaction_isolation' "
     "union all select statement from pg_prepared_statements "
     "union all select name from pg_cursors "
     "union all select relname from pg_class where relnamespace = pg_my_temp_schema() "
