@@ -133,7 +133,9 @@ class _Loader:
     def __init__(self, url: str, cluster: ChaosCluster) -> None:
         self._url = url
         self._cluster = cluster
-        self._engine = sa.create_engine(url, poolclass=sa.NullPool)
+        # A prepared statement would stay in a pooler's session.
+        arguments = {"prepare_threshold": None} if "+psycopg:" in url else {}
+        self._engine = sa.create_engine(url, poolclass=sa.NullPool, connect_args=arguments)
 
     def play(self, load: Load) -> str:
         """Run a load, check the table, and describe the outcome."""

@@ -48,7 +48,9 @@ class Db:
     def __init__(self, url: str, name: str) -> None:
         self.name = name
         self.url = url
-        self.engine = sa.create_engine(url, poolclass=sa.NullPool)
+        # A prepared statement would stay in a pooler's session.
+        arguments = {"prepare_threshold": None} if "+psycopg:" in url else {}
+        self.engine = sa.create_engine(url, poolclass=sa.NullPool, connect_args=arguments)
         self.kind = self.engine.name
         self.serial = {
             "sqlite": "integer primary key",
