@@ -92,10 +92,10 @@ class PostgreSql(Backend):
     session_id_query = "SELECT pg_backend_pid() || ' ' || extract(epoch FROM now())"
 
     def get_default_parameters(self, driver: str) -> dict[str, Any]:
-        timeout = {"connect_timeout": CONNECT_S_MAX}
-        # psycopg would prepare each statement that is repeated.
-        by_driver = {"psycopg": {**timeout, "prepare_threshold": None}, "psycopg2": timeout}
-        return dict(by_driver.get(driver, {}))
+        if driver == "psycopg":
+            # psycopg would prepare each statement that is repeated.
+            return {"connect_timeout": CONNECT_S_MAX, "prepare_threshold": None}
+        return {"connect_timeout": CONNECT_S_MAX} if driver == "psycopg2" else {}
 
     def claim_session(self, connection: sa.Connection) -> None:
         driver_connection: Any = connection.connection.dbapi_connection
