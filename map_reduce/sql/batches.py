@@ -9,7 +9,7 @@ from operator import countOf, itemgetter
 from typing import Any, NamedTuple
 
 from map_reduce.errors import OutputError, did_you_mean, shown
-from map_reduce.sql.columns import ANY_TYPE, Column
+from map_reduce.sql.columns import Column
 from map_reduce.sql.conversion import convert_column
 from map_reduce.sql.inference import Summary, summarize
 from map_reduce.sql.staged_batch import StagedBatch
@@ -29,8 +29,6 @@ from map_reduce.writers.frame_items import FRAME_HINT, is_frame_class
 
 Layout = tuple[ResultColumn, ...]
 """The columns of one item."""
-
-_NEW_COLUMN = Column(ANY_TYPE)
 
 
 class Receipt(NamedTuple):
@@ -100,15 +98,18 @@ class StageBatch:
         names = name_columns(cells, PIPELINE)
         existing = self.columns or {}
         # The None in ("a", None) can also stand for a row with other fields.
-        return {
+        given = {
             column: name
             for column, name in names.items()
             if name in existing or not is_placeholder(column)
         }
+        # A row's generated value is outdated as soon as a step changes the columns behind it.
+        generated = {name for name, one in existing.items() if one.is_generated} - {*self.key}
+        return {column: name for column, name in given.items() if name not in generated} or given
 
     def _get_column(self, name: str) -> Column:
         if self.columns is None:
-            return _NEW_COLUMN
+            return self.table.database.rules.new_column
         if name not in self.columns:
             raise OutputError(
                 f"{self.table} has no column {name!r}{did_you_mean(name, self.columns)}. Add the "
@@ -127,9 +128,12 @@ class StageBatch:
             raise
 
     def _convert_or_reject(self, name: str, cells: list[Any]) -> tuple[list[Any], list[Any]]:
-        values = to_plain_values(cells)
-        converted = convert_column(values, self._get_column(name).type)
-        self.table.database.rules.check_values(converted)
+        backend, column = self.table.database.rules, self._get_column(name).type
+        # A database without NaN gets NULL, even for a NaN from another database.
+        kind = column.kind if backend.has_nan or column.kind == "JSON" else ""
+        values = to_plain_values(cells, kind)
+        converted = convert_column(values, column)
+        backend.check_values(converted)
         return values, converted
 
     def _check_cell(self, name: str, cell: Any) -> None:

@@ -22,6 +22,9 @@ Kind = Literal[
     "UUID",
     "JSON",
     "array",
+    "point",
+    "multirange",
+    "hstore",
     "money",
     "year",
     "affinity",
@@ -74,6 +77,14 @@ class ColumnType:
 ANY_TYPE = ColumnType("other")
 
 
+def describe_declaration(declaration: str) -> ColumnType:
+    """Return the type for PostgreSQL's name of a type whose values are usually strings."""
+    if declaration.endswith("[]"):
+        return ColumnType("array", element=describe_declaration(declaration.removesuffix("[]")))
+    kinds: tuple[Kind, ...] = ("point", "multirange", "hstore")
+    return next((ColumnType(kind) for kind in kinds if declaration.endswith(kind)), ANY_TYPE)
+
+
 @dataclass(frozen=True)
 class Column:
     """A table's column.
@@ -82,6 +93,7 @@ class Column:
         has_default: whether omitting the column differs from passing NULL.
         rejects_null: whether passing NULL is an error.
         hides_null: whether the database would store another value instead of raising that error.
+        is_generated: whether the database computes the column from other columns.
         declaration: the type in the server's own words, for a temporary table.
     """
 
@@ -89,4 +101,5 @@ class Column:
     has_default: bool = False
     rejects_null: bool = False
     hides_null: bool = False
+    is_generated: bool = False
     declaration: str = field(default="", compare=False)

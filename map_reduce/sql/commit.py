@@ -77,7 +77,6 @@ class Commit:
             filled = self._choose_new_name()
             new.create(connection, filled)
             columns = filled.find_columns(connection)
-            warnings = new.list_warnings()
         elif not self._accepts_rows(columns, new):
             raise OutputError(
                 f"{self.table} was created, changed or dropped during the load, and its columns do "

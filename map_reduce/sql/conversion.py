@@ -17,13 +17,18 @@ from typing import Any
 from uuid import UUID
 
 from map_reduce.sql.columns import MICROSECOND_DIGITS, ColumnType, Kind
-from map_reduce.sql.inference import INT64
+from map_reduce.sql.inference import EXACT_FLOAT_MAX, INT64
 from map_reduce.sql.values import UnfitValue, to_plain
 from map_reduce.writers.values import json_encoder
 
 _BOOLEANS = {0: False, 1: True, "0": False, "1": True, "false": False, "true": True}
 
 _PLAIN_NUMBER = re.compile(r"-?\d*\.\d+")
+
+_BEYOND_PYTHON = re.compile(
+    r"-?infinity|\d{4}-.* BC|\d{5,}-\d\d-.*|24:00:00([-+].*)?|(0000-..-..|....-00-..|....-..-00).*"
+)
+"""The dates and times that only a database can hold. A query returns them as strings."""
 
 _encode_json = json_encoder()
 
@@ -38,8 +43,10 @@ def convert_column(values: list[Any], column: ColumnType) -> list[Any]:
 def _are_unchanged(values: list[Any], column: ColumnType) -> bool:
     """Return True only if :func:`convert` returns each value as it is. This avoids its calls."""
     kinds = {*map(type, values)}
-    if column.kind == "other":
+    if column.kind == "other" or (column.kind == "affinity" and kinds.isdisjoint((int, Decimal))):
         return kinds.isdisjoint((dict, list))
+    if column.kind == "affinity" and kinds == {int}:
+        return min(values) in INT64 and max(values) in INT64
     if [kind.__name__ for kind in kinds] != [column.kind]:
         return False
     match column.kind:
@@ -62,6 +69,9 @@ def _are_unchanged(values: list[Any], column: ColumnType) -> bool:
 
 def convert(value: Any, column: ColumnType) -> Any:
     """Return the value to send for a column, or raise UnfitValue."""
+    is_time = column.kind in ("date", "datetime", "time")
+    if is_time and type(value) is str and _BEYOND_PYTHON.fullmatch(value):
+        return value
     try:
         return _CONVERTERS[column.kind](value, column)
     except (ValueError, TypeError, ArithmeticError) as error:
@@ -106,14 +116,15 @@ def _to_float(value: Any, column: ColumnType) -> float:
     exact = _to_exact_number(value, column)
     _check_decimal_places(exact, column)
     number = float(exact)
-    if type(value) is not str and exact not in (Decimal(number), Decimal(repr(number))):
+    is_rounded = exact.is_finite() and exact not in (Decimal(number), Decimal(repr(number)))
+    if is_rounded and type(value) is not str:
         raise UnfitValue("has more digits than a float. Convert it with float()")
     return number
 
 
 def _to_decimal(value: Any, column: ColumnType) -> Decimal:
     number = _to_exact_number(value, column)
-    if column.size is None or column.scale is None or not number:
+    if column.size is None or column.scale is None or not number or number.is_nan():
         return number
     if not number.is_finite() or number.adjusted() >= column.size - column.scale:
         raise UnfitValue(f"has more than {column.size - column.scale} digits before the point")
@@ -241,7 +252,8 @@ def _to_array(value: Any, column: ColumnType) -> Any:
     _require(value, column, list, str)
     if type(value) is str:
         return value
-    return tuple(_to_element(to_plain(element), column) for element in value)
+    assert column.element is not None
+    return tuple(_to_element(to_plain(one, column.element.kind), column) for one in value)
 
 
 def _to_element(value: Any, array: ColumnType) -> Any:
@@ -250,7 +262,31 @@ def _to_element(value: Any, array: ColumnType) -> Any:
         return None
     if type(value) is list and array.element.kind != "JSON":
         return _to_array(value, array)
-    return _CONVERTERS[array.element.kind](value, array.element)
+    return convert(value, array.element)
+
+
+def _to_sequence(value: Any, column: ColumnType) -> Any:
+    if type(value) is not list:
+        return value
+    opening, closing = "()" if column.kind == "point" else "{}"
+    return opening + ",".join(format_scalar(to_plain(one)) for one in value) + closing
+
+
+def _to_hstore(value: Any, column: ColumnType) -> Any:
+    _require(value, column, dict, str)
+    if type(value) is str:
+        return value
+
+    def quote(part: Any) -> str:
+        plain = to_plain(part)
+        return "NULL" if plain is None else quote_element(_to_str(plain, ColumnType("str")))
+
+    return ",".join(f"{quote(key)}=>{quote(one)}" for key, one in value.items())
+
+
+def quote_element(text: str) -> str:
+    """Quote a part of an array or of an hstore, for PostgreSQL."""
+    return '"' + text.replace("\\", r"\\").replace('"', r"\"") + '"'
 
 
 def _to_affinity(value: Any, column: ColumnType) -> Any:
@@ -258,7 +294,14 @@ def _to_affinity(value: Any, column: ColumnType) -> Any:
         return _to_other(value, column)
     if INT64.start <= value < INT64.stop and value == int(value):
         return int(value)
-    return _to_float(value, column)
+    # The shortest representation stands for a fraction such as 0.1, but not for a whole number.
+    number = float(Decimal(value))
+    if number != value and (abs(number) > EXACT_FLOAT_MAX or Decimal(repr(number)) != value):
+        raise UnfitValue(
+            "has more digits than SQLite's numbers, which are floats and ints of 64 bits. Round "
+            "it, convert it with float(), or store it as text with str()"
+        )
+    return number
 
 
 def _to_other(value: Any, column: ColumnType) -> Any:
@@ -291,6 +334,9 @@ _CONVERTERS: dict[Kind, Callable[[Any, ColumnType], Any]] = {
     "UUID": _to_uuid,
     "JSON": _to_json,
     "array": _to_array,
+    "point": _to_sequence,
+    "multirange": _to_sequence,
+    "hstore": _to_hstore,
     "money": _to_money,
     "year": _to_year,
     "affinity": _to_affinity,

@@ -6,7 +6,6 @@ Each database needs its own method. For example, MySQL runs parts of a query des
 from __future__ import annotations
 
 import re
-import struct
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
@@ -19,8 +18,6 @@ from map_reduce.util.schema import UNKNOWN, Column, Schema
 
 _NULL = "(NULL /* parameter */)"
 """Replaces each parameter in a view of SQLite, which cannot have any."""
-
-_COM_STMT_PREPARE = 0x16
 
 
 class QueryColumn(Column, frozen=True):
@@ -81,20 +78,13 @@ def _find_postgresql_scale(cursor: Any, index: int) -> int | None:
 
 
 def _describe_in_mysql(connection: sa.Connection, statement: Any) -> Iterator[QueryColumn]:
-    """Prepare the query. PyMySQL has no method for this command of the protocol."""
-    from pymysql.protocol import FieldDescriptorPacket  # type: ignore[import-untyped]
+    # Imported lazily, because it needs the driver.
+    from map_reduce.sql.backends.mysql_reader import prepare
 
     driver: Any = connection.connection.dbapi_connection
     with closing(driver.cursor()) as cursor:
         query = cursor.mogrify(statement.statement, _get_values(connection, statement))
-    driver._execute_command(_COM_STMT_PREPARE, query.encode(driver.encoding, "surrogateescape"))
-    _, _, column_count, parameter_count = struct.unpack("<BIHH", driver._read_packet().read(9))
-    fields = []
-    if not parameter_count:
-        fields = [driver._read_packet(FieldDescriptorPacket) for _ in range(column_count)]
-    # The rest of the response is not read, so the connection cannot be used again.
-    connection.invalidate()
-    for field in fields:
+    for field in prepare(driver, query)[1]:
         kind = facts.MYSQL_KINDS.get(field.type_code, "")
         is_binary = field.charsetnr == facts.MYSQL_BINARY_CHARSET
         if kind == "str" and is_binary and field.type_code != facts.MYSQL_JSON:

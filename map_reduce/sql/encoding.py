@@ -11,7 +11,7 @@ from datetime import date, datetime, timedelta
 from types import NoneType
 from typing import Any
 
-from map_reduce.sql.conversion import format_scalar
+from map_reduce.sql.conversion import format_scalar, quote_element
 from map_reduce.sql.inference import INT64
 
 _BINDABLE = frozenset((NoneType, bool, float, str, bytes))
@@ -43,7 +43,8 @@ def _escape(text: str) -> str:
 
 def _format_interval(value: timedelta) -> str:
     # PostgreSQL keeps days apart from hours. The explicit sign suits every IntervalStyle.
-    return f"{value.days} days +{value.seconds}.{value.microseconds:06} seconds"
+    sign, size = "-" if value < timedelta() else "+", abs(value)
+    return f"{sign}{size.days} days {sign}{size.seconds}.{size.microseconds:06} seconds"
 
 
 def _format_element(value: Any) -> str:
@@ -55,7 +56,7 @@ def _format_element(value: Any) -> str:
     if type(value) is timedelta:
         value = _format_interval(value)
     text = rf"\x{value.hex()}" if type(value) is bytes else format_scalar(value)
-    return '"' + text.replace("\\", r"\\").replace('"', r"\"") + '"'
+    return quote_element(text)
 
 
 _COPY_FORMATS: dict[type, Callable[[Any], str]] = {

@@ -18,6 +18,9 @@ INT64 = range(-(2**63), 2**63)
 EXACT_FLOAT_MAX = 2**53
 """The largest int up to which a float represents every int exactly."""
 
+SCALE_MAX = 30
+"""MySQL's maximum number of decimal places. A Decimal of unknown scale gets all of them."""
+
 _AWARE = " with a time zone"
 
 _KINDS: dict[type, str] = {
@@ -36,12 +39,14 @@ class Summary(NamedTuple):
         low: the smallest int, if it is negative.
         high: the largest int, if it is positive.
         scale: the maximum number of decimal places of a Decimal.
+        digits: the maximum number of a Decimal's digits before the point.
     """
 
     kinds: frozenset[str] = frozenset()
     low: int = 0
     high: int = 0
     scale: int = 0
+    digits: int = 0
 
     def merge(self, other: Summary) -> Summary:
         return Summary(
@@ -49,6 +54,7 @@ class Summary(NamedTuple):
             min(self.low, other.low),
             max(self.high, other.high),
             max(self.scale, other.scale),
+            max(self.digits, other.digits),
         )
 
     @property
@@ -77,14 +83,24 @@ def summarize(values: list[Any]) -> Summary:
         if kind is int:
             summary = summary.merge(Summary(names, min(own), max(own)))
         elif kind is Decimal:
-            scales = (-value.as_tuple().exponent for value in own if value.is_finite())
-            summary = summary.merge(Summary(names, scale=max(scales, default=0)))
+            finite = [value for value in own if value.is_finite()]
+            scale = max(map(_count_places, finite), default=0)
+            digits = max((value.adjusted() + 1 for value in finite if value), default=0)
+            summary = summary.merge(Summary(names, scale=scale, digits=digits))
         elif kind in (datetime, time):
             suffixes = {"" if value.utcoffset() is None else _AWARE for value in own}
             summary = summary.merge(Summary(frozenset(_KINDS[kind] + end for end in suffixes)))
         else:
             summary = summary.merge(Summary(names))
     return summary
+
+
+def _count_places(number: Decimal) -> int:
+    """Return the number of decimal places, without any trailing zeros beyond ``SCALE_MAX``."""
+    places = -int(number.as_tuple().exponent)
+    if places <= SCALE_MAX:
+        return places
+    return max(SCALE_MAX, len(f"{number:f}".partition(".")[2].rstrip("0")))
 
 
 def check_common_kind(name: str, summary: Summary) -> str:

@@ -6,11 +6,8 @@ from dataclasses import dataclass, field
 
 from map_reduce.sql.description import QueryColumn
 from map_reduce.sql.driver_facts import AWARE
-from map_reduce.sql.inference import Summary
+from map_reduce.sql.inference import SCALE_MAX, Summary
 from map_reduce.util.schema import Column, Schema
-
-SCALE_MAX = 30
-"""MySQL's maximum number of decimal places. A Decimal of unknown scale gets all of them."""
 
 _KINDS = {
     **{name: name for name in ("bool", "int", "float", "Decimal", "str", "bytes")},

@@ -22,7 +22,8 @@ class NewTable:
 
     Attributes:
         values: the summary of each column's values.
-        types: these summaries, combined with the pipeline's schema.
+        types: these summaries, combined with the pipeline's schema. It is empty if there are no rows,
+            and the schema is incomplete.
     """
 
     table: Table
@@ -54,10 +55,18 @@ class NewTable:
                     f"{did_you_mean(name, values)}"
                 )
         types = {name: known.apply(name, summary) for name, summary in values.items()}
-        return cls(table, key, values, types)
+        # Without rows, a later load can still create the table with the right types.
+        is_unknown = not receipts and not all(summary.kinds for summary in types.values())
+        return cls(table, key, values, {} if is_unknown else types)
 
     def create(self, connection: sa.Connection, named: Table) -> None:
         """Create the table, which can have a temporary name."""
+        if untyped := [name for name, summary in self.types.items() if not summary.kinds]:
+            raise OutputError(
+                f"{self.table} was not created, because the type of {', '.join(map(repr, untyped))} "
+                "is unknown: all values are None. Create the table first, or remove such columns "
+                "from the rows"
+            )
         types = get_server_backend(connection).choose_types(self.types, self.key)
         columns = [
             sa.Column(name, kind, quote=True, autoincrement=False) for name, kind in types.items()
@@ -75,15 +84,3 @@ class NewTable:
             if not columns[name].type.can_hold(summary, created):
                 return False
         return True
-
-    def list_warnings(self) -> list[str]:
-        """Return the warnings about the created table."""
-        warnings = self.table.database.rules.list_type_warnings(self.table.full_name, self.types)
-        if untyped := [name for name, summary in self.types.items() if not summary.kinds]:
-            names = ", ".join(map(repr, untyped))
-            warnings.append(
-                f"{self.table} was created with the type text for {names}, because no row has a "
-                "value there. Later loads will store numbers and times in it as strings. For "
-                "another type, create the table first, or change it with ALTER TABLE"
-            )
-        return warnings

@@ -19,6 +19,7 @@ from map_reduce.sql.backends import get_server_backend
 from map_reduce.sql.boundaries import find_boundaries, select_range
 from map_reduce.sql.database import Database
 from map_reduce.sql.description import DESCRIBERS, describe_query
+from map_reduce.sql.exact_reading import Converters, convert_columns, find_converters, keep_values
 from map_reduce.sql.failures import ReadError, report_as
 from map_reduce.sql.fetching import fetch_batches
 from map_reduce.sql.lock_waits import run_watched
@@ -32,10 +33,6 @@ DESCRIPTION_WAIT_S = 10
 """Maximum time to wait for a lock, when only the columns of a query are needed."""
 
 _SUBQUERY = "map_reduce_rows"
-
-_BYTEA = 17
-_BYTEA_ARRAY = 1001
-"""PostgreSQL's type ids for binary strings, and for arrays of them."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -101,8 +98,9 @@ class Query:
             try:
                 names = tuple(result.keys())
                 _check_names(names, is_renamed=part.file is not None and part.column is not None)
+                converters = find_converters(result)
                 for rows in fetch_batches(result):
-                    yield from _to_dicts(names, rows)
+                    yield from _to_dicts(names, rows, converters)
             finally:
                 self.database.rules.discard_rest(result)
 
@@ -146,8 +144,7 @@ class Query:
             backend.disable_idle_timeouts(connection)
             backend.stop_with_client(connection)
             backend.begin_read(connection)
-            if connection.dialect.driver == "psycopg2":
-                _receive_bytes(connection)
+            keep_values(connection)
             yield connection
 
     def _get_text(self, connection: sa.Connection, *, has_bounds: bool) -> sa.TextClause:
@@ -185,10 +182,15 @@ def _read_file_header(connection: sa.Connection) -> None:
     connection.exec_driver_sql("PRAGMA schema_version").close()
 
 
-def _to_dicts(names: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> Iterable[dict[str, Any]]:
-    if compiled is not None and names:
-        return compiled.rows_of(names, tuple(zip(*rows, strict=True)))
-    return map(dict, map(zip, repeat(names), rows))
+def _to_dicts(
+    names: tuple[str, ...], rows: Sequence[Sequence[Any]], converters: Converters
+) -> Iterable[dict[str, Any]]:
+    if not names:
+        return ({} for _ in rows)
+    columns = convert_columns(names, zip(*rows, strict=True), converters)
+    if compiled is not None:
+        return compiled.rows_of(names, columns)
+    return map(dict, map(zip, repeat(names), zip(*columns, strict=True)))
 
 
 def _check_names(names: Sequence[str], *, is_renamed: bool) -> None:
@@ -205,16 +207,3 @@ def _check_names(names: Sequence[str], *, is_renamed: bool) -> None:
                 f"the query has several columns named {stem if was_renamed else name!r}, but a row "
                 "is a dict. Give them different names with AS"
             )
-
-
-def _receive_bytes(connection: sa.Connection) -> None:
-    """Make psycopg2 return bytes instead of memoryviews, which cannot be pickled."""
-    driver: Any = connection.dialect.dbapi
-
-    def convert(text: str | None, cursor: Any) -> bytes | None:
-        return None if text is None else bytes(driver.BINARY(text, cursor))
-
-    single = driver.extensions.new_type((_BYTEA,), "BYTES", convert)
-    array = driver.extensions.new_array_type((_BYTEA_ARRAY,), "BYTES_ARRAY", single)
-    for converter in (single, array):
-        driver.extensions.register_type(converter, connection.connection.dbapi_connection)

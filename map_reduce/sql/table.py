@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -61,6 +62,9 @@ class Table:
         """
         if not sa.inspect(connection).has_table(self.name, self.schema):
             return None
+        # The server parses the values of a type that SQLAlchemy does not know. The filter applies
+        # only to our own calls, and unlike catch_warnings() it is thread-safe.
+        warnings.filterwarnings("ignore", "Did not recognize type", module=r"map_reduce\.sql\.")
         columns = get_server_backend(connection).find_columns(connection, self.full_name)
         if key:
             self._check_key(connection, columns, key)

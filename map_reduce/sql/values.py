@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import json
 import os
 from collections.abc import Mapping
 from datetime import date, datetime, time, timedelta
@@ -10,6 +11,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+from map_reduce.sql.stored_values import DecimalNan, FloatNan, JsonString
 from map_reduce.util.library_values import (
     is_arrow_scalar,
     is_null_marker,
@@ -27,21 +29,24 @@ class UnfitValue(Exception):
     """A value cannot be stored as it is. The message continues the sentence "the value …"."""
 
 
-def to_plain_values(values: list[Any]) -> list[Any]:
+def to_plain_values(values: list[Any], column_kind: str = "") -> list[Any]:
     """Apply :func:`to_plain` to a column's values."""
     others = {*map(type, values)} - _UNCHANGED
     if not others:
         return values
     if others == {float}:
         return [value if value == value else None for value in values]
-    return [*map(to_plain, values)]
+    return [to_plain(value, column_kind) for value in values]
 
 
-def to_plain(value: Any) -> Any:
+def to_plain(value: Any, column_kind: str = "") -> Any:
     """Return a float, Decimal, dict or list, or a value whose exact type is in ``_UNCHANGED``.
 
     NaN and the other markers of missing values become None. The contents of a dict or list are not
     converted.
+
+    Args:
+        column_kind: the kind of the value's column, which can hold a value of ``stored_values.py``.
 
     Raises:
         UnfitValue: the value has no such form.
@@ -51,6 +56,10 @@ def to_plain(value: Any) -> Any:
         return value if value == value else None
     if kind in _UNCHANGED or kind is dict or kind is list:
         return value
+    if kind in (FloatNan, DecimalNan) and column_kind in ("float", "Decimal", "other"):
+        return float(value) if kind is FloatNan else Decimal(value)
+    if kind is JsonString and column_kind == "JSON":
+        return json.dumps(value)
     if isinstance(value, Decimal):
         return None if value.is_nan() else Decimal(value)
     if isinstance(value, enum.Enum):
@@ -82,6 +91,15 @@ def _from_numpy(value: Any) -> Any:
     return _from_subclass(plain) if type(plain) is type(value) else to_plain(plain)
 
 
+def _format_range(value: Any) -> str:
+    """Format a range of one of PostgreSQL's drivers."""
+    if getattr(value, "isempty", False) or getattr(value, "is_empty", False):
+        return "empty"
+    opening, closing = getattr(value, "bounds", None) or value._bounds
+    lower, upper = ("" if bound is None else bound for bound in (value.lower, value.upper))
+    return f"{opening}{lower},{upper}{closing}"
+
+
 def _from_subclass(value: Any) -> Any:
     if isinstance(value, datetime | timedelta):
         # pandas' Timestamp and Timedelta are subclasses.
@@ -106,6 +124,11 @@ def _from_subclass(value: Any) -> Any:
         return os.fsdecode(value)
     if is_saved_as_string(type(value)):
         return str(value)
+    if type(value).__module__.startswith(("psycopg", "pg8000")):
+        if hasattr(value, "upper"):
+            return _format_range(value)
+        if type(value).__name__.endswith("Multirange"):
+            return f"{{{','.join(map(_format_range, value))}}}"
     fields: Mapping[Any, Any] | None = fields_of(value)
     if fields is not None:
         return dict(fields)

@@ -45,7 +45,9 @@ def test_column_gets_a_kind_only_if_it_holds_all_values_unchanged():
 
 def test_merged_summaries_do_not_depend_on_the_batches():
     values = [None, -7, -2, 3, 9, 0.5, Decimal("1.250"), Decimal("1.5"), Decimal("1e5"), "a"]
-    expected = Summary(frozenset(["int", "float", "Decimal", "str"]), low=-7, high=9, scale=3)
+    expected = Summary(
+        frozenset(["int", "float", "Decimal", "str"]), low=-7, high=9, scale=3, digits=6
+    )
     rng = random.Random(0)
     for size in range(1, 11):
         rng.shuffle(values)

@@ -244,16 +244,35 @@ def test_nanoseconds_are_rejected(value):
 
 
 @on_every_database
-def test_column_of_only_none_is_text_and_causes_a_warning(round_trip):
-    with pytest.warns(MapReduceWarning, match="type text for 'v', because no row has a value"):
-        assert round_trip([None]) == [None]
+def test_column_of_only_none_creates_no_table(round_trip, db):
+    with pytest.raises(OutputError, match="type of 'v' is unknown: all values are None"):
+        round_trip([None])
+    assert db.contents() == []
 
 
 @on_sqlite
-@pytest.mark.parametrize("value", [EXACT, 2**80])
-def test_sqlite_stores_exact_numbers_as_text_and_warns(round_trip, value):
-    with pytest.warns(MapReduceWarning, match="'v' .* compares and sorts it as text"):
-        assert round_trip([value]) == [str(value)]
+def test_sqlite_stores_decimals_as_numbers(round_trip, db):
+    values = [Decimal("9.50"), Decimal("100.00"), Decimal("0.1"), 2**63 - 1, 2**80]
+    assert round_trip(values) == [9.5, 100, 0.1, 2**63 - 1, 2**80]
+    assert db.run("select id from t where v < 50") == [(0,), (2,)]
+
+
+@on_sqlite
+@pytest.mark.parametrize("value", [EXACT, 2**80 + 1, 10**30, 10**400, Decimal("1e-400")], ids=type)
+def test_number_that_sqlite_would_round_creates_no_table(round_trip, db, value):
+    with pytest.raises(OutputError, match=r"column 'v' .* more digits than SQLite.* str\(\)"):
+        round_trip([1, value])
+    assert db.contents() == []
+
+
+@on_mysql_family
+def test_long_decimals_fit_a_new_column_or_create_no_table(round_trip, db):
+    for values in [10**65 - 1], [Decimal("1." + "0" * 50), Decimal("1e34")]:
+        assert round_trip(values) == values
+    for values in [10**65], [Decimal("1e-39")], [Decimal("1e40"), 1, Decimal("1e-30")]:
+        with pytest.raises(OutputError, match=r"column 'v' needs .* Round the values"):
+            round_trip(values)
+        assert db.contents() == []
 
 
 @on_mysql_family

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 from map_reduce.errors import OutputError
 from map_reduce.sql.backends.writer import TableName, Writer
-from map_reduce.sql.columns import Column, ColumnType, Kind
+from map_reduce.sql.columns import ANY_TYPE, Column, ColumnType, Kind
 from map_reduce.sql.encoding import encode_for_binding
 from map_reduce.sql.inference import Summary, check_common_kind
 from map_reduce.sql.staged_batch import ReadBatches
@@ -58,6 +58,7 @@ class Backend:
         drivers: the drivers to try if a URL names none, and SQLAlchemy's default is missing.
         ignored_parameters: the parameters of a URL that are not passed to the driver.
         new_types: the type of a new column, for each kind of value.
+        new_column: the limits on the values of a new column, whose type is not yet known.
         table_options: SQLAlchemy's options for a new table.
         staging_prefixes: the keywords after CREATE, for a table that need not survive a crash.
         can_roll_back_create: whether CREATE TABLE is part of the transaction.
@@ -73,6 +74,7 @@ class Backend:
     drivers: tuple[str, ...] = ()
     ignored_parameters: tuple[str, ...] = ()
     new_types: ClassVar[Mapping[str, SqlType]] = PORTABLE_TYPES
+    new_column = Column(ANY_TYPE)
     table_options: ClassVar[Mapping[str, Any]] = {}
     staging_prefixes: tuple[str, ...] = ()
     can_roll_back_create = True
@@ -180,7 +182,8 @@ class Backend:
         # A domain, which SQLAlchemy does not always recognize, can have its own default.
         is_unknown = isinstance(reflected["type"], sa.types.NullType)
         has_default = reflected.get("default") is not None or is_generated or is_unknown
-        return Column(self.describe_type(reflected["type"]), has_default, not reflected["nullable"])
+        kind, rejects_null = self.describe_type(reflected["type"]), not reflected["nullable"]
+        return Column(kind, has_default, rejects_null, is_generated="computed" in reflected)
 
     def describe_type(self, declared: Any) -> ColumnType:
         """Convert one of SQLAlchemy's types."""
@@ -216,10 +219,6 @@ class Backend:
     def choose_key_types(self, key: dict[str, SqlType]) -> dict[str, SqlType]:
         """Adapt the results of :meth:`choose_type` to the columns of a primary key."""
         return key
-
-    def list_type_warnings(self, table: TableName, summaries: dict[str, Summary]) -> list[str]:
-        """Return a warning for each type of a new table that behaves unlike its values."""
-        return []
 
     # Values
 

@@ -26,7 +26,7 @@ from map_reduce.sql.backends.mysql_writer import MySqlWriter
 from map_reduce.sql.backends.writer import TableName
 from map_reduce.sql.columns import Column, ColumnType
 from map_reduce.sql.conversion import reject_zone
-from map_reduce.sql.inference import Summary
+from map_reduce.sql.inference import SCALE_MAX, Summary
 from map_reduce.sql.staged_batch import ReadBatches
 from map_reduce.sql.values import UnfitValue
 
@@ -59,6 +59,7 @@ class MySql(Backend):
     Attributes:
         idle_settings: the settings that keep an idle session open.
         exact_collation: the collation under which only identical strings are equal.
+        scale_max: the maximum number of decimal places of a DECIMAL.
     """
 
     comment_pattern = r"--(?=\s|\Z)[^\n]*|\#[^\n]*|/\*(?!M?!).*?\*/"
@@ -85,6 +86,7 @@ class MySql(Backend):
     session_id_query = "SELECT CONNECTION_ID()"
     idle_settings: tuple[str, ...] = (f"wait_timeout = {_IDLE_S}", f"net_write_timeout = {_IDLE_S}")
     exact_collation = "utf8mb4_0900_bin"
+    scale_max = SCALE_MAX
 
     def disable_idle_timeouts(self, connection: sa.Connection) -> None:
         connection.exec_driver_sql(f"SET SESSION {', '.join(self.idle_settings)}")
@@ -147,14 +149,20 @@ class MySql(Backend):
         _check_engine(connection, table)
         declarations = self._find_declarations(connection, table)
         # SQLAlchemy misses some of MariaDB's default expressions, such as another column's name.
-        described = _run(connection, f"SHOW COLUMNS FROM {table.quoted}").mappings()
+        described = _run(connection, f"SHOW COLUMNS FROM {table.quoted}").mappings().all()
+        generated = {one["Field"] for one in described if " GENERATED" in one["Extra"]}
         defaults = {one["Field"] for one in described if one["Default"] is not None}
         columns = {}
         for escaped, column in super().find_columns(connection, table).items():
             # SQLAlchemy does not undo the quoting of a backtick.
             name = escaped if escaped in declarations else escaped.replace("``", "`")
             has_default = column.has_default or name in defaults
-            columns[name] = replace(column, has_default=has_default, declaration=declarations[name])
+            columns[name] = replace(
+                column,
+                has_default=has_default,
+                is_generated=name in generated,
+                declaration=declarations[name],
+            )
         return columns
 
     def _find_declarations(self, connection: sa.Connection, table: TableName) -> dict[str, str]:
@@ -208,9 +216,17 @@ class MySql(Backend):
         return super().describe_type(declared)
 
     def choose_type(self, name: str, summary: Summary) -> SqlType:
-        if summary.common_kind == "Decimal":
-            return sa.Numeric(_DECIMAL_DIGITS, summary.scale)
-        return super().choose_type(name, summary)
+        if summary.common_kind != "Decimal":
+            return super().choose_type(name, summary)
+        digits = max(summary.digits, Decimal(max(-summary.low, summary.high)).adjusted() + 1)
+        if summary.scale > self.scale_max or digits + summary.scale > _DECIMAL_DIGITS:
+            raise OutputError(
+                f"the column {name!r} needs {digits} digits before the point and {summary.scale} "
+                f"after it, but a DECIMAL has at most {_DECIMAL_DIGITS}, with {self.scale_max} after "
+                "the point. Round the values, convert them with float(), or store them as text "
+                "with str()"
+            )
+        return sa.Numeric(_DECIMAL_DIGITS, summary.scale)
 
     def choose_key_types(self, key: dict[str, SqlType]) -> dict[str, SqlType]:
         unlimited = [
@@ -245,6 +261,7 @@ class MariaDb(MySql):
         "idle_write_transaction_timeout = 0",
     )
     exact_collation = "utf8mb4_nopad_bin"
+    scale_max = 38
 
     def _find_declarations(self, connection: sa.Connection, table: TableName) -> dict[str, str]:
         declarations = super()._find_declarations(connection, table)

@@ -21,7 +21,7 @@ from map_reduce.sql.backends.base import (
 )
 from map_reduce.sql.backends.postgresql_writer import PostgreSqlWriter
 from map_reduce.sql.backends.writer import TableName
-from map_reduce.sql.columns import MICROSECOND_DIGITS, Column, ColumnType
+from map_reduce.sql.columns import MICROSECOND_DIGITS, Column, ColumnType, describe_declaration
 from map_reduce.sql.encoding import encode_for_copy
 from map_reduce.sql.staged_batch import ReadBatches
 from map_reduce.sql.values import UnfitValue
@@ -160,6 +160,9 @@ class PostgreSql(Backend):
                 scale = connection.exec_driver_sql("SELECT scale(0::money::numeric)").scalar()
                 columns[name] = replace(column, type=ColumnType("money", scale=scale))
         declarations = {row[0]: row[1] for row in connection.execute(_DECLARATIONS, names)}
+        for name, column in columns.items():
+            if (column.type.element or column.type).kind == "other":
+                columns[name] = replace(column, type=describe_declaration(declarations[name]))
         return {name: replace(one, declaration=declarations[name]) for name, one in columns.items()}
 
     def find_unique_keys(

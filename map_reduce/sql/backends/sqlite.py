@@ -25,7 +25,6 @@ from map_reduce.sql.backends.sqlite_writer import SqliteWriter, find_unique_inde
 from map_reduce.sql.backends.writer import TableName
 from map_reduce.sql.columns import ANY_TYPE, Column, ColumnType
 from map_reduce.sql.conversion import format_scalar
-from map_reduce.sql.inference import Summary
 from map_reduce.sql.staged_batch import ReadBatches
 from map_reduce.util.library_values import is_null_marker
 
@@ -40,9 +39,9 @@ class Sqlite(Backend):
     can_describe = True
     has_mixed_columns = True
     writer = SqliteWriter
-    # A NUMERIC column would round a Decimal to a float.
+    new_column = Column(ColumnType("affinity"))
     new_types: ClassVar[Mapping[str, SqlType]] = PORTABLE_TYPES | {
-        "Decimal": sa.Text(),
+        "Decimal": sa.Numeric(),
         "UUID": sa.Text(),
         "timedelta": sa.Text(),
     }
@@ -118,13 +117,3 @@ class Sqlite(Backend):
             # SQLite has no such types. Applications store strings or numbers of their own choice.
             return ANY_TYPE
         return super().describe_type(declared)
-
-    def list_type_warnings(self, table: TableName, summaries: dict[str, Summary]) -> list[str]:
-        return [
-            f"the column {name!r} of {table} was created as text, because SQLite has no exact type "
-            "for Decimals or very large ints. SQLite compares and sorts it as text, so '9.50' is "
-            "above '100.00'. To compare numbers, convert the values to floats or to whole cents, "
-            "or create the table first, with a NUMERIC column"
-            for name, summary in summaries.items()
-            if summary.common_kind == "Decimal"
-        ]
