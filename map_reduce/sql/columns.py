@@ -93,13 +93,13 @@ class Column:
         has_default: whether omitting the column differs from passing NULL.
         rejects_null: whether passing NULL is an error.
         hides_null: whether the database would store another value instead of raising that error.
-        is_generated: whether the database computes the column from other columns.
         declaration: the type in the server's own words, for a temporary table.
+        is_generated: whether the database computes the column from other columns.
     """
 
     type: ColumnType
     has_default: bool = False
     rejects_null: bool = False
     hides_null: bool = False
-    is_generated: bool = False
     declaration: str = field(default="", compare=False)
+    is_generated: bool = False

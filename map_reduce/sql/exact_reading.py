@@ -18,7 +18,7 @@ _MYSQL_FLOAT = 4
 
 
 def keep_values(connection: sa.Connection) -> None:
-    """Prepare the driver of a connection that reads a query. This sets nothing on the server."""
+    """Prepare a connection for a query, inside the query's transaction."""
     if connection.dialect.driver == "pymysql":
         # Imported lazily, because it needs the driver.
         from map_reduce.sql.backends.mysql_reader import keep_floats
@@ -26,6 +26,8 @@ def keep_values(connection: sa.Connection) -> None:
         keep_floats(connection.connection.dbapi_connection)
     elif install := postgresql_reader.INSTALLERS.get(connection.dialect.driver):
         install(connection.connection.dbapi_connection)
+        # A server with the setting 0 would round a float to 15 digits.
+        connection.exec_driver_sql("SET LOCAL extra_float_digits = 2")
 
 
 def find_converters(result: sa.CursorResult[Any]) -> Converters:

@@ -22,8 +22,8 @@ class NewTable:
 
     Attributes:
         values: the summary of each column's values.
-        types: these summaries, combined with the pipeline's schema. It is empty if there are no rows,
-            and the schema is incomplete.
+        types: these summaries, combined with the pipeline's schema. It is empty if there are no
+            rows, and the schema is incomplete.
     """
 
     table: Table
@@ -63,9 +63,9 @@ class NewTable:
         """Create the table, which can have a temporary name."""
         if untyped := [name for name, summary in self.types.items() if not summary.kinds]:
             raise OutputError(
-                f"{self.table} was not created, because the type of {', '.join(map(repr, untyped))} "
-                "is unknown: all values are None. Create the table first, or remove such columns "
-                "from the rows"
+                f"{self.table} was not created, because the type of "
+                f"{', '.join(map(repr, untyped))} is unknown: all values are None or NaN. Create "
+                "the table first, or remove such columns from the rows"
             )
         types = get_server_backend(connection).choose_types(self.types, self.key)
         columns = [

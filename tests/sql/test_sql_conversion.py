@@ -151,7 +151,7 @@ def test_cells_for_postgresql_are_in_the_text_format_of_copy():
         (Decimal("1e-7"), "0.0000001"),
         ("\\N\t\n\r", r"\\N\t\n\r"),
         (b"\0\xff", r"\\x00ff"),
-        (timedelta(-1, 2, 30), "-1 days +2.000030 seconds"),
+        (timedelta(-1, 2, 30), "-0 days -86397.999970 seconds"),
         (((1, None), ("NULL", 'a"\t')), r'{{"1",NULL},{"NULL","a\\"\t"}}'),
         ((b"\1", "\\"), r'{"\\\\x01","\\\\"}'),
         ((timedelta(1),), '{"1 days +0.000000 seconds"}'),

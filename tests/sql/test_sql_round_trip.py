@@ -12,7 +12,7 @@ import pytest
 from databases import on, on_every_database, on_mysql_family, on_postgres, on_sqlite
 
 from map_reduce import Sql
-from map_reduce.errors import InputError, OutputError
+from map_reduce.errors import InputError, MapReduceWarning, OutputError
 
 FLOATS = "0.1|-0|NaN|Infinity|-Infinity"
 LATE = "infinity|-infinity|0044-03-15 BC|12000-01-01|9999-12-31|0001-01-01"
@@ -39,7 +39,7 @@ POSTGRES = {
     "timestamptz": f"{LATE}|2024-10-27 02:30:00.000001+02",
     "time": "00:00|24:00|23:59:59.999999",
     "timetz": "24:00+02|01:02:03.4-05:30",
-    "interval": "1 mon|-1 year 2 days|3 days|-1 hour|-0.000001 s|-2 days -0.5 s|2000000000 days"
+    "interval": "1 mon|-1 year 2 days|3 days|-01:30|-0.000001 s|-2 days -0.5 s|2000000000 days"
     "|99999999 days 0.000001 s|0",
     "uuid": "00000010-0000-0000-0000-000000000001",
     "jsonb": '"123"|"a"|""|"null"|1|true|0.1|[]|{"a": null, "b": [0.1, "é"]}|1e400|1e-400'
@@ -142,9 +142,10 @@ def read(db, query):
 def fill(db, columns, *settings):
     """Create the equal tables ``t`` and ``saved``, and the empty ``copy``, from SQL literals."""
     fields = ", ".join(f"c{number} {kind}" for number, (kind, _) in enumerate(columns))
+    lists = [values for _, values in columns]
     rows = ", ".join(
-        f"({row}, {', '.join(values[row] if row < len(values) else 'null' for _, values in columns)})"
-        for row in range(1 + max(len(values) for _, values in columns))
+        f"({row}, {', '.join(one[row] if row < len(one) else 'null' for one in lists)})"
+        for row in range(1 + max(map(len, lists)))
     )
     db.run(
         *settings,
@@ -247,6 +248,21 @@ def test_only_values_that_python_cannot_hold_have_other_types(db):
     ]:
         [row] = pickle.loads(pickle.dumps(read(db, f"select {expression} as v")))
         assert repr(row["v"]) == repr(expected)
+
+
+@on("psycopg")
+def test_floats_are_exact_even_if_the_session_would_round_them(db):
+    db.url += "?options=-c%20extra_float_digits%3D0"
+    assert read(db, "select 0.1::float8 + 0.2::float8 as v") == [{"v": 0.1 + 0.2}]
+
+
+@on_sqlite
+def test_empty_query_with_a_column_of_unknown_type_creates_no_table(server, db, tmp_path):
+    rows = server.read(Sql(f"sqlite:///{tmp_path / 'e.db'}", "select 1 + null as v where 0"))
+    (tmp_path / "e.db").touch()
+    with pytest.warns(MapReduceWarning, match="was not created"):
+        assert rows.to_sql(db.url, "t") == 0
+    assert db.contents() == []
 
 
 @on_postgres

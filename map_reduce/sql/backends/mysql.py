@@ -148,6 +148,9 @@ class MySql(Backend):
     def find_columns(self, connection: sa.Connection, table: TableName) -> dict[str, Column]:
         _check_engine(connection, table)
         declarations = self._find_declarations(connection, table)
+        # SQLAlchemy fails on an unknown type with a length. A query returns a vector as bytes.
+        dialect: Any = connection.dialect
+        dialect.ischema_names = dialect.ischema_names | {"vector": sa.VARBINARY}
         # SQLAlchemy misses some of MariaDB's default expressions, such as another column's name.
         described = _run(connection, f"SHOW COLUMNS FROM {table.quoted}").mappings().all()
         generated = {one["Field"] for one in described if " GENERATED" in one["Extra"]}
@@ -222,9 +225,9 @@ class MySql(Backend):
         if summary.scale > self.scale_max or digits + summary.scale > _DECIMAL_DIGITS:
             raise OutputError(
                 f"the column {name!r} needs {digits} digits before the point and {summary.scale} "
-                f"after it, but a DECIMAL has at most {_DECIMAL_DIGITS}, with {self.scale_max} after "
-                "the point. Round the values, convert them with float(), or store them as text "
-                "with str()"
+                f"after it, but a DECIMAL has at most {_DECIMAL_DIGITS}, with {self.scale_max} "
+                "after the point. Round the values, convert them with float(), or store them as "
+                "text with str()"
             )
         return sa.Numeric(_DECIMAL_DIGITS, summary.scale)
 

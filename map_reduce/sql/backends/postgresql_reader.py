@@ -18,7 +18,7 @@ from typing import Any
 from map_reduce.sql.stored_values import DecimalNan, FloatNan, JsonString
 from map_reduce.sql.values import UnfitValue
 
-_BYTEA, _BYTEA_ARRAY, _INET, _INET_ARRAY, _TEXT_ARRAY = 17, 1001, 869, 1041, 1009
+_BYTEA, _BYTEA_ARRAY, _TEXT_ARRAY = 17, 1001, 1009
 _JSON, _JSON_ARRAYS = (114, 3802), (199, 3807)
 _MULTIRANGE_ARRAYS = (6150, 6151, 6152, 6153, 6155, 6157)
 _NUMBERS = (700, 701, 1700, 1021, 1022, 1231)
@@ -29,9 +29,11 @@ _HAS_BOUNDS = r"^\["
 _TEXT_PATTERNS = {
     type_id: pattern
     for pattern, type_ids in {
-        # Dates and timestamps, their arrays, their ranges and multiranges, and the arrays of these.
+        # Dates and timestamps. The anchor makes the search four times faster.
+        r"^(?:[-i]|\d{5}|[^B]*BC)": (1082, 1114, 1184),
+        # Their arrays, their ranges and multiranges, and the arrays of these.
         r"infinity|BC|\d{5}-\d\d-": (
-            *(1082, 1114, 1184, 1182, 1115, 1185),
+            *(1182, 1115, 1185),
             *(3908, 3910, 3912, 4533, 4534, 4535, 3909, 3911, 3913, 6152, 6153, 6155),
         ),
         # Times.
@@ -153,13 +155,24 @@ def _install_in_pg8000(connection: Any) -> None:
         value = converters.inet_in(text)
         return value if str(value) == text else ipaddress.ip_interface(text)
 
-    def parse_inets(texts: list[Any]) -> list[Any]:
-        return [parse_inets(one) if type(one) is list else one and parse_inet(one) for one in texts]
+    def parse_interval(text: str) -> Any:
+        # The driver would apply the sign of "-01:30:00" only to the hours.
+        if match := re.fullmatch(r"(.*days? )?-(\d+:.*)", text):
+            return converters.interval_in(match[1] or "0 days") - converters.interval_in(match[2])
+        return converters.interval_in(text)
+
+    def parse_array(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+        def walk(one: Any) -> Any:
+            return [*map(walk, one)] if type(one) is list else one and parse(one)
+
+        return lambda text: walk(converters.string_array_in(text))
 
     parsers = converters.PG_TYPES | {
-        _INET_ARRAY: lambda text: parse_inets(converters.string_array_in(text))
+        converters.INET_ARRAY: parse_array(parse_inet),
+        converters.INTERVAL: parse_interval,
+        converters.INTERVAL_ARRAY: parse_array(parse_interval),
     }
-    connection.register_in_adapter(_INET, parse_inet)
+    connection.register_in_adapter(converters.INET, parse_inet)
     rules = _list_rules(one for name, one in vars(converters).items() if name.endswith("_ARRAY"))
     for type_id, (pattern, parsed_id) in rules.items():
         parse = partial(_parse_unless, re.compile(pattern).search, parsers.get(parsed_id, str))
