@@ -66,7 +66,7 @@ class Commit:
         read_batches = partial(self._read_batches, connection, receipts)
         self._begin(connection, read_batches)
         filled = self.table
-        warnings = []
+        warnings: list[str] = []
         columns = self.table.find_columns(connection, self.key)
         if columns is None and new is not None:
             if not new.types:

@@ -154,7 +154,7 @@ def test_cells_for_postgresql_are_in_the_text_format_of_copy():
         (timedelta(-1, 2, 30), "-0 days -86397.999970 seconds"),
         (((1, None), ("NULL", 'a"\t')), r'{{"1",NULL},{"NULL","a\\"\t"}}'),
         ((b"\1", "\\"), r'{"\\\\x01","\\\\"}'),
-        ((timedelta(1),), '{"1 days +0.000000 seconds"}'),
+        ((timedelta(1),), '{"+1 days +0.000000 seconds"}'),
     ]:
         assert POSTGRESQL.encode_cells([value]) == [expected]
     assert POSTGRESQL.encode_rows([["a", ""], ["é", "b"]]) == ["a\té", "\tb"]
