@@ -22,6 +22,9 @@ Kind = Literal[
     "UUID",
     "JSON",
     "array",
+    "point",
+    "multirange",
+    "hstore",
     "money",
     "year",
     "affinity",
@@ -74,6 +77,14 @@ class ColumnType:
 ANY_TYPE = ColumnType("other")
 
 
+def describe_declaration(declaration: str) -> ColumnType:
+    """Return the type for PostgreSQL's name of a type whose values are usually strings."""
+    if declaration.endswith("[]"):
+        return ColumnType("array", element=describe_declaration(declaration.removesuffix("[]")))
+    kinds: tuple[Kind, ...] = ("point", "multirange", "hstore")
+    return next((ColumnType(kind) for kind in kinds if declaration.endswith(kind)), ANY_TYPE)
+
+
 @dataclass(frozen=True)
 class Column:
     """A table's column.
@@ -83,6 +94,7 @@ class Column:
         rejects_null: whether passing NULL is an error.
         hides_null: whether the database would store another value instead of raising that error.
         declaration: the type in the server's own words, for a temporary table.
+        is_generated: whether the database computes the column from other columns.
     """
 
     type: ColumnType
@@ -90,3 +102,4 @@ class Column:
     rejects_null: bool = False
     hides_null: bool = False
     declaration: str = field(default="", compare=False)
+    is_generated: bool = False
