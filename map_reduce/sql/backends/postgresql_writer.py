@@ -1,221 +1,224 @@
-"""Writes rows into a table of PostgreSQL, with COPY.
+"""Overwrites a table of PostgreSQL, or changes its rows by key.
 
-Each run of rows with the same columns needs its own COPY, which ends with the check of the foreign
-keys. So an append uses the work table if rows omit defaults and the result is the same, or if a row
-refers to a row of a later COPY.
+A load with a key first *plans* an action for each key, and then applies them in one statement. It
+locks only the rows that it writes, because a lock on an equal row would rewrite that row's page.
+
+Other clients, policies and triggers can all make a statement skip rows without an error, so its
+effect is checked. If that is wrong, the work is undone and repeated with other writers locked out.
 """
 
 from __future__ import annotations
 
-import io
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property, partial
+from typing import TypeVar
 
 import sqlalchemy as sa
 
-from map_reduce.sql.backends.writer import POSITION, WORK_TABLE, Writer
+from map_reduce.errors import OutputError
+from map_reduce.sql.backends.postgresql_dependents import Dependent, find_dependents, protect
+from map_reduce.sql.backends.postgresql_inserter import ATTRIBUTES, PostgreSqlInserter, get_state
+from map_reduce.sql.backends.postgresql_sequences import advance_sequences
+from map_reduce.sql.backends.writer import POSITION, WORK_TABLE, Changes, LoadedColumn
 from map_reduce.sql.failures import describe_error
-from map_reduce.sql.staged_batch import ReadBatches, StagedBatch
+from map_reduce.sql.staged_batch import ReadBatches
 
 log = logging.getLogger(__name__)
 
-_COLUMNS_MAX = 1599
-"""The limit for a table, without the work table's position."""
+T = TypeVar("T")
 
-_MERGED = "_map_reduce_merged"
-_UPDATED = "_map_reduce_updated"
+_COLUMNS_MAX = 1598
+"""The limit for a table, without the plan's position and action."""
 
-_BAD_VALUE_STATES = ("22", "23", "54", "42601", "XX000")
-"""Prefixes of SQLSTATE codes. The parsers of some types, such as tsvector, raise the last two."""
+_PLAN = "_map_reduce_plan"
+_ACTION = "_map_reduce_action"
 
-_FOREIGN_KEY_VIOLATION = "23503"
+_UNIQUE_VIOLATION = "23505"
 
-_UNAVOIDABLE_STATES = ("08", "40", "55", "57")
-"""The states of lost connections, deadlocks, timeouts and cancellations."""
-
-_ATTRIBUTES = (
-    "FROM pg_attribute a LEFT JOIN pg_attrdef d ON adrelid = attrelid AND adnum = attnum "
-    "WHERE attrelid = to_regclass(:quoted) AND NOT attisdropped"
+_READABLE_COLUMNS = sa.text(
+    f"SELECT attname {ATTRIBUTES} AND attnum > 0 "
+    "AND has_column_privilege(attrelid, attnum, 'SELECT')"
 )
 
-_IDENTITY = "CASE WHEN attidentity <> '' THEN pg_get_serial_sequence(:text, attname) END"
-
-_CAN_USE_WORK_TABLE = sa.text(
-    "SELECT relkind IN ('r', 'p') AND NOT relhasrules "
-    "AND has_database_privilege(current_database(), 'TEMPORARY') "
-    f"AND NOT EXISTS (SELECT {_ATTRIBUTES} AND NOT has_sequence_privilege({_IDENTITY}, 'USAGE') "
-    "AND attname = ANY(CAST(:optional AS text[]))) FROM pg_class WHERE oid = to_regclass(:quoted)"
-)
-
-# A trigger or a stable function can read the table, so its result depends on the statements.
-_OBSERVES_STATEMENTS = sa.text(
-    "SELECT EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal AND (tgrelid = "
-    "to_regclass(:quoted) OR tgrelid IN (SELECT relid FROM pg_partition_tree(to_regclass(:quoted)))"
-    ")) OR EXISTS (SELECT FROM pg_attrdef d JOIN pg_depend ON objid = d.oid "
-    "AND classid = d.tableoid JOIN pg_proc p ON refobjid = p.oid AND refclassid = p.tableoid "
-    "WHERE adrelid = to_regclass(:quoted) AND provolatile = 's')"
-)
-
-# A domain is replaced with its base type, which accepts the NULL of an omitted value.
-_BASE_TYPES = sa.text(
-    "WITH RECURSIVE types (name, type_id, modifier, collation_id) AS ("
-    f"SELECT attname, atttypid, atttypmod, attcollation {_ATTRIBUTES} UNION ALL "
-    "SELECT name, typbasetype, typtypmod, collation_id FROM types JOIN pg_type ON oid = type_id "
-    "WHERE typtype = 'd') SELECT name, format_type(type_id, modifier) || COALESCE((SELECT "
-    "' COLLATE ' || CAST(CAST(collnamespace AS regnamespace) AS text) || '.' || "
-    "quote_ident(collname) FROM pg_collation c WHERE c.oid = collation_id), '') "
-    "FROM types JOIN pg_type ON oid = type_id WHERE typtype <> 'd'"
-)
-
-_REFERS_TO_ITSELF = sa.text(
-    "SELECT count(*) FROM pg_constraint WHERE conrelid = to_regclass(:quoted) "
-    "AND confrelid = conrelid"
-)
-
-_DEFAULTS = sa.text(
-    f"SELECT attname, format_type(atttypid, -1), COALESCE(pg_get_expr(adbin, adrelid), "
-    f"'nextval(' || quote_literal({_IDENTITY}) || ')', "
-    f"(SELECT pg_get_expr(typdefaultbin, 0) FROM pg_type WHERE oid = atttypid), 'NULL') "
-    f"{_ATTRIBUTES}"
-)
-
-_SEQUENCES = sa.text(
-    "SELECT attname, CAST(CAST(seqrelid AS regclass) AS text), seqincrement "
-    f"FROM (SELECT attname, d.oid AS default_id, {_IDENTITY} AS identity {_ATTRIBUTES}) a "
-    "JOIN pg_sequence ON seqrelid = to_regclass(identity) OR seqrelid IN "
-    "(SELECT refobjid FROM pg_depend WHERE classid = CAST('pg_attrdef' AS regclass) "
-    "AND objid = default_id) WHERE seqincrement > 0 AND has_sequence_privilege(seqrelid, 'SELECT')"
-)
+_CAN_LOCK = sa.text("SELECT has_table_privilege(to_regclass(:quoted), 'UPDATE, DELETE, TRUNCATE')")
 
 
-class PostgreSqlWriter(Writer):
-    """The writer for PostgreSQL. Its rows are lines in the text format of COPY."""
+class _WrongEffect(Exception):
+    """A statement has left other rows than it should. The argument says which."""
 
-    def append(self, read_batches: ReadBatches) -> None:
-        copy = partial(super().append, read_batches)
-        if self._query(_REFERS_TO_ITSELF).scalar():
-            violation = self._attempt(copy, lambda state: state == _FOREIGN_KEY_VIOLATION)
-            if violation is not None and not self._append_from_work_table(read_batches):
-                raise violation
-        elif not (self._can_merge_copies() and self._append_from_work_table(read_batches)):
-            copy()
 
-    def upsert(self, read_batches: ReadBatches) -> None:
+class PostgreSqlWriter(PostgreSqlInserter):
+    """The writer for PostgreSQL."""
+
+    _is_repeating = False
+
+    def delete_all(self) -> None:
+        delete_all = super().delete_all
+        others = [other for other in self._dependents if other.follows_delete]
+
+        def delete_and_check() -> None:
+            with protect(self._connection, self._table, others, deletes=True):
+                delete_all()
+            if self._readable and self._exists(self._table.quoted):
+                raise _WrongEffect("old rows were not deleted")
+
+        self._repeat_if_disturbed(delete_and_check)
+
+    def upsert(self, read_batches: ReadBatches, *, deletes_absent: bool = False) -> Changes:
         # The query that merges the rows also sorts by each flag.
         self._check_width(_COLUMNS_MAX, flag_width=2)
-        self._create_work_table()
-        self._fill_work_table(read_batches())
-        self._disable_timeout()
-        # Autovacuum does not analyze temporary tables.
-        self._run(f"ANALYZE {WORK_TABLE} ({', '.join(column.cell for column in self._key)})")
-        parts = f"{_MERGED} AS ({self._select_merged()})"
-        condition = self._is_new()
-        if self._others:
-            parts += (
-                f", {_UPDATED} AS (UPDATE {self._table.quoted} AS target "
-                f"SET {self._assign_given()} FROM {_MERGED} AS given "
-                f"WHERE {self._match_key()} RETURNING 1)"
-            )
-            # The update must run first, because it can free a unique value for a new row.
-            condition += f" AND (SELECT count(*) FROM {_UPDATED}) >= 0"
-        # In a single statement, the foreign keys are checked after all changes.
-        self._run(f"WITH {parts} {self._insert_from(_MERGED, condition)}")
-
-    def list_warnings(self) -> list[str]:
-        ints = {one.name: one.quoted for one in self._columns if one.described.type.kind == "int"}
-        warnings = []
-        for name, sequence, increment in self._query(_SEQUENCES).all():
-            if name not in ints:
-                continue
-            select_max = f"(SELECT max({ints[name]}) FROM {self._table.quoted})"
-            next_id = f"last_value + CASE WHEN is_called THEN {increment} ELSE 0 END"
-            [[is_behind]] = self._run(f"SELECT {next_id} <= {select_max} FROM {sequence}")
-            if is_behind:
-                literal = sequence.replace("'", "''")
-                warnings.append(
-                    f"the column {name!r} of {self._table} has values that its sequence has yet "
-                    "to generate, so a later insert can repeat one of them. To advance the "
-                    f"sequence, run: SELECT setval('{literal}', {select_max})"
-                )
-        return warnings
-
-    def try_rows(
-        self, declarations: Mapping[str, str], key: Sequence[str], batch: StagedBatch
-    ) -> None:
-        super().try_rows(declarations, key, batch)
-        # An index limits the size of its values.
-        if key:
-            self._run(f"CREATE INDEX ON {WORK_TABLE} ({', '.join(map(self._quote, key))})")
-
-    @staticmethod
-    def is_bad_value(error: BaseException) -> bool:
-        return _get_state(error).startswith(_BAD_VALUE_STATES)
-
-    def _query(self, query: sa.TextClause) -> sa.CursorResult[Any]:
-        quoted = self._table.quoted
-        optional = [column.name for column in self._optional]
-        return self._connection.execute(
-            query, {"quoted": quoted, "text": quoted, "optional": optional}
-        )
-
-    def _attempt(
-        self, work: Callable[[], object], is_expected: Callable[[str], bool]
-    ) -> Exception | None:
-        """Call a function. If it fails with an expected SQLSTATE, undo it and return the error."""
-        self._run("SAVEPOINT map_reduce_attempt")
-        try:
-            work()
-        except Exception as error:
-            state = _get_state(error)
-            if not (state and is_expected(state)):
-                raise
-            log.debug("undoing an attempt to load %s: %s", self._table, describe_error(error))
-            self._run("ROLLBACK TO SAVEPOINT map_reduce_attempt")
-            return error
-        self._run("RELEASE SAVEPOINT map_reduce_attempt")
-        return None
-
-    def _can_merge_copies(self) -> bool:
-        """Return whether rows omit defaults, and one statement has the effect of many COPYs."""
-        if not any(column.described.has_default for column in self._optional):
-            return False
-        # Older servers cannot list the partitions.
-        version = self._connection.dialect.server_version_info or ()
-        return version >= (12,) and not self._query(_OBSERVES_STATEMENTS).scalar()
-
-    def _append_from_work_table(self, read_batches: ReadBatches) -> bool:
-        """Insert all rows with one statement. Return False if that statement cannot be prepared."""
-        if not self._query(_CAN_USE_WORK_TABLE).scalar():
-            return False
-        insert = self._insert_from(WORK_TABLE, "true")
-
-        # Unlike COPY, these statements need access to the schemas of types and defaults, and
-        # their rows are wider.
-        def prepare() -> None:
+        with advance_sequences(self._connection, self._table, self._columns, read_batches) as read:
             self._create_work_table()
-            self._run(f"EXPLAIN {insert}")
-            self._fill_work_table(read_batches())
+            self._fill_work_table(read())
+            self._disable_timeout()
+            self._analyze(WORK_TABLE)
+            return self._repeat_if_disturbed(partial(self._merge, deletes_absent))
 
-        error = self._attempt(prepare, lambda state: not state.startswith(_UNAVOIDABLE_STATES))
-        if error is not None:
-            return False
-        self._disable_timeout()
-        self._run(insert)
-        return True
+    def _repeat_if_disturbed(self, work: Callable[[], T]) -> T:
+        """Call a function, and repeat it under a lock if another client can have made it fail."""
+        self._run("SAVEPOINT map_reduce_unlocked")
+        try:
+            return work()
+        except Exception as error:
+            if not isinstance(error, _WrongEffect) and get_state(error) != _UNIQUE_VIOLATION:
+                raise
+            log.debug("repeating the load of %s: %s", self._table, describe_error(error))
+        self._run("ROLLBACK TO SAVEPOINT map_reduce_unlocked")
+        self._is_repeating = True
+        if self._query(_CAN_LOCK).scalar():
+            self._run(f"LOCK TABLE {self._own_rows} IN SHARE ROW EXCLUSIVE MODE")
+        try:
+            return work()
+        except _WrongEffect as error:
+            raise OutputError(
+                f"the load has failed, and {self._table} is unchanged: {error}. Check the table's "
+                "row-level security policies for this role, its triggers and rules, and whether a "
+                "given row refers to a deleted one"
+            ) from None
 
-    def _create_work_table(self) -> None:
-        types = {row[0]: row[1] for row in self._query(_BASE_TYPES)}
-        fields = [f"{column.cell} {types[column.name]}" for column in self._columns]
-        fields += (f"{column.flag} boolean" for column in self._optional)
-        fields.append(f"{POSITION} bigint GENERATED ALWAYS AS IDENTITY")
-        self._run(f"CREATE TEMPORARY TABLE {WORK_TABLE} ({', '.join(fields)}) ON COMMIT DROP")
+    def _merge(self, deletes_absent: bool) -> Changes:
+        """Apply the work table to the target, and check the effect."""
+        planned = self._plan()
+        target = f"{self._own_rows} AS target"
+        absent = f"{target} WHERE NOT EXISTS (SELECT FROM {_PLAN} given WHERE {self._match_key()})"
+        # A statement without rows would still need its privilege, and fire its triggers.
+        statements: dict[str, str] = {}
+        if deletes_absent and self._exists(absent):
+            statements["deleted"] = f"DELETE FROM {absent}"
+        if planned.updated:
+            statements["updated"] = (
+                f"UPDATE {target} SET {self._assign_given()} FROM {_PLAN} AS given "
+                f"WHERE {self._match_key()} AND {_ACTION} = 'update' {_after(statements)}"
+            )
+        if planned.inserted:
+            is_new = f"{_ACTION} = 'insert' {_after(statements)}"
+            statements["inserted"] = self._insert_from(_PLAN, is_new)
+        if not statements:
+            return Changes()
 
-    def _disable_timeout(self) -> None:
-        # A timeout that suits a batch is too short for a statement that writes all rows.
-        self._run("SET LOCAL statement_timeout = 0")
+        # In a single statement, the foreign keys are checked after all changes.
+        parts = (f"_map_reduce_{name} AS ({sql} RETURNING 1)" for name, sql in statements.items())
+        with protect(self._connection, self._table, self._find_followers(), deletes=False):
+            [counts] = self._run(
+                f"WITH {', '.join(parts)} SELECT {', '.join(map(_count, statements))}"
+            )
+        changes = Changes(**dict(zip(statements, counts, strict=True)))
+
+        if changes.updated != planned.updated:
+            raise _WrongEffect(f"{changes.updated} of {planned.updated} changed rows were updated")
+        if changes.inserted != planned.inserted:
+            raise _WrongEffect(f"{changes.inserted} of {planned.inserted} new rows were inserted")
+        if deletes_absent and self._exists(absent):
+            raise _WrongEffect("rows whose key is absent were not deleted")
+        # Equal rows are not locked. In the repetition, only the table's triggers can change them.
+        if not self._is_repeating:
+            self._check_stored(f"{_ACTION} = 'keep'", self._others)
+        if changes.deleted:
+            # A deletion can cascade to the table's own rows.
+            references = self._readable.intersection(self._list_self_references())
+            self._check_stored("true", [one for one in self._others if one.name in references])
+        return changes
+
+    def _plan(self) -> Changes:
+        """Store each key's merged row with its action, and return the numbers of rows to write."""
+        self._run(
+            f"CREATE TEMPORARY TABLE {_PLAN} ON COMMIT DROP AS SELECT given.*, "
+            f"CASE WHEN num_nulls(target.{self._key[0].quoted}) = 1 THEN 'insert' "
+            f"WHEN {self._differs(self._others)} THEN 'update' ELSE 'keep' END AS {_ACTION} "
+            f"FROM ({self._select_merged()}) AS given "
+            f"LEFT JOIN {self._own_rows} AS target ON {self._match_key()}"
+        )
+        self._analyze(_PLAN, _ACTION)
+        [[inserted, updated, is_ambiguous]] = self._run(
+            f"SELECT count(*) FILTER (WHERE {_ACTION} = 'insert'), "
+            f"count(*) FILTER (WHERE {_ACTION} = 'update'), "
+            f"count(*) > count(DISTINCT {POSITION}) FROM {_PLAN}"
+        )
+        if is_ambiguous:
+            raise OutputError(
+                f"a key matches several rows of {self._table}, so the load has changed nothing. "
+                "Give the key's unique index the collation and the operators of its columns"
+            )
+        return Changes(inserted, updated)
+
+    def _find_followers(self) -> list[Dependent]:
+        """Return the tables whose foreign key follows a value that the plan changes."""
+        followers = []
+        for other in self._dependents:
+            columns = [column for column in self._others if column.name in other.followed_columns]
+            if columns and self._exists(
+                f"{_PLAN} AS given JOIN {self._own_rows} AS target ON {self._match_key()} "
+                f"WHERE {self._differs(columns)}"
+            ):
+                followers.append(other)
+        return followers
+
+    def _check_stored(self, condition: str, columns: Sequence[LoadedColumn]) -> None:
+        """Check that some of the plan's rows exist, and have the given values in these columns."""
+        if self._exists(
+            f"{_PLAN} AS given WHERE {condition} AND NOT EXISTS (SELECT FROM {self._own_rows} "
+            f"AS target WHERE {self._match_key()} AND NOT ({self._differs(columns)}))"
+        ):
+            raise _WrongEffect("given rows were deleted or changed as a side effect")
+
+    def _differs(self, columns: Sequence[LoadedColumn]) -> str:
+        """Return the condition that a given value in these columns can differ from the stored one.
+
+        It compares bytes, because some types have no equality, and others call 1.0 and 1.00 equal.
+        """
+        conditions = []
+        for column in columns:
+            differs = "true"
+            if column.name in self._readable:
+                stored = f"CAST(target.{column.quoted} AS {self._base_types[column.name][0]})"
+                differs = f"record_image_ne(ROW({stored}), ROW(given.{column.cell}))"
+            if column.is_optional:
+                differs = f"given.{column.flag} AND {differs}"
+            conditions.append(differs)
+        return " OR ".join(conditions) or "false"
+
+    def _exists(self, rows: str) -> bool:
+        return bool(self._run(f"SELECT 1 FROM {rows} LIMIT 1"))
+
+    def _analyze(self, table: str, *others: str) -> None:
+        # Autovacuum does not analyze temporary tables.
+        names = [*(column.cell for column in self._key), *others]
+        self._run(f"ANALYZE {table} ({', '.join(names)})")
+
+    @cached_property
+    def _dependents(self) -> list[Dependent]:
+        return find_dependents(self._connection, self._table)
+
+    @cached_property
+    def _own_rows(self) -> str:
+        """The target, without the tables that inherit from it."""
+        has_children = any(other.inherits for other in self._dependents)
+        return f"ONLY {self._table.quoted}" if has_children else self._table.quoted
+
+    @cached_property
+    def _readable(self) -> set[str]:
+        return {*self._query(_READABLE_COLUMNS).scalars()}
 
     def _select_merged(self) -> str:
         """Return a query with one row for each key, which has the last value of each column."""
@@ -233,46 +236,11 @@ class PostgreSqlWriter(Writer):
             f"ORDER BY {key}, given.{POSITION} DESC"
         )
 
-    def _insert_from(self, source: str, condition: str) -> str:
-        """Return the statement that inserts rows of a work table, with the defaults filled in."""
-        defaults = {name: f"CAST({sql} AS {kind})" for name, kind, sql in self._query(_DEFAULTS)}
-        names = ", ".join(column.quoted for column in self._columns)
-        values = ", ".join(column.select_or(defaults[column.name]) for column in self._columns)
-        # COPY also accepts values for an identity column.
-        return (
-            f"INSERT INTO {self._table.quoted} ({names}) OVERRIDING SYSTEM VALUE "
-            f"SELECT {values} FROM {source} AS given WHERE {condition} ORDER BY given.{POSITION}"
-        )
 
-    def _mark_given(self, batch: StagedBatch, omitted: tuple[int, ...]) -> str:
-        return "".join(f"\t{flag}" for flag in super()._mark_given(batch, omitted))
-
-    def _insert(self, table: str, batch: StagedBatch, suffix: str = "") -> None:
-        for present, rows in batch.iter_runs():
-            lines = rows
-            if len(present) < len(batch.names):
-                cells = (row.split("\t") for row in rows)
-                lines = ["\t".join(row[index] for index in present) for row in cells]
-            names = ", ".join(self._quote(batch.names[index]) for index in present)
-            data = "\n".join([*lines, ""]).encode()
-            self._copy(f"COPY {table} ({names}) FROM STDIN (ENCODING 'UTF8')", data)
-
-    def _copy(self, statement: str, data: bytes) -> None:
-        driver = self._connection.dialect.driver
-        cursor: Any = self._connection.connection.cursor()
-        with closing(cursor):
-            if driver == "psycopg":
-                with cursor.copy(statement) as copy:
-                    copy.write(data)
-            elif driver == "pg8000":
-                cursor.execute(statement, stream=io.BytesIO(data))
-            else:
-                cursor.copy_expert(statement, io.BytesIO(data))
+def _count(part: str) -> str:
+    return f"(SELECT count(*) FROM _map_reduce_{part})"
 
 
-def _get_state(error: BaseException) -> str:
-    """Return the SQLSTATE of a driver's error, or "" for any other error."""
-    # pg8000 passes the fields of the server's message in a dict.
-    if error.args and isinstance(error.args[0], dict):
-        return str(error.args[0].get("C", ""))
-    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+def _after(parts: Iterable[str]) -> str:
+    """Return conditions that run a part of a statement after others, which can free values."""
+    return " ".join(f"AND {_count(part)} >= 0" for part in parts)
