@@ -242,7 +242,7 @@ def test_overwrite_needs_no_right_to_select(server, db):
     assert stored(db) == NEW
 
 
-@on_postgres
+@on_psycopg
 def test_only_rows_with_other_bytes_are_written_or_locked(server, db):
     pairs = {
         "json": ('{"a": 1}', '{"a": 2}'),

@@ -81,7 +81,7 @@ _DEFAULTS = sa.text(
 
 
 class PostgreSqlInserter(Writer):
-    """The part of PostgreSQL's writer that inserts. Its rows are lines in the text format of COPY."""
+    """The inserts of PostgreSQL's writer. Its rows are lines in the text format of COPY."""
 
     def append(self, read_batches: ReadBatches) -> None:
         with advance_sequences(self._connection, self._table, self._columns, read_batches) as read:
