@@ -100,6 +100,9 @@ class PostgreSqlWriter(PostgreSqlInserter):
     def _merge(self, deletes_absent: bool) -> Changes:
         """Apply the work table to the target, and check the effect."""
         planned = self._plan()
+        if deletes_absent:
+            # If the target's statistics say that it is empty, each of its rows would scan the plan.
+            self._run(f"CREATE INDEX ON {_PLAN} ({', '.join(one.cell for one in self._key)})")
         target = f"{self._own_rows} AS target"
         absent = f"{target} WHERE NOT EXISTS (SELECT FROM {_PLAN} given WHERE {self._match_key()})"
         # A statement without rows would still need its privilege, and fire its triggers.
@@ -199,7 +202,9 @@ class PostgreSqlWriter(PostgreSqlInserter):
         return " OR ".join(conditions) or "false"
 
     def _exists(self, rows: str) -> bool:
-        return bool(self._run(f"SELECT 1 FROM {rows} LIMIT 1"))
+        # With LIMIT, the planner expects an early match, and can choose a quadratic join.
+        [[count]] = self._run(f"SELECT count(*) FROM {rows}")
+        return bool(count)
 
     def _analyze(self, table: str, *others: str) -> None:
         # Autovacuum does not analyze temporary tables.
