@@ -249,6 +249,16 @@ def test_conflict_clause_loses_no_row(server, db, rule, key):
 
 
 @on_sqlite
+def test_trigger_can_skip_the_rows_of_an_append(server, db):
+    db.run(
+        "create table t (id int)",
+        "create trigger odd before insert on t when new.id % 2 begin select raise(ignore); end",
+    )
+    assert server.read([{"id": 1}, {"id": 2}]).to_sql(db.url, "t") == 2
+    assert select_all(db) == [(2,)]
+
+
+@on_sqlite
 @pytest.mark.parametrize("event", ["insert", "update", "delete"])
 def test_trigger_that_skips_a_row_fails_the_load(server, db, event):
     db.run(

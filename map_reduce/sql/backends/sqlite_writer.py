@@ -61,7 +61,9 @@ class SqliteWriter(StepwiseWriter):
         self._write_in_any_order(super().delete_all)
 
     def append(self, read_batches: ReadBatches) -> None:
-        self._write_in_any_order(lambda: self._append(read_batches()))
+        # The rows are not counted, because a trigger can divert or deduplicate them on purpose.
+        start = f"{self._verb('INSERT')} INTO {self._table.quoted}"
+        self._write_in_any_order(lambda: [self._insert_runs(start, one) for one in read_batches()])
 
     def _create_work_table(self) -> str:
         self._check_width(_COLUMNS_MAX - 1)
