@@ -7,6 +7,7 @@ item that refers to these definitions, and memoized for the rest of the run.
 
 from __future__ import annotations
 
+import sys
 import types
 from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple
@@ -108,6 +109,9 @@ class ItemDigester:
     def digest(self, values: Sequence[Any]) -> bytes:
         """Return the digest of an item and of the other values that determine its call result."""
         values = list(values)
+        # A query marks some values only for a later load, so a call cannot depend on the marks.
+        if (stored_values := sys.modules.get("map_reduce.sql.stored_values")) is not None:
+            values = stored_values.without_marks(values)
         if (digest := digest_builtin_item(values)) is not None:
             return digest
         if self._lookups is not None:

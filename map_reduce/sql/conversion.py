@@ -18,6 +18,7 @@ from uuid import UUID
 
 from map_reduce.sql.columns import MICROSECOND_DIGITS, ColumnType, Kind
 from map_reduce.sql.inference import EXACT_FLOAT_MAX, INT64
+from map_reduce.sql.stored_values import with_exact_numbers
 from map_reduce.sql.values import UnfitValue, to_plain
 from map_reduce.writers.values import json_encoder
 
@@ -30,7 +31,11 @@ _BEYOND_PYTHON = re.compile(
 )
 """The dates and times that only a database can hold. A query returns them as strings."""
 
-_encode_json = json_encoder()
+_encode_plain_json = json_encoder()
+
+
+def _encode_json(value: Any) -> str:
+    return _encode_plain_json(with_exact_numbers(value))
 
 
 def convert_column(values: list[Any], column: ColumnType) -> list[Any]:

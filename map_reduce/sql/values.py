@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-from map_reduce.sql.stored_values import DecimalNan, FloatNan, JsonString
+from map_reduce.sql.stored_values import DecimalNan, FloatNan, JsonNumber, JsonString
 from map_reduce.util.library_values import (
     is_arrow_scalar,
     is_null_marker,
@@ -60,6 +60,8 @@ def to_plain(value: Any, column_kind: str = "") -> Any:
         return float(value) if kind is FloatNan else Decimal(value)
     if kind is JsonString and column_kind == "JSON":
         return json.dumps(value)
+    if kind is JsonNumber and column_kind == "JSON":
+        return value.exact
     if isinstance(value, Decimal):
         return None if value.is_nan() else Decimal(value)
     if isinstance(value, enum.Enum):

@@ -167,7 +167,7 @@ def test_password_is_in_no_output_and_no_file(db, url_with_password, tmp_path, w
     assert [path for path in files if WORD.encode() in path.read_bytes()] == []
     # The ring's data folders hold the jobs, and so their keys. Nothing else may.
     keys = done.stdout.splitlines()[-1].encode().split()
-    assert len(keys) == 2
+    assert len(keys) == 3
     others = [path for path in files if not path.is_relative_to(tmp_path / "ring")]
     assert [path for path in others if any(key in path.read_bytes() for key in keys)] == []
     assert any("history" in str(path.relative_to(tmp_path)) for path in files)

@@ -5,7 +5,6 @@ import pickle
 import random
 import struct
 from datetime import date, timedelta
-from decimal import Decimal
 
 import numpy as np
 import pytest
@@ -13,6 +12,7 @@ from databases import on, on_every_database, on_mysql_family, on_postgres, on_sq
 
 from map_reduce import Sql
 from map_reduce.errors import InputError, MapReduceWarning, OutputError
+from map_reduce.fingerprints.items import ItemDigester
 
 FLOATS = "0.1|-0|NaN|Infinity|-Infinity"
 LATE = "infinity|-infinity|0044-03-15 BC|12000-01-01|9999-12-31|0001-01-01"
@@ -242,7 +242,7 @@ def test_only_values_that_python_cannot_hold_have_other_types(db):
         ("date '9999-12-31'", date.max),
         ("date 'infinity'", "infinity"),
         ("jsonb '[0.1, 1.50, 0.0, 2, null]'", [0.1, 1.5, 0.0, 2, None]),
-        ("jsonb '0.10000000000000000001'", Decimal("0.10000000000000000001")),
+        ("jsonb '0.10000000000000000001'", 0.1),
         ("""jsonb '"a"'""", "a"),
         ("cast(null as jsonb)", None),
     ]:
@@ -310,3 +310,24 @@ def test_generated_column_is_computed_when_rows_are_written_back(server, db):
     assert db.run("select * from t order by id") == [(1, 5, 10), (2, 5, 10)]
     with pytest.raises(OutputError, match="is unchanged"):
         rows.select("twice").to_sql(db.url, "t")
+
+
+MARKED = """select jsonb '"de"' as land, cast('NaN' as float8) as x, jsonb_build_object(
+    'third', n / 3.0) as data from generate_series(1, 3) as n"""
+
+
+@on("psycopg")
+def test_marked_values_work_like_plain_ones(server, db, tmp_path):
+    rows = server.read(Sql(db.url, MARKED))
+    assert [*rows.to_pandas()["data"]] == [{"third": n / 3} for n in (1, 2, 3)]
+    [path] = rows.save(tmp_path / "out.parquet", partition_by="land")
+    assert path.parent.name == "land=de"
+
+
+@on("psycopg")
+def test_marked_values_have_the_cache_keys_of_plain_ones(db):
+    marked = read(db, MARKED)[0]
+    plain = {"land": "de", "x": float("nan"), "data": {"third": 1 / 3}}
+    assert type(marked["data"]["third"]) is not float
+    digest = ItemDigester(with_code=True).digest
+    assert digest([marked]) == digest([plain])

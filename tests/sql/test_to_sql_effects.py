@@ -249,6 +249,18 @@ def test_conflict_clause_loses_no_row(server, db, rule, key):
 
 
 @on_sqlite
+def test_word_conflict_in_a_definition_does_not_override_triggers(server, db):
+    db.run(
+        "create table t (id int, state text check (state in ('ok', 'conflict')))",
+        "create table states (name text primary key)",
+        "create trigger list after insert on t begin insert or ignore into states "
+        "values (new.state); end",
+    )
+    server.read([{"id": 1, "state": "ok"}, {"id": 2, "state": "ok"}]).to_sql(db.url, "t")
+    assert select_all(db) == [(1, "ok"), (2, "ok")]
+
+
+@on_sqlite
 def test_trigger_can_skip_the_rows_of_an_append(server, db):
     db.run(
         "create table t (id int)",

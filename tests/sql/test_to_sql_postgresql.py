@@ -131,11 +131,20 @@ def test_table_that_inherits_from_the_target_is_never_changed(server, db):
     load(server, db.url, OLD, **OVERWRITE)
     history = [(2, 0), (3, 0), (4, 0)]
     db.run("insert into history values (2, 0), (3, 0), (4, 0)")
-    for options in BY_KEY, MIRROR:
-        load(server, db.url, NEW, **options)
-    with pytest.raises(OutputError, match="history, which inherits"):
-        load(server, db.url, OLD, **OVERWRITE)
-    assert (stored(db, "only t"), stored(db, "history")) == (NEW, history)
+    load(server, db.url, [(2, 5)], **BY_KEY)
+    own = stored(db, "only t")
+    assert (2, 5) in own
+    for rows, options in ([(4, 5)], BY_KEY), (own, MIRROR), (own, OVERWRITE):
+        with pytest.raises(OutputError, match=r"inherit.* by its own name"):
+            load(server, db.url, rows, **options)
+    assert (stored(db, "only t"), stored(db, "history")) == (own, history)
+
+
+@on_psycopg
+def test_placeholder_id_does_not_exhaust_the_sequence(server, db):
+    db.run("create table t (id serial, v int)")
+    server.read([{"id": 5}, {"id": 2**31 - 1}]).to_sql(db.url, "t")
+    assert db.run("insert into t (v) values (0) returning id") == [(6,)]
 
 
 @on_psycopg
@@ -199,8 +208,14 @@ def test_skipped_row_fails_the_load(server, db, obstacle, command, options, mess
             "create function skip() returns trigger language plpgsql as 'begin return null; end'",
             f"create trigger skip before {command} on t for each row execute function skip()",
         )
+    url = make_role(db, "all on t")
+    if (obstacle, options) == ("trigger", OVERWRITE):
+        # Without a key, a trigger decides which rows it keeps.
+        load(server, url, [(9, 9)], **options)
+        assert stored(db) == [*OLD, (9, 9)]
+        return
     with pytest.raises(OutputError, match=message):
-        load(server, make_role(db, "all on t"), NEW[1:], **options)
+        load(server, url, NEW[1:], **options)
     assert stored(db) == OLD
 
 

@@ -88,7 +88,10 @@ def protect(
 
 def _describe_change(table: TableName, other: Dependent, effect: str, deletes: bool) -> str:
     link = "inherits from it" if other.inherits else "refers to it with a foreign key"
-    if deletes:
+    if other.inherits:
+        action = "overwriting"
+        remedy = "Empty that table first, or load each table by its own name"
+    elif deletes:
         action = "overwriting"
         remedy = 'Pass key= with mode="overwrite", which deletes only the rows whose key is absent'
     else:

@@ -70,7 +70,7 @@ _SELF_REFERENCES = sa.text(
     "AND attnum = ANY(conkey) WHERE conrelid = to_regclass(:quoted) AND confrelid = conrelid"
 )
 
-_HAS_ROW_SECURITY = sa.text("SELECT row_security_active(to_regclass(:quoted))")
+HAS_ROW_SECURITY = sa.text("SELECT row_security_active(to_regclass(:quoted))")
 
 _DEFAULTS = sa.text(
     f"SELECT attname, format_type(atttypid, -1), COALESCE(pg_get_expr(adbin, adrelid), "
@@ -134,7 +134,7 @@ class PostgreSqlInserter(Writer):
 
     def _append(self, read_batches: ReadBatches) -> None:
         copy = partial(super().append, read_batches)
-        if self._query(_HAS_ROW_SECURITY).scalar():
+        if self._query(HAS_ROW_SECURITY).scalar():
             self._create_work_table()
             self._fill_work_table(read_batches())
             self._disable_timeout()

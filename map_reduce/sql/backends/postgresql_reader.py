@@ -15,7 +15,7 @@ from functools import cache, partial
 from operator import eq
 from typing import Any
 
-from map_reduce.sql.stored_values import DecimalNan, FloatNan, JsonString
+from map_reduce.sql.stored_values import DecimalNan, FloatNan, JsonNumber, JsonString
 from map_reduce.sql.values import UnfitValue
 
 _BYTEA, _BYTEA_ARRAY, _TEXT_ARRAY = 17, 1001, 1009
@@ -76,12 +76,16 @@ def _decode_json(texts: Sequence[Any]) -> list[Any]:
     return [JsonString(value) if type(value) is str else value for value in values]
 
 
-def _parse_fraction(text: str) -> float | Decimal:
+def _parse_fraction(text: str) -> float:
     number = float(text)
     # A float keeps any 15 digits.
     if (len(text) <= 16 and 1e-300 < abs(number) < 1e300) or repr(number) == text:
         return number
-    return number if Decimal(repr(number)) == Decimal(text) else Decimal(text)
+    if Decimal(repr(number)) == Decimal(text):
+        return number
+    rounded = JsonNumber(number)
+    rounded.exact = Decimal(text)
+    return rounded
 
 
 _decode = json.JSONDecoder(parse_float=_parse_fraction).decode

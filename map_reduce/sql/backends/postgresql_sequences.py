@@ -60,7 +60,9 @@ def advance_sequences(
         for batch in read_batches():
             for sequence, found in extremes.items():
                 ids = _read_ids(batch, sequence.attname, sequence.seqmin, sequence.seqmax)
-                if ids:
+                # An id at the sequence's end is a placeholder, and would leave no id to generate.
+                end = sequence.seqmax if sequence.seqincrement > 0 else sequence.seqmin
+                if ids := [one for one in ids if one != end]:
                     found += min(ids), max(ids)
             yield batch
 

@@ -18,7 +18,12 @@ import sqlalchemy as sa
 
 from map_reduce.errors import OutputError
 from map_reduce.sql.backends.postgresql_dependents import Dependent, find_dependents, protect
-from map_reduce.sql.backends.postgresql_inserter import ATTRIBUTES, PostgreSqlInserter, get_state
+from map_reduce.sql.backends.postgresql_inserter import (
+    ATTRIBUTES,
+    HAS_ROW_SECURITY,
+    PostgreSqlInserter,
+    get_state,
+)
 from map_reduce.sql.backends.postgresql_sequences import advance_sequences
 from map_reduce.sql.backends.writer import POSITION, WORK_TABLE, Changes, LoadedColumn
 from map_reduce.sql.failures import describe_error
@@ -60,7 +65,9 @@ class PostgreSqlWriter(PostgreSqlInserter):
         def delete_and_check() -> None:
             with protect(self._connection, self._table, others, deletes=True):
                 delete_all()
-            if self._readable and self._exists(self._table.quoted):
+            # A trigger can keep rows on purpose, for example to mark them as deleted.
+            has_policies = self._query(HAS_ROW_SECURITY).scalar()
+            if has_policies and self._readable and self._exists(self._table.quoted):
                 raise _WrongEffect("old rows were not deleted")
 
         self._repeat_if_disturbed(delete_and_check)
@@ -100,6 +107,7 @@ class PostgreSqlWriter(PostgreSqlInserter):
     def _merge(self, deletes_absent: bool) -> Changes:
         """Apply the work table to the target, and check the effect."""
         planned = self._plan()
+        self._check_children(deletes_absent)
         if deletes_absent:
             # If the target's statistics say that it is empty, each of its rows would scan the plan.
             self._run(f"CREATE INDEX ON {_PLAN} ({', '.join(one.cell for one in self._key)})")
@@ -164,6 +172,20 @@ class PostgreSqlWriter(PostgreSqlInserter):
                 "Give the key's unique index the collation and the operators of its columns"
             )
         return Changes(inserted, updated)
+
+    def _check_children(self, deletes_absent: bool) -> None:
+        """Raise OutputError if rows of child tables would stay as duplicate or absent keys."""
+        if self._own_rows == self._table.quoted:
+            return
+        rows = f"{self._table.quoted} AS target"
+        if not deletes_absent:
+            rows += f" JOIN {_PLAN} AS given ON {self._match_key()} AND {_ACTION} = 'insert'"
+        is_child = f"target.tableoid NOT IN (SELECT tableoid FROM {self._own_rows} LIMIT 1)"
+        if self._exists(f"{rows} WHERE {is_child}"):
+            raise OutputError(
+                f"tables that inherit from {self._table} have rows that this load would have to "
+                "change, so it has changed nothing. Load each of those tables by its own name"
+            )
 
     def _find_followers(self) -> list[Dependent]:
         """Return the tables whose foreign key follows a value that the plan changes."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import cached_property, partial
@@ -25,10 +26,11 @@ _UNIQUE_COLUMNS = sa.text(
     "UNION ALL SELECT '', name, 'BINARY' FROM pragma_table_info(:name, :schema) WHERE pk"
 )
 
-_HAS_CONFLICT_CLAUSE = sa.text(
-    "SELECT upper(sql) GLOB '*[^A-Z_]CONFLICT[^A-Z_]*' FROM sqlite_master WHERE type = 'table' "
-    "AND name = :name COLLATE NOCASE"
+_DEFINITION = sa.text(
+    "SELECT sql FROM sqlite_master WHERE type = 'table' AND name = :name COLLATE NOCASE"
 )
+
+_CONFLICT_CLAUSE = re.compile(r"\bON\s+CONFLICT\s+(IGNORE|REPLACE)\b", re.IGNORECASE)
 
 # A foreign key without the parent's columns refers to its primary key.
 _FOREIGN_KEYS = sa.text(
@@ -108,7 +110,8 @@ class SqliteWriter(StepwiseWriter):
 
     def _delete(self, condition: str) -> None:
         super()._delete(condition)
-        if left := self._count(condition):
+        # Without a key, a trigger can keep rows on purpose, for example to mark them as deleted.
+        if self._key and (left := self._count(condition)):
             raise OutputError(
                 f"a trigger has kept {left} rows of {self._table} that the load must delete, so "
                 "the load has changed nothing. Change the trigger, or do not overwrite the table"
@@ -147,9 +150,10 @@ class SqliteWriter(StepwiseWriter):
         return f"{verb} OR ABORT" if self._has_conflict_clause else verb
 
     @cached_property
-    def _has_conflict_clause(self) -> int | None:
-        """Whether the table's definition has ON CONFLICT, or None for a view."""
-        return self._connection.execute(_HAS_CONFLICT_CLAUSE, {"name": self._table.name}).scalar()
+    def _has_conflict_clause(self) -> bool | None:
+        """Whether the table's definition resolves conflicts silently, or None for a view."""
+        definition = self._connection.scalar(_DEFINITION, {"name": self._table.name})
+        return None if definition is None else bool(_CONFLICT_CLAUSE.search(definition))
 
     def _write_in_any_order(self, write: Callable[[], T]) -> T:
         """Call a function. If a row can refer to a later row, repeat it with deferred checks."""
