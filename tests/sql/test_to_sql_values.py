@@ -109,9 +109,9 @@ def test_dicts_and_lists_are_stored_as_json(round_trip, db):
 
 @on_postgres
 def test_postgres_interval_keeps_its_days(round_trip, db):
-    values = [timedelta(days=1), timedelta(days=-1, seconds=3, microseconds=5)]
-    assert round_trip(values) == values
-    assert db.run("select v::text from t where id = 0") == [("1 day",)]
+    # The texts are compared, because pg8000 applies a negative time's sign only to its hours.
+    round_trip([timedelta(days=1), timedelta(days=-1, seconds=3, microseconds=5)])
+    assert db.run("select v::text from t order by id") == [("1 day",), ("-23:59:56.999995",)]
 
 
 @on_postgres
@@ -162,7 +162,7 @@ def test_types_that_cannot_be_merged_create_no_table(round_trip, db, values):
         ("int", "many", "not a valid int"),
         ("bigint", 2**63, "not between"),
         ("double precision", 2**53 + 1, "more digits than a float"),
-        ("decimal(40, 2)", EXACT, "more digits than a float|2 decimal places"),
+        ("decimal(40, 2)", EXACT, "more digits than SQLite|2 decimal places"),
         ("text", b"a", "of type bytes"),
         ("text", {1}, "of type set"),
         ("json", "{", "not a valid JSON|json_valid|CONSTRAINT"),
