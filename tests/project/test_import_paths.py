@@ -192,8 +192,8 @@ def list_loggers(folder: Path) -> set[str]:
 def test_logger_names_of_last_release_still_exist(released_code):
     released = list_loggers(released_code)
     assert {"map_reduce.ring.service", "map_reduce.client.handle"} <= released
-    # The manual does not name this logger, which had only a debug message.
-    released.remove("map_reduce.client.pipeline.writer_clean_up")
+    # The manual does not name these loggers, which had only a debug message.
+    released -= {"map_reduce.client.pipeline.writer_clean_up", "map_reduce.sql.commit"}
     missing = sorted(released - list_loggers(ROOT))
     assert not missing, "Users configure these loggers. Pass the former name to getLogger."
 

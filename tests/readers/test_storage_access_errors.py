@@ -80,7 +80,7 @@ def test_expired_url_aborts_run_but_one_forbidden_file_is_skipped(web):
     web.refuses_lookups = True
     with pytest.raises(CredentialsError, match="403"):
         list(read_batches(splits[-1], None))
-    with pytest.warns(MapReduceWarning, match="skipped.* whatever its size"):
+    with pytest.warns(MapReduceWarning, match="skipped.* 50 % of the input"):
         assert read_numbers(files) == [1, 2]
 
 
@@ -89,7 +89,7 @@ def test_expired_url_aborts_run_but_one_forbidden_file_is_skipped(web):
 )
 def test_single_denied_file_is_skipped_but_not_cached(web, refusal):
     web.refusal = refusal
-    with pytest.warns(MapReduceWarning, match="skipped.* 50 % of the input's bytes"):
+    with pytest.warns(MapReduceWarning, match="skipped.* 50 % of the input"):
         assert read_numbers(web.in_s3()) == [1, 2]
     web.refusal = None
     assert read_numbers(web.in_s3()) == [1, 2, 3, 4]
@@ -98,7 +98,7 @@ def test_single_denied_file_is_skipped_but_not_cached(web, refusal):
 def test_warning_includes_size_of_file_denied_during_split_planning(web):
     web.files["books/b"] *= 4_000_000
     web.refusal = 403, "AccessDenied"
-    with pytest.warns(MapReduceWarning, match="100 % of the input's bytes"):
+    with pytest.warns(MapReduceWarning, match="100 % of the input"):
         assert read_numbers(web.in_s3()) == [1, 2]
 
 

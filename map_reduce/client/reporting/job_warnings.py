@@ -8,6 +8,7 @@ from map_reduce.client.reporting.formatting import short_id
 from map_reduce.client.reporting.tracebacks import replace_cell_file_names
 from map_reduce.errors import shortened
 from map_reduce.messages.tally import EQUAL_ITEM_ERROR, Tally
+from map_reduce.util.plurals import format_count
 
 EXAMPLE_CHARACTERS_MAX = 400
 
@@ -68,7 +69,8 @@ def _describe_outcome(tally: Tally) -> str:
 def _describe_unread_files(tally: Tally) -> str:
     if not tally.unread_share:
         return ""
-    records = f" (about {tally.unread_records:,} more records)" if tally.unread_records else ""
+    count = tally.unread_records
+    records = f" (about {format_count(count, 'more record')})" if count else ""
     return (
         f"{100 * tally.unread_share:.3g} % of the input{records} is in files or parts that could "
         "not be read to their end. "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from fractions import Fraction
 
 from msgspec.structs import replace
 
@@ -174,14 +173,16 @@ def describe_excess(shares: Iterable[tuple[int, int, str]], share_max: float) ->
         shares: for each level, the number of bad items, the number of all items, and their name.
             A level loses its share of what the earlier levels have left.
     """
-    kept = Fraction(1)
+    # The fraction stays in ints, so that a loss at exactly the limit is allowed.
+    kept = whole = 1
     parts = []
     for bad, total, what in shares:
         if bad > 0:
-            share = Fraction(bad, max(bad, total))
-            kept *= 1 - share
-            parts.append(f"{bad} of {total} {what} ({float(100 * share):.3g} %)")
-    if float(1 - kept) <= share_max:
+            count = max(bad, total)
+            kept *= count - bad
+            whole *= count
+            parts.append(f"{bad} of {total} {what} ({100 * bad / count:.3g} %)")
+    if (whole - kept) / whole <= share_max:
         return ""
     return f"{' and '.join(parts)} cannot be processed, and at most {100 * share_max:g} % may be"
 
