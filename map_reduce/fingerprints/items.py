@@ -111,7 +111,7 @@ class ItemDigester:
         values = list(values)
         # A query marks some values only for a later load, so a call cannot depend on the marks.
         if (stored_values := sys.modules.get("map_reduce.sql.stored_values")) is not None:
-            values = stored_values.without_marks(values)
+            values = [*stored_values.without_marks(values)]
         if (digest := digest_builtin_item(values)) is not None:
             return digest
         if self._lookups is not None:

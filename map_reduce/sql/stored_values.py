@@ -26,6 +26,8 @@ class JsonString(str):
 class JsonNumber(float):
     """The float that is nearest to a JSON number with more digits, which are in ``exact``."""
 
+    __slots__ = ("exact",)
+
     exact: Decimal
 
 

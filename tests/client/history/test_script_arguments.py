@@ -52,7 +52,8 @@ with contextlib.suppress(ZeroDivisionError):
 
 @pytest.mark.long
 def test_secret_arguments_that_a_failed_function_holds_are_masked(tmp_path):
-    arguments = ["--password", "hidden-1", "--api-key=hidden-2", "--url", "mysql://me:hidden-3@db"]
+    url = "mysql://me:hidden-3@db"  # pragma: allowlist secret
+    arguments = ["--password", "hidden-1", "--api-key=hidden-2", "--url", url]
     arguments += ["--db", "host=db password=hidden-4", "--model", ARGUMENT]
     environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
     command = [sys.executable, "-c", PARSING_SCRIPT, *arguments]

@@ -189,14 +189,14 @@ def test_bad_item_of_a_batch_is_found_unchanged_and_reported_with_its_record(rea
     assert [(bad.number, bad.source) for bad in handle.bad_records()] == [(1, [1, 0, 1])]
 
 
-def test_batch_that_cannot_be_repeated_counts_all_of_its_items(inline_server):
+def test_batch_of_generators_loses_only_its_bad_item(inline_server):
     def add_up(batch):
         return [1 / sum(numbers) for numbers in batch]
 
     lengths = inline_server.read([[2, 1, 3, 2]], options=Options(on_bad_record="skip"))
     streams = lengths.flat_map(list).map(lambda length: (number for number in range(length)))
     handle = streams.map_batches(add_up, size=3).start()
-    assert (handle.result(), handle.skipped_total) == ([1], 3)
+    assert (handle.result(), handle.skipped_total) == ([1, 1 / 3, 1], 1)
 
 
 def test_bad_rows_of_frames_are_skipped_singly(read):
