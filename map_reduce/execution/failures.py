@@ -255,7 +255,9 @@ class UserCodeFailure(Exception):
         fault = self.fault
         if self.location is not None:
             cause = "" if fault.is_temporary else type(self.original).__qualname__
-            position = -1 if fault is Fault.NODE else self.location.position
+            # The scheduler skips a record that fails twice, unless it has no position.
+            can_blame = HEALTH.is_declared(self.original) or not self.affects_whole_job
+            position = self.location.position if can_blame and fault is not Fault.NODE else -1
             suspect = Suspect(
                 self.location.phase, position, self.bad_record(), cause, call=self.call
             )

@@ -85,11 +85,11 @@ def test_take_processes_only_one_batch(read, calls):
 
 
 @pytest.mark.long
-def test_wrong_number_of_results_is_retried_and_then_raises(read, calls):
+def test_wrong_number_of_results_raises_without_a_retry(read, calls):
     short = calls.wrap("short", lambda batch: batch[1:])
     with pytest.raises(MapError, match=r"got 3 items and returned 2.*\n.*map_batches\(noted\)"):
         read([1, 2, 3]).map_batches(short, per_item=True, retry=2).start().result()
-    assert calls.count("short") == 2
+    assert calls.count("short") == 1
     with pytest.raises(ConfigError, match="per_item must be True or False, got 'yes'"):
         read([1]).map_batches(short, per_item="yes")
 

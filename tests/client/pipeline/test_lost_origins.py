@@ -119,3 +119,12 @@ def test_results_of_a_job_get_no_number_from_call_limits(server):
     limited = Options(concurrency=2)
     second = server.startup(job, lambda *_: [(tuple(origin()), 1)], lambda *_: 1, options=limited)
     assert second.result() == {("", None): 1}
+
+
+@pytest.mark.long
+@pytest.mark.workers
+@pytest.mark.parametrize("steps", ["sort", "persist", "batches"])
+def test_lost_origin_is_not_skipped_after_a_retry_of_its_task(read, path, steps):
+    rows = read(JsonLines(path), options=Options(on_bad_record="skip"))
+    with pytest.raises(FunctionError, match=r"origin\(\) works only inside map"):
+        LOSING[steps](rows).map(locate).count()
