@@ -198,8 +198,10 @@ def test_outcome_says_whether_to_retry_and_whom_to_suspect(monkeypatch):
         (KeyError(), "bad pair", False, False, 7, "KeyError"),
         *(
             (kind(""), "", False, False, 7, kind.__name__)
-            for kind in (NameError, SyntaxError, CounterError, SystemExit)
+            for kind in (NameError, SyntaxError, SystemExit)
         ),
+        (CounterError(""), "", False, False, -1, "CounterError"),
+        (FunctionError(""), "", True, False, -1, "FunctionError"),
         (OSError(), "bad pair", True, True, 7, ""),
         (ImportError(), "", True, True, -1, "ImportError"),
     ]:
