@@ -13,7 +13,6 @@ because recomputing a result is better than returning a stale one.
 ``walk.py``              the user's functions and classes, and everything that they refer to
 ``items.py``             the items of a run, with memoization
 ``stage_items.py``       the items of a call stage, independently of its earlier calls
-``legacy_items.py``      items in the form in which earlier releases forwarded them
 ``generated_classes.py`` items whose classes are generated at run time
 ``names.py``             the identity of functions that have an explicit cache version
 ``tokens.py``            stable names for the tokens of classes, markers and modules

@@ -9,20 +9,18 @@ from __future__ import annotations
 
 import sys
 import types
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
 from map_reduce.fingerprints.fingerprint import (
     ITEMS_PART,
-    combine_parts,
     complete_parts,
     describe_unknown,
     fingerprint_items,
 )
 from map_reduce.fingerprints.plain import digest_short
 from map_reduce.fingerprints.values import digest_builtin
-from map_reduce.fingerprints.walk import UNNAMED_MARKER_PART, ContentWalk, Walk
-from map_reduce.pickling import markers
+from map_reduce.fingerprints.walk import ContentWalk, Walk
 from map_reduce.util.user_warnings import warn
 
 MEMOIZED_OBJECTS_MAX = 100_000
@@ -103,7 +101,6 @@ class ItemDigester:
         self._with_all_tokens = with_all_tokens
         self._remembered: dict[Hashable, MemoizedParts] = {}
         self._objects_count = 0
-        self._has_unnamed_markers = False
         self._lookups: Walk | None = None
 
     def digest(self, values: Sequence[Any]) -> bytes:
@@ -134,25 +131,6 @@ class ItemDigester:
             text = f"every run repeats calls, because the cache cannot identify an item: {cause}"
             warn(text, subject="unknown input")
 
-    def digest_unregistered(self, values: Sequence[Any], known: Container[str]) -> bytes | None:
-        """Like :meth:`digest`, but treat markers that have no name as ordinary instances.
-
-        Returns None if the values have no unnamed markers, or have one whose token is in ``known``.
-        """
-        if not self._has_unnamed_markers:
-            return None
-        walk = self._make_walk()
-        walk.add_part(ITEMS_PART, list(values))
-        parts = complete_parts(walk) if self.with_code else walk.finish()
-        found = walk.unnamed_markers
-        if not found or any(
-            type(marker) is object or markers.get_token(marker) in known for marker in found
-        ):
-            return None
-        return combine_parts(
-            {name: part for name, part in parts.items() if not name.startswith(UNNAMED_MARKER_PART)}
-        )
-
     def _make_walk(self) -> Walk:
         return (Walk if self.with_code else ContentWalk)(is_input=True)
 
@@ -171,7 +149,6 @@ class ItemDigester:
         known = walk.list_digested_objects()
         with walk.watch_lookups() as reached:
             parts = complete_parts(walk) if self.with_code else walk.finish()
-        self._has_unnamed_markers |= bool(walk.unnamed_markers)
         self.has_generated_classes |= walk.has_generated_classes
         self.tokens.update(walk.list_tokens())
         self._lookups = self._make_walk()

@@ -95,7 +95,7 @@ class ResultFileName(NamedTuple):
             the journal that this result came from.
         index_bytes: the size of the index at the start of the file.
         unique: 16 hexadecimal digits, which can start with ``NEW_RESULTS_MARK``.
-        is_of_0_3: whether some of the results were stored by version 0.3.
+        is_of_0_3: whether some of the results were stored by 0.3.0 (``migrations/batches.py``).
         is_automatic: whether ``Cache(per_item=True)`` stored the results. The other results, those
             of steps with call limits, are called *paid*. Earlier releases ignore automatic files.
     """
@@ -145,16 +145,6 @@ def call_results_age(name: str) -> int:
     if parsed := ResultFileName.parse(name):
         return parsed.stored_at_us
     return journal_records(name)[0]
-
-
-def has_v0_3_call_results(name: str) -> bool:
-    """Return whether an entry contains call results that version 0.3 stored.
-
-    The names of that version's journals end in 12 digits, and those of later versions in 16.
-    """
-    if parsed := ResultFileName.parse(name):
-        return parsed.is_of_0_3
-    return holds_call_results(name) and len(name.rpartition("-")[2]) == 12
 
 
 def has_old_call_results(name: str) -> bool:

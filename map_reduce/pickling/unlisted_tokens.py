@@ -1,8 +1,8 @@
 """Finds aliases for the tokens that a cached call result uses, but that were not stored with it.
 
-Releases up to 0.10.0 stored only the tokens that the script knew. These do not include the classes
-and markers of items that come from another job. Such a result contains the definitions of its
-classes, so loading it once reveals the names of its unlisted tokens.
+A token is not stored if its name is ambiguous, or if it belongs to an item from another job and a
+release up to 0.10.0 stored the result. A result contains the definitions of its classes, so loading
+it once reveals the names of its unlisted tokens.
 """
 
 from __future__ import annotations

@@ -208,11 +208,7 @@ class NodeCounter:
         if self._path is None or not self._path.exists():
             return LastRing()
         try:
-            text = self._path.read_bytes()
-            # Older versions stored only the number of nodes.
-            if text.strip().isdigit():
-                return LastRing(int(text))
-            last = json_decoder(LastRing).decode(text)
+            last = json_decoder(LastRing).decode(self._path.read_bytes())
             # Validate the addresses here, so that no later use of them can fail.
             for address_text in last.identities:
                 Address.parse(address_text)

@@ -12,8 +12,27 @@ from unittest import mock
 
 import msgspec
 import pytest
+from call_result_files import (
+    KEY,
+    OTHER_KEY,
+    OWNER,
+    TOKENS,
+    add,  # noqa: F401
+    damage,
+    digest,
+    folder,  # noqa: F401
+    found,
+    key_of,
+    merge_all,
+    no_delayed_sync,  # noqa: F401
+    numbers_of,
+    put,  # noqa: F401
+    row,
+    singles,
+    store,  # noqa: F401
+)
 
-from map_reduce.cache import delayed_sync, eviction_order, folder_store
+from map_reduce.cache import eviction_order, folder_store
 from map_reduce.cache.call_results import files, merging, reader
 from map_reduce.cache.call_results import writer as writer_module
 from map_reduce.cache.call_results.file_format import build_index_row, decode_index, encode_index
@@ -25,99 +44,14 @@ from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.errors import MapReduceWarning
-from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_result_id
+from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.entry_names import (
     NEW_RESULTS_MARK,
     ResultFileName,
     has_old_call_results,
-    has_v0_3_call_results,
 )
-from map_reduce.messages.identifiers import digest_of
-
-KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
-OWNER = EntryOwner("0" * 64, "job")
-TOKENS = (("Reply", "token"),)
-
-
-def digest(value):
-    return digest_of(repr(value).encode())
-
-
-def row(number, item=None, origin=None, size=0, **changes):
-    key = key_of(number if item is None else item, number if origin is None else origin)
-    pickled = b"answer %d;" % number + bytes(size)
-    made = JournalRow(number, key.digest, key.origin, False, False, pickled, {}, [], number + 1)
-    return msgspec.structs.replace(made, **changes)
-
-
-def key_of(item, origin=None, *rest):
-    return CallResultKey(digest(item), digest(item if origin is None else origin), *rest)
-
-
-def numbers_of(answers):
-    return [one and int(one.pickled.partition(b";")[0].split()[1]) for one in answers]
-
-
-def found(source, count, key=KEY):
-    """Look up the first ``count`` items, and return the number in each result, or None."""
-    own = source if isinstance(source, CallResultReader) else CallResultReader(source, key)
-    keys, answers = [*map(key_of, range(count))], []
-    while len(answers) < count:
-        answers += own.find(keys[len(answers) :])
-    return numbers_of(answers)
-
-
-@pytest.fixture(autouse=True)
-def no_delayed_sync(monkeypatch):
-    monkeypatch.setattr(delayed_sync.DelayedSync, "add", lambda *paths: None)
-
-
-@pytest.fixture
-def store(tmp_path):
-    return FolderStore(tmp_path / "cache", 1024)
-
-
-@pytest.fixture
-def folder(tmp_path):
-    return tmp_path / "cache" / "entries-1" / "keys" / KEY
-
-
-@pytest.fixture
-def add(tmp_path, monkeypatch):
-    """Stores each list of rows as a file, without merging."""
-
-    def add(store, *lists, key=KEY, owner=OWNER, tokens=TOKENS):
-        with monkeypatch.context() as patch:
-            patch.setattr(CallResultWriter, "_merge", lambda self: None)
-            for rows in lists:
-                CallResultWriter(store, key, owner, tmp_path).add(tokens, rows)
-
-    return add
-
-
-@pytest.fixture
-def put(tmp_path):
-    def put(store, key, name, data, owner=OWNER):
-        (tmp_path / "entry").write_bytes(data)
-        assert store.put(key, name, tmp_path / "entry", owner)
-
-    return put
-
-
-def singles(count, **changes):
-    return [[row(number, **changes)] for number in range(count)]
-
-
-def merge_all(store, scratch):
-    return Merger(store, scratch).merge(files.list_files(store, KEY))
-
-
-def damage(path, text):
-    data = path.read_bytes()
-    assert text in data
-    path.write_bytes(data.replace(text, bytes(len(text))))
 
 
 class TestSelection:
@@ -284,7 +218,7 @@ class TestMerging:
         converted = max(folder.iterdir())
         converted.rename(f"{converted}.v3")
         assert merge_all(store, tmp_path)
-        assert [*map(has_v0_3_call_results, os.listdir(folder))] == [True]
+        assert [ResultFileName.parse(name).is_of_0_3 for name in os.listdir(folder)] == [True]
         assert found(store, 2) == [0, 1]
 
     @pytest.mark.parametrize("has_old_part", [False, True])
@@ -426,64 +360,6 @@ class MemoryStore:
 
     def limit_bytes(self):
         return 1 << 30
-
-
-class TestJournalsOfEarlierReleases:
-    OF_0_3, OF_0_5 = "0-3-" + "a" * 12, "3-4-" + "b" * 16
-
-    @pytest.fixture(autouse=True)
-    def journals(self, store, put):
-        rows = [row(2), row(0, has_failed=True), row(1, printed=[("stdout", b"secret")])]
-        without_ids = [msgspec.structs.astuple(one)[:8] for one in rows]
-        put(store, KEY, self.OF_0_3, msgspec.msgpack.encode([TOKENS, without_ids]))
-        put(store, KEY, self.OF_0_5, msgspec.msgpack.encode([(), [row(3)]]))
-
-    def check(self, own):
-        answers = own.find([*map(key_of, range(4))])
-        assert numbers_of(answers) == [None, 1, 2, 3]
-        ids = [make_result_id(f"{self.OF_0_3} {place}".encode()) for place in (1, 2)]
-        assert [one.id for one in answers[1:]] == [*ids, 4]
-        assert [one.tokens for one in answers[1:]] == [TOKENS, TOKENS, ()]
-
-    def test_legacy_journals_are_unchanged_by_merge_of_result_files(
-        self, store, add, put, folder, tmp_path
-    ):
-        for number in range(merging.FAN_IN):
-            put(store, KEY, f"7-8-{number:016x}", b"no journal")
-        before = {path: path.read_bytes() for path in folder.iterdir()}
-        add(store, *singles(30)[4:])
-        assert Merger(store, tmp_path).merge_tiers(files.list_files(store, KEY)) == 1
-        assert {path: path.read_bytes() for path in before} == before
-        self.check(CallResultReader(store, KEY))
-
-    def test_journal_row_corrupted_after_indexing_is_not_served(self, store, folder):
-        own = CallResultReader(store, KEY)
-        self.check(own)
-        damage(folder / self.OF_0_3, b"answer 1")
-        assert found(own, 4) == [None, None, 2, 3]
-
-    @pytest.mark.parametrize("needs_origin", [False, True])
-    def test_repeated_call_does_not_overwrite_stored_result(self, store, add, put, needs_origin):
-        add(store, [row(9, needs_origin=needs_origin)])
-        again = row(9, needs_origin=needs_origin, pickled=b"answer 99;", answer_id=5)
-        put(store, KEY, "9-10-" + "c" * 16, msgspec.msgpack.encode([(), [again]]))
-        assert found(store, 10)[9] == 9
-
-    @pytest.mark.parametrize(
-        ("in_journal", "in_file", "needs_origin"),
-        [([5, 7], [6, 8], False), ([6], [8], True), ([6, 8], [6], False)],
-        ids=["repeated", "resumed", "partly converted by 0.6"],
-    )
-    def test_equal_items_get_results_from_both_files_and_journals(
-        self, store, add, put, in_journal, in_file, needs_origin
-    ):
-        def rows(numbers):
-            return [row(number, "a", "here", needs_origin=needs_origin) for number in numbers]
-
-        add(store, rows(in_file))
-        put(store, KEY, "5-9-" + "c" * 16, msgspec.msgpack.encode([(), rows(in_journal)]))
-        keys = [key_of("a", "here", occurrence) for occurrence in range(2)]
-        assert numbers_of(CallResultReader(store, KEY).find(keys)) == [6, 8]
 
 
 class TestEviction:

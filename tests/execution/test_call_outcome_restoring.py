@@ -1,9 +1,8 @@
-"""Lookup of earlier call results through cache links, alternate cache keys and journals."""
+"""Lookup of earlier call results through cache links and journals."""
 
 import pickle
 from collections import deque
 from contextlib import closing
-from decimal import Decimal
 from types import SimpleNamespace
 
 import pytest
@@ -20,7 +19,6 @@ from worker_fakes import (
 )
 
 from map_reduce.execution.calls import cached_results, previous_outcomes, shared_results
-from map_reduce.execution.calls.alternate_keys import DEPTH_MAX, iter_decimal_variants
 from map_reduce.execution.calls.cached_results import REJECTED_MAX, CacheQuery, CallResultLookup
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
@@ -30,7 +28,6 @@ from map_reduce.execution.seeding import Seeder
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
-from map_reduce.pickling import PROCESS
 from map_reduce.pickling.aliases import resolve
 
 
@@ -83,17 +80,6 @@ def test_links_are_followed_until_one_leads_to_a_result():
 
 
 @pytest.mark.long
-def test_result_is_found_under_first_matching_alternative_digest():
-    cache = FakeCache()
-    for form in ("1.500", "1.5000", "2.500000000"):
-        cache.add(digest(Decimal(form)), form)
-    assert look_up(cache, [Decimal("1.500000000"), Decimal("2.5")]) == [
-        (form, digest(Decimal(form))) for form in ("1.500", "2.500000000")
-    ]
-    cache.add(b"old", 5)
-    assert look_up(cache, "a", fallback=SimpleNamespace(digest=lambda _: b"old")) == [(5, b"old")]
-
-
 def test_cached_results_are_loaded_with_current_tokens_and_secrets(monkeypatch):
     monkeypatch.setenv("SERVICE_API_KEY", SECRET)
     cache = FakeCache(keys_max=3)
@@ -102,28 +88,6 @@ def test_cached_results_are_loaded_with_current_tokens_and_secrets(monkeypatch):
     cache.add(digest("c"), pickled=make_call(result=SECRET).to_rows()[0].pickled)
     found = look_up(cache, "abc", b"", lambda data: resolve(pickle.loads(data)), (("Point", "x"),))
     assert [result for result, _ in found] == ["x", "x", SECRET]
-
-
-def test_decimal_variants_rescale_each_column_as_a_whole():
-    short, long = Decimal("1.5"), Decimal("1.500000000")
-    for item, expected in [
-        ([short, short], [[long, long]]),
-        ((short, short), [(long, long), (short, long), (long, short)]),
-        ({"a": short, "b": Decimal("Inf")}, [{"a": long, "b": Decimal("Inf")}]),
-        ([long, Decimal("0.123456780")], [[Decimal("1.50000000"), Decimal("0.12345678")]]),
-        (Decimal("1.0123456789"), [Decimal("1.012345678900000000")]),
-        (Decimal("100.000000000"), [Decimal(f"{100:.{places}f}") for places in range(9)]),
-        (Decimal(2**63), [Decimal(f"{2**63}.000000000"), 2**63]),
-        (Decimal(2**64), [Decimal(f"{2**64}.000000000")]),
-        (Decimal("1E77"), []),
-        ([short, "text", 1], [[long, "text", 1]]),
-        (Decimal(f"{2**63}.5"), [Decimal(f"{2**63}.500000000")]),
-    ]:
-        assert repr([*iter_decimal_variants(item)]) == repr(expected)
-    nested = short
-    for depth in range(DEPTH_MAX + 2):
-        assert len([*iter_decimal_variants(nested)]) == (depth <= DEPTH_MAX)
-        nested = [nested]
 
 
 @pytest.mark.parametrize("has_version", [False, True])
@@ -189,28 +153,23 @@ def test_repeated_result_id_is_reported_while_it_is_tracked(monkeypatch):
     assert_fields(used.get_job_ids(), step="step", ids=(1, 2))
 
 
-def test_former_digests_are_tried_only_if_the_items_can_have_them(monkeypatch):
+def test_digests_of_generated_classes_are_tried_only_if_the_items_can_have_them(monkeypatch):
     def list_digests(has_classes=False, with_code=True, values=("a",)):
         cache = FakeCache()
         asker = SimpleNamespace(has_generated_classes=has_classes, tokens=())
-        same = SimpleNamespace(digest=lambda _: b"own")
         lookup = CallResultLookup(
-            cache.find, ItemDigester(with_code=with_code), (), pickle.loads, asker, same
+            cache.find, ItemDigester(with_code=with_code), (), pickle.loads, asker
         )
         assert lookup.look_up([CacheQuery(CallResultKey(b"own", b""), values)]) == [None]
         return [key.digest for key in cache.keys]
 
-    monkeypatch.setattr(
-        cached_results, "LegacyItemDigester", lambda: SimpleNamespace(digest=lambda _: b"old")
-    )
     monkeypatch.setattr(
         cached_results,
         "GeneratedClassDigester",
         lambda has_imported: SimpleNamespace(digest=lambda _: b"%d" % has_imported),
     )
     assert list_digests() == [b"own"]
-    PROCESS.from_items = {1: None}
-    assert list_digests(True) == [b"own", b"old", b"0", b"1"]
+    assert list_digests(True) == [b"own", b"0", b"1"]
     assert list_digests(True, with_code=False) == list_digests(True, values=()) == [b"own"]
 
 

@@ -39,7 +39,6 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
 from map_reduce.execution.loops.outbox import GROUP_BYTES, GROUP_S, CallStreamOutbox
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX
 from map_reduce.messages.call_streams import (
     CallStreamItem,
@@ -52,6 +51,7 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.tally import Skipping, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork
+from map_reduce.migrations import item_digests
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.aliases import resolve
 from map_reduce.util.job_local import JobLocal
@@ -380,13 +380,14 @@ def test_outbox_journals_successes_with_their_own_tokens(stream, tmp_path):
     assert [(tokens, len(rows)) for tokens, rows in journals] == [((), 1), (TOKENS, 2)]
 
 
+@pytest.mark.filterwarnings("ignore:every run repeats calls")
 def test_linker_looks_up_only_missing_results_and_also_their_former_digests(stream, monkeypatch):
     def link(linker, **fields):
-        call = LinkedCall(0, Origin("", 0), "item", SCRIPT_DIGEST, **fields)
+        call = LinkedCall(0, Origin("", 0), object(), SCRIPT_DIGEST, **fields)
         linker.link(FeedCallStream(LANE, ()), [call])
         return call
 
-    monkeypatch.setattr(ItemDigester, "digest_unregistered", lambda *_: b"former")
+    monkeypatch.setattr(item_digests, "digest_unregistered", lambda *_: b"former")
     monkeypatch.setattr(
         linked_calls, "pickle", SimpleNamespace(loads=lambda data: resolve(data.decode()))
     )
@@ -396,6 +397,8 @@ def test_linker_looks_up_only_missing_results_and_also_their_former_digests(stre
     assert link(linker, is_restored=True).to_rows() == []
     link(CallLinker(stream.loop, stream.tracker, has_answers=False, tracks_files=False))
     assert stream.cache.keys == []
+    assert not link(linker).is_cached
+    stream.cache.is_old = True
     assert_fields(link(linker), result="1", digest=b"former")
     linker.close()
     assert not link(linker).is_cached

@@ -124,6 +124,7 @@ class FakeCache:
     def __init__(self, keys_max=2):
         self.rows = []
         self.keys = []
+        self.is_old = False
         self._keys_max = keys_max
 
     def add(self, digest, result=None, *, pickled=None, counters=(), tokens=()):
@@ -140,7 +141,7 @@ class FakeCache:
         """Respond to the lookups of an attempt, as its node does."""
 
         def respond(request):
-            for part in build_reply(self.find, request):
+            for part in build_reply(self.find, request, lambda: self.is_old):
                 tracker.reply_parts.put(part)
 
         tracker.request_cached_results = respond

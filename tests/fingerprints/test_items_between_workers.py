@@ -43,7 +43,8 @@ if sys.argv[2:]:
     from map_reduce.messages.call_cache import CallResultKey, CachedCallResult
     stored = {bytes.fromhex(sys.argv[2]): CachedCallResult(1, pickle.dumps(7), {}, False, ())}
     find = lambda keys: [stored.get(key.digest) for key in keys]
-    lookup = CallResultLookup(find, ItemDigester(with_code=True), (), pickle.loads)
+    digester = ItemDigester(with_code=True)
+    lookup = CallResultLookup(find, digester, (), pickle.loads, has_old_results=lambda: True)
     [found] = lookup.look_up([CacheQuery(CallResultKey(digest, b""), items)])
     told["is_found"] = found is not None
 print(json.dumps(told))

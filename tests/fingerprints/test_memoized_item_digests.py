@@ -8,10 +8,7 @@ import pytest
 from map_reduce.fingerprints import fingerprint_items, items
 from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.fingerprints.legacy_items import LegacyItemDigester
 from map_reduce.fingerprints.stage_items import StageDigester
-from map_reduce.pickling import PROCESS, markers
-from map_reduce.pickling.pickler import DataPickler
 
 SCRIPT = """
 import os
@@ -66,18 +63,6 @@ def test_memo_is_cleared_at_its_limit(sandbox, monkeypatch):
     assert digester.digest([main.Item()]) != first
 
 
-@pytest.mark.parametrize("with_code", [True, False])
-def test_unnamed_marker_can_be_digested_as_ordinary_instance(sandbox, with_code):
-    kind = sandbox.load("rules", SCRIPT).Result
-    token = markers.register(marker := kind())
-    digester = ItemDigester(with_code=with_code)
-    assert digester.digest([marker]) != digester.digest([marker])
-    plain = digester.digest([kind()])
-    assert digester.digest_unregistered([marker], ()) == plain
-    for values, known in (([marker], {token}), ([marker, object()], ()), ([kind()], ())):
-        assert digester.digest_unregistered(values, known) is None
-
-
 def test_generated_class_has_digest_with_and_without_its_package(sandbox):
     vendor = sandbox.load("vendor", "def make(): return type('Row', (), {})()", installed=True)
     row = [vendor.make()]
@@ -123,34 +108,3 @@ def test_stage_sees_changes_between_attempts(sandbox, monkeypatch):
         with digester.attempt():
             for item in (main.Item(), main.Unit()):
                 assert digester.digest([item]) == fingerprint_items([item]).digest, change
-
-
-LEGACY = """
-A = B = 1
-class Plain: pass
-class Constant:
-    def run(self): return Constant
-class Item:
-    def run(self): return A, B
-"""
-
-
-@pytest.mark.parametrize(("name", "rate"), [("Constant", 1), ("Item", 1), ("Item", 2)])
-def test_legacy_digest_uses_imported_method_only_if_its_globals_are_unchanged(sandbox, name, rate):
-    rules = sandbox.load("rules", LEGACY)
-    rules.B = rate
-    item = sandbox.send(getattr(rules, name)(), DataPickler)
-    legacy = LegacyItemDigester().digest([item])
-    # The old releases sent the class by value, and its methods by name.
-    [replacement] = PROCESS.from_items.values()
-    type(item).run = replacement.imported.run
-    setattr(sys.modules["rules"], name, replacement.imported)
-    assert (fingerprint_items([item]).digest == legacy) == (rate == 1)
-
-
-def test_legacy_digest_of_class_without_methods_omits_its_module(sandbox):
-    item = sandbox.send(sandbox.load("rules", LEGACY).Plain(), DataPickler)
-    legacy = LegacyItemDigester().digest([item])
-    assert fingerprint_items([item]).digest != legacy
-    del sys.modules["rules"]
-    assert fingerprint_items([item]).digest == legacy

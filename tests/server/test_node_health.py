@@ -174,13 +174,6 @@ def test_node_with_expired_certificate_gets_no_restart_hint() -> None:
     assert (cause.word, cause.description) == ("certificates", "n:2: the certificate has expired")
 
 
-def test_node_count_file_without_addresses_is_readable(tmp_path: Path) -> None:
-    (tmp_path / "nodes").write_text("3\n")
-    count = NodeCounter(lambda member: False, tmp_path)
-    count.update([A, B])
-    assert count.count()[:3] == (2, 3, ())
-
-
 @pytest.mark.parametrize("address", [b"n;2", b"n:99999", b"n\xff:2"])
 def test_node_count_file_with_damaged_address_is_ignored(tmp_path: Path, caplog, address) -> None:
     path = tmp_path / "nodes"

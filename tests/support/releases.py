@@ -107,10 +107,12 @@ class Versions:
         self.folder = folder
         self.home = folder / "home"
         self.home.mkdir()
+        self.extra_paths: list[Path] = []
 
     def start(self, version: str | None, *arguments: str, errors: int) -> subprocess.Popen[str]:
+        code = ROOT if version is None else check_out(version, self.folder.parent)
         environment = os.environ | {
-            "PYTHONPATH": str(ROOT if version is None else check_out(version, self.folder.parent)),
+            "PYTHONPATH": os.pathsep.join(map(str, [code, *self.extra_paths])),
             "XDG_STATE_HOME": str(self.folder / "state"),
             "XDG_CACHE_HOME": str(self.folder / "cache"),
         }

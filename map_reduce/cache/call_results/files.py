@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.cache.call_results.file_format import (
     AnswerRow,
@@ -15,12 +15,14 @@ from map_reduce.cache.call_results.file_format import (
     decode_row,
     encode_index,
 )
-from map_reduce.cache.call_results.legacy_journals import JournalDecoder, index_journal
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.messages.entry_names import ResultFileName, holds_call_results
 from map_reduce.system.files import discard_file
+
+if TYPE_CHECKING:
+    from map_reduce.migrations.journals import JournalDecoder
 
 FILE_BYTES_MAX = 16 << 20
 
@@ -67,6 +69,8 @@ def read_indexes(
             if name := ResultFileName.parse(entry.name):
                 ranges[entry] = [(0, name.index_bytes)]
             elif (journal := store.read(entry)) is not None:
+                from map_reduce.migrations.journals import index_journal
+
                 decoder, index = index_journal(entry.name, journal) or (None, None)
                 yield ResultFile(entry, decoder), index
         for entry, [data] in store.read_ranges(ranges).items():

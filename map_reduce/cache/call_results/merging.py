@@ -21,7 +21,6 @@ from map_reduce.messages.entry_names import (
     ResultFileName,
     call_results_age,
     has_old_call_results,
-    has_v0_3_call_results,
     holds_automatic_results,
 )
 
@@ -107,7 +106,7 @@ class Merger:
             index_bytes,
             # The names are in row order, so equal file names imply equal contents.
             (mark + derive_key(*names))[:16],
-            any(map(has_v0_3_call_results, names)),
+            any(one.is_of_0_3 for one in map(ResultFileName.parse, names) if one),
             all(map(holds_automatic_results, names)),
         )
         return self._store.replace(parts, str(name), path)

@@ -14,7 +14,7 @@ from map_reduce.cache.call_results.files import ResultFile, list_files, read_ind
 from map_reduce.cache.call_results.index import CallResultIndex
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
-from map_reduce.messages.entry_names import holds_automatic_results
+from map_reduce.messages.entry_names import has_old_call_results, holds_automatic_results
 
 FOUND_BYTES_MAX = 8 << 20
 
@@ -47,12 +47,19 @@ class CallResultReader:
         self._list_files = partial(list_files, store, key, is_automatic=is_automatic)
         self._lock = threading.Lock()
         self._index: CallResultIndex | None = None
+        self._has_old_results = False
 
     @property
     def is_empty(self) -> bool:
         """Whether the cache key has no stored results."""
         with self._lock:
             return not self._load().ids
+
+    def has_old_results(self) -> bool:
+        """Return whether some results can be stored under former digests of their items."""
+        with self._lock:
+            self._load()
+            return self._has_old_results
 
     def close(self) -> None:
         """Release the in-memory index."""
@@ -127,6 +134,7 @@ class CallResultReader:
             for file, index in read_indexes(self._store, new):
                 seen.add(file.entry.name)
                 if index is not None:
+                    self._has_old_results |= has_old_call_results(file.entry.name)
                     yield file, index
 
     def _try_lookup(

@@ -23,11 +23,10 @@ from map_reduce.cache.call_results.file_format import (
     token_set_id,
 )
 from map_reduce.cache.call_results.files import FileBuilder, list_files, max_result_file_size
-from map_reduce.cache.call_results.legacy_journals import UndecodedJournal
 from map_reduce.cache.call_results.merging import FAN_IN, Merger
 from map_reduce.cache.store import CacheStore, EntryOwner
-from map_reduce.execution.calls.journal import JournalRow, make_result_id
-from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
+from map_reduce.execution.calls.journal import JournalRow, make_result_id, read_journal
+from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.messages.entry_names import (
     NEW_RESULTS_MARK,
@@ -90,12 +89,11 @@ class CallResultWriter:
     def add_journal(self, path: Path) -> None:
         """Store the successful calls from a ``JournalWriter``'s file, without deleting the file."""
         try:
-            journal = msgpack_decoder(UndecodedJournal).decode(path.read_bytes())
-            rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
+            tokens, rows = read_journal(path)
         except (OSError, *NOT_DECODABLE) as error:
             log.info("cannot cache the call results in a journal: %s", error)
             return
-        self.add(journal.tokens, rows)
+        self.add(tokens, rows)
 
     def close(self) -> None:
         """Merge the remaining small files, so that the next run has fewer files to read."""

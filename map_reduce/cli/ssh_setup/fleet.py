@@ -93,8 +93,8 @@ class Fleet:
             address=host.address,
             port=self._deployment.port,
             follows_ssh=host.follows_ssh,
-            node_folder=self._saved[name].folder_name if name in self._saved else host.node_folder,
-            other_folders=[other.folder_name for other in self._saved.values()],
+            node_folder=self._saved.get(name, host).node_folder,
+            other_folders=[other.node_folder for other in self._saved.values()],
         )
         return msgspec.convert(reply, HostFacts)
 

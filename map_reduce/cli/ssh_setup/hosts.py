@@ -31,8 +31,7 @@ class SshHost(msgspec.Struct, frozen=True):
         address: the address at which nodes and clients reach the host, or "" until it is known.
         python: the Python executable, "" to search for one, or None if the flag was not given.
         init: a shell command to run before Python, "" for none, or None if the flag was not given.
-        node_folder: the name of the node's folder on the host, or "" until it is known. Releases
-            up to 0.10.0 did not save it, but derived it from the address.
+        node_folder: the name of the node's folder on the host, or "" until it is known.
         follows_ssh: whether the address is the one that ssh connected to. If the host loses such
             an address, its node moves to the address that ssh then connects to.
     """
@@ -43,11 +42,6 @@ class SshHost(msgspec.Struct, frozen=True):
     init: str | None = None
     node_folder: str = ""
     follows_ssh: bool = False
-
-    @property
-    def folder_name(self) -> str:
-        """The name of the node's folder on the host, even if an old release saved this host."""
-        return self.node_folder or self.address.replace(":", "-")
 
     def with_flags(self, python: str | None = None, init: str | None = None) -> SshHost:
         """Return a copy of this host with the flags that are not None. Raises ConfigError."""

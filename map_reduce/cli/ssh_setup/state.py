@@ -101,9 +101,14 @@ def read_deployment() -> Deployment:
     if not path.exists():
         return Deployment()
     try:
-        return json_decoder(Deployment).decode(path.read_bytes())
+        deployment = json_decoder(Deployment).decode(path.read_bytes())
     except NOT_DECODABLE as error:
         raise ConfigError(f"{path} is damaged ({error}); correct it, or restore it") from error
+    if not all(host.node_folder for host in deployment.hosts):
+        from map_reduce.migrations.deployments import add_node_folders
+
+        return msgspec.structs.replace(deployment, hosts=add_node_folders(deployment.hosts))
+    return deployment
 
 
 def save_deployment(deployment: Deployment) -> None:

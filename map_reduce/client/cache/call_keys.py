@@ -37,12 +37,14 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
 from map_reduce.fingerprints.names import FOLDER_PART
 from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
+from map_reduce.job import Options
 from map_reduce.messages import derive_key
-from map_reduce.messages.entry_names import LAST_RUN_NOTE
+from map_reduce.messages.entry_names import LAST_RUN_NOTE, has_old_call_results
+from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import warn
 
 STEP_NUMBERS = 64
-"""How many step numbers to try when searching for call results stored by release 0.3.0."""
+"""How many step numbers to try when searching for call results under a numbered key."""
 
 _VERSION_PART = "the version"
 
@@ -219,6 +221,20 @@ def describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, Cac
     return _choose_names(partial(_describe_steps, steps, lookup), lookup)
 
 
+def list_old_files(
+    session: Session, pipeline: PipelinePlan, options: Options
+) -> dict[int, list[str]]:
+    """Return the names of the files of call results that earlier releases stored, by stage."""
+    session.check_usable()
+    steps = describe_steps(pipeline, CacheLookup(session, "", options))
+    found = session.cache.find({calls.key for calls in steps.values()})
+    return {
+        stage: names
+        for stage, calls in steps.items()
+        if (names := [e.name for e in found.get(calls.key, ()) if has_old_call_results(e.name)])
+    }
+
+
 def describe_loop(loop: LoopFunction, version: str | None, lookup: CacheLookup) -> CachedCalls:
     """Return the cache key of a loop's calls. Raises ConfigError for a missing dependency.
 
@@ -281,10 +297,11 @@ def derive_call_key(fingerprint: Fingerprint, step_number: int = 0) -> str:
 
 
 def _find_numbered_key(store: CacheStore, fingerprint: Fingerprint, own: str) -> str:
-    """Return the key under which release 0.3.0 stored these results, or else the current key.
+    """Return the numbered key that has results for this function, or else its unnumbered key.
 
-    With ``Cache(version=…)``, 0.3.0 included the step number in the keys of lambdas, closures and
-    partials. Steps may have been added or removed since, so several numbers are tried.
+    With ``Cache(version=…)``, the key of a lambda, closure or partial has a step number if it was
+    stored while an earlier step had a namesake, or by release 0.3.0. Steps may have been added or
+    removed since, so several numbers are tried.
     """
     keys = [own, *(derive_call_key(fingerprint, number) for number in range(STEP_NUMBERS))]
     found = store.find(set(keys))

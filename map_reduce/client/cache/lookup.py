@@ -186,13 +186,6 @@ class CacheLookup:
     def _look_up_feed(self, feed: CachedFeed) -> FeedLookupResult:
         keys = feed.list_keys()
         entries = find_results(self.store, {key for own in keys for key in own})
-        others: set[str] = set()
-        for content, own_keys in zip(feed.contents, keys, strict=True):
-            if content is not None and entries.keys().isdisjoint(own_keys):
-                others.update(more := feed.derive_keys(content.list_other_digests()))
-                own_keys += more
-        if others:
-            entries = {**entries, **find_results(self.store, others)}
         outdated: dict[str, str] = {}
         if self.cache.per_item and entries:
             outdated = find_outdated_keys(self.store, sorted(entries))

@@ -273,9 +273,8 @@ class InputSplitter:
         from map_reduce.client.inputs.stable import item_splits, path_items
 
         finder = path_items.PathFinder()
-        is_of_map = bool(source.chunks)
         for chunk in source.chunks or item_splits.stable_chunks(source, items_per_chunk):
-            contents.append(item_splits.describe_chunk(chunk, is_of_map=is_of_map, finder=finder))
+            contents.append(item_splits.describe_chunk(chunk, finder=finder))
             yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:

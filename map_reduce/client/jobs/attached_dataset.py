@@ -92,7 +92,9 @@ def attach_dataset(
             # This is a job that is waiting for lost nodes, or that failed because they were lost.
             return None
         splits = spec.dataset
-        pickled = spec.functions.inline
-        is_legacy = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled
-        is_dataset = splits is not None or is_legacy
+        is_dataset = splits is not None
+        if not is_dataset and b"no_map" in spec.functions.inline:
+            from map_reduce.migrations.datasets import is_unlisted_dataset
+
+            is_dataset = is_unlisted_dataset(spec)
     return AttachedDataset(session, submitted, status.name, splits, keeper) if is_dataset else None

@@ -96,7 +96,7 @@ class CallFeeder:
                 uncalled.append(ReusedResults(number, number + 1, [self._stand_in], 0))
             else:
                 if self._cache is not None and question is not None:
-                    self._cache.record_call(number, question)
+                    self._cache.record_call()
                 call_ranges[-1].append(CallItem(number, item, self._digest_for_caching(question)))
                 if self._equal_items is not None:
                     self._equal_items.record_call(first, number)

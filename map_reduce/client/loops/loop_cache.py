@@ -37,13 +37,6 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle
 from map_reduce.util.user_warnings import warn
 
-WATCHED_ITEMS = 4096
-"""Number of initial items for which a loop warns if a later item duplicates one of them.
-
-For an iterator, release 0.5.0 gave such duplicates a copy of the first result. That is cheaper, but
-wrong if the duplicates are meant to be independent samples.
-"""
-
 STAMP_INTERVAL_S = 1.0
 """Interval at which the files of finished items are stamped while other items are running."""
 
@@ -80,7 +73,6 @@ class LoopCache:
         self._before_first_call: Callable[[], None] | None = partial(
             warn_of_changed_limits, store, owner, calls.feed
         )
-        self._first_digests: set[bytes] = set()
         self._function_tokens = calls.fingerprint.tokens
         self._used = None if policy.dedupe else UsedResultIds()
         self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
@@ -165,20 +157,11 @@ class LoopCache:
             self._finished_paths = []
             self._next_stamp_s = time.monotonic() + STAMP_INTERVAL_S
 
-    def record_call(self, number: int, question: CacheQuery) -> None:
+    def record_call(self) -> None:
         """Before a call is made for an item, warn if it may repeat an earlier paid call."""
         if self._before_first_call is not None:
             self._before_first_call()
             self._before_first_call = None
-        if number < WATCHED_ITEMS:
-            self._first_digests.add(question.key.digest)
-        elif question.key.digest in self._first_digests:
-            self._first_digests.clear()
-            warn(
-                f"{self._loop.label.text}: item {number:,} equals an earlier one, and each of them "
-                "costs a call. If equal items can share a result, pass dedupe=True. If they are "
-                "samples, no change is needed"
-            )
 
     def record_used(self, ids: Iterable[int]) -> None:
         """Record which cached results were used, and warn if two items received the same one."""

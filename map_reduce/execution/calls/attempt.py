@@ -210,6 +210,7 @@ class AttemptCalls:
                 self._calls.tokens,
                 has_cache=bool(self._calls.limits.cache_key),
                 digester=digester,
+                has_old_results=channel.has_old_results,
                 tracks_files=self._order.rules.tracks_files,
             )
             dispatcher = self._create_dispatcher()

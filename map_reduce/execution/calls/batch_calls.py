@@ -141,6 +141,8 @@ class BatchCall(RecordCall):
         # Attach the printed output to only one row, so that it is shown only once.
         if self.missing:
             self.missing[0].printed = self.printed
-        rows = [row for part in self.missing for row in part.to_rows()]
+        converted = (part for part in self.parts if part.is_converted)
+        unstored = dict.fromkeys([*self.missing, *converted])
+        rows = [row for part in unstored for row in part.to_rows()]
         self.size_bytes += sum(part.size_bytes for part in self.missing)
         return rows

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.execution.calls.alternate_keys import iter_decimal_variants
 from map_reduce.execution.calls.named_files import is_edited
 from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.fingerprints.legacy_items import LegacyItemDigester
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_cache import (
     CachedCallResult,
@@ -25,7 +24,6 @@ from map_reduce.messages.call_cache import (
     is_script_digest,
 )
 from map_reduce.pickling.aliases import find_aliases, load_and_trace, load_with_aliases
-from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.unlisted_tokens import match_unlisted_tokens
 from map_reduce.util.secret_values import reveal
 
@@ -43,11 +41,15 @@ class CacheQuery(NamedTuple):
 
 
 class FoundCallResult(NamedTuple):
-    """A cache hit: the unpickled result, its stored form, and the digest that matched."""
+    """A cache hit: the unpickled result, its stored form, and the digest that matched.
+
+    ``is_former`` is set if only an earlier release computed that digest for the item.
+    """
 
     result: Any
     stored: CachedCallResult
     digest: bytes
+    is_former: bool = False
 
 
 class CallResultLookup:
@@ -59,7 +61,8 @@ class CallResultLookup:
         unpickle: loads a result.
         asker: the digester that computed the digests in the queries, if it is not ``digester``.
             Its tokens are used for the objects that the other tokens do not identify.
-        fallback: computes a second digest for an item that has no result under its primary digest.
+        has_old_results: whether to try the digests that earlier releases computed. It is called
+            only after ``find``.
         accepts_outdated: whether the result for an edited file is used if there is no other.
     """
 
@@ -70,16 +73,15 @@ class CallResultLookup:
         tokens: ObjectTokens,
         unpickle: Callable[[bytes], Any],
         asker: ItemDigester | None = None,
-        fallback: ItemDigester | None = None,
         *,
+        has_old_results: Callable[[], bool] = bool,
         accepts_outdated: bool = False,
     ) -> None:
         self._accepts_outdated = accepts_outdated
         self._find = find
         self._digester = digester
         self._asker = asker or digester
-        self._fallback = fallback
-        self._passed_on = LegacyItemDigester()
+        self._has_old_results = has_old_results
         self._generated = [GeneratedClassDigester(has_imported=way) for way in (False, True)]
         self._tokens = tokens
         self._unpickle = unpickle
@@ -114,30 +116,42 @@ class CallResultLookup:
                 found.append(result or self._follow_other_links(key, row))
             else:
                 break
+        if self._has_old_results():
+            self._try_digests(questions, found, self._list_former_digests, is_former=True)
+        self._try_digests(questions, found, self._list_generated_digests, is_former=False)
+        return found
+
+    def _try_digests(
+        self,
+        questions: Sequence[CacheQuery],
+        found: list[FoundCallResult | None],
+        list_digests: Callable[[Sequence[Any]], Iterator[bytes]],
+        *,
+        is_former: bool,
+    ) -> None:
+        """Replace the misses in ``found`` with results under other digests of their items."""
         others = [
-            (index, replace(question.key, digest=digest))
-            for index, (question, result) in enumerate(zip(questions, found, strict=False))
-            if result is None and not is_script_digest(question.key.digest)
-            for digest in self._list_other_digests(question)
+            (index, replace(key, digest=digest))
+            for index, ((key, values), result) in enumerate(zip(questions, found, strict=False))
+            if result is None and values and not is_script_digest(key.digest)
+            for digest in list_digests(values)
+            if digest != key.digest
         ]
         keys = [key for _, key in others]
         for (index, key), own in zip(others, self._find_all(keys), strict=True):
-            found[index] = found[index] or self._load(key, own)
-        return found
+            if found[index] is None and (result := self._load(key, own)) is not None:
+                found[index] = result._replace(is_former=is_former)
 
-    def _list_other_digests(self, question: CacheQuery) -> Iterator[bytes]:
-        """Yield the alternative digests under which an item's result may have been cached."""
-        yield from map(self._digester.digest, iter_decimal_variants(question.values))
-        if not (self._digester.with_code and question.values):
-            return
-        digesters = [self._fallback] if self._fallback else []
-        if PROCESS.from_items:
-            digesters.append(self._passed_on)
-        if self._asker.has_generated_classes:
-            digesters += self._generated
-        for digester in digesters:
-            if (digest := digester.digest(question.values)) != question.key.digest:
-                yield digest
+    @cached_property
+    def _list_former_digests(self) -> Callable[[Sequence[Any]], Iterator[bytes]]:
+        from map_reduce.migrations.item_digests import FormerDigester
+
+        return FormerDigester(self._digester, self._asker).list_digests
+
+    def _list_generated_digests(self, values: Sequence[Any]) -> Iterator[bytes]:
+        """Yield the digests that an item with generated classes can have in other processes."""
+        if self._digester.with_code and self._asker.has_generated_classes:
+            yield from (digester.digest(values) for digester in self._generated)
 
     def _follow_other_links(
         self, key: CallResultKey, link: CachedCallResult

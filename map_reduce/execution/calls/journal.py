@@ -33,8 +33,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
         origin: the digest of the record's origin.
         pickled: the function's result, or its exception if ``has_failed`` is set. Any secrets in it
             are concealed (``util/secret_values.py``).
-        answer_id: the unique id of this call result (``shared_results.py``). Earlier releases
-            stored no id, so their rows are assigned one when they are read.
+        answer_id: the unique id of this call result (``shared_results.py``).
         changes_item: the columns that the call has changed, or True if they are unknown.
         files: the files whose edits invalidate the result (``named_files.py``).
     """
@@ -218,12 +217,11 @@ def _read(path: Path) -> Iterable[tuple[object, ...]]:
     except (OSError, *NOT_DECODABLE):
         # Skip an unreadable journal. The function is then called again for its records.
         return
-    for index, row in enumerate(sorted(rows, key=lambda row: row.number)):
+    for row in sorted(rows, key=lambda row: row.number):
         is_free = not (row.has_failed or row.needs_origin)
-        answer_id = row.answer_id or make_result_id(f"{path.name} {index}".encode())
         try:
             encoded = msgspec.msgpack.encode(
-                msgspec.structs.replace(row, pickled=reveal(row.pickled), answer_id=answer_id)
+                msgspec.structs.replace(row, pickled=reveal(row.pickled))
             )
         except ConfigError:
             # A secret in the row has changed since. Another row may have the current secret.

@@ -7,7 +7,7 @@ the worker only copies bytes, and a result can be larger than a frame.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -28,13 +28,17 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
     answers: list[tuple[CachedCallResult, int] | None]
     tokens: list[ObjectTokens]
     error: str = ""
+    has_old_results: bool = False
 
 
-def build_reply(find: FindCallResults, request: bytes) -> list[bytes]:
+def build_reply(
+    find: FindCallResults, request: bytes, has_old_results: Callable[[], bool] = bool
+) -> list[bytes]:
     """Handle a worker's lookup request, and return the reply in chunks. The last chunk is empty."""
     try:
         keys = msgpack_decoder(list[CallResultKey]).decode(request)
-        data = msgspec.msgpack.encode(_deduplicate_tokens(find(keys)))
+        reply = _deduplicate_tokens(find(keys))
+        data = msgspec.msgpack.encode(replace(reply, has_old_results=has_old_results()))
     except Exception as error:
         # The worker is blocked until it gets a reply, so report every error to it.
         if not isinstance(error, MapReduceError | OSError):
@@ -58,6 +62,7 @@ class LookupChannel:
     def __init__(self, tracker: ProgressTracker) -> None:
         self._tracker = tracker
         self._is_closed = False
+        self._has_old_results = False
 
     def find(self, keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
         """Request cached results from the node, and wait for its reply. See ``FindCallResults``.
@@ -75,7 +80,12 @@ class LookupChannel:
         reply = msgpack_decoder(_Reply).decode(b"".join(parts))
         if reply.error:
             raise OSError(f"the node cannot read the results in the cache: {reply.error}")
+        self._has_old_results = reply.has_old_results
         return [one and replace(one[0], tokens=reply.tokens[one[1]]) for one in reply.answers]
+
+    def has_old_results(self) -> bool:
+        """Return ``CallResultReader.has_old_results``, as of the node's last reply."""
+        return self._has_old_results
 
     def close(self) -> None:
         """Close the channel, and wake any other thread that is waiting for a reply."""

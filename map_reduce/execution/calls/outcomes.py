@@ -52,6 +52,7 @@ class RecordCall:
         changes_item: the columns that a call has changed, or True if they are unknown.
         files: the files whose edits invalidate the result (``named_files.py``).
         is_cached: whether the outcome comes from an earlier run.
+        is_converted: whether the cached result must be stored again, under ``digest``.
         is_restored: whether the outcome comes from an earlier run or attempt, so no call is needed.
         answer_id: the id of the outcome's journal row, or 0 if it has no row.
         seed: determines the call's random numbers, if the job has a seed.
@@ -92,6 +93,7 @@ class RecordCall:
     earlier_causes: tuple[str, ...] = ()
     changes_item: bool | tuple[str, ...] = False
     files: tuple[NamedFile, ...] = ()
+    is_converted: bool = False
 
     def resume(self, handover: Handover | None) -> None:
         """Continue from the calls that the record has had in an earlier worker, if any."""
@@ -152,9 +154,9 @@ class RecordCall:
     def to_rows(self) -> list[JournalRow]:
         """Return the journal rows that store this outcome.
 
-        The list is empty if the outcome was restored, is not final, or cannot be pickled.
+        The list is empty if the outcome is already stored, is not final, or cannot be pickled.
         """
-        if self.is_restored:
+        if self.is_restored and not self.is_converted:
             return []
         if self.error is None:
             pickled = pickle_result(self.result)
@@ -165,7 +167,8 @@ class RecordCall:
         if not pickled:
             return []
         pickled = conceal(pickled, known_secrets())
-        self.answer_id = make_result_id(os.urandom(16))
+        if not self.is_converted:
+            self.answer_id = make_result_id(os.urandom(16))
         return [
             JournalRow(
                 self.number,
@@ -213,6 +216,12 @@ class RecordCall:
         self.files = stored.files
         self.answer_id = stored.id
         self.size_bytes += len(stored.pickled)
+        if found.is_former:
+            self.is_converted = True
+            # Otherwise, the copy would hide the unconverted results of equal items.
+            self.needs_origin = True
+            # A merge keeps one row for each id, so the copy needs its own.
+            self.answer_id = make_result_id(b"%d %b" % (stored.id, self.digest))
 
 
 def digest_origin(origin: Origin) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.counters import Origin
@@ -51,6 +51,7 @@ class CallOutcomeRestorer:
         tokens: the job's object tokens. They do not cover items that come from another job.
         has_cache: whether the job has a cache, in which case its records need digests.
         digester: the stage's digester, if digests include the code of the items' classes.
+        has_old_results: as in ``CallResultLookup``.
         tracks_files: as in ``TaskRules``.
     """
 
@@ -63,6 +64,7 @@ class CallOutcomeRestorer:
         *,
         has_cache: bool,
         digester: ItemDigester | None = None,
+        has_old_results: Callable[[], bool] = bool,
         tracks_files: bool = False,
     ) -> None:
         self._has_version = managed.has_version
@@ -77,15 +79,13 @@ class CallOutcomeRestorer:
         if find is not None:
             # Use a separate digester, so that this process's tokens do not conflict with the job's.
             own = ItemDigester(with_code=not managed.has_version)
-            # Releases up to 0.7.0 cached results under the state that each attempt started with.
-            fallback = ItemDigester(with_code=True) if digester else None
             self._lookup = CallResultLookup(
                 find,
                 own,
                 tokens,
                 pickle.loads,
                 self._digester,
-                fallback,
+                has_old_results=has_old_results,
                 accepts_outdated=not tracks_files,
             )
         self._origin: Origin | None = None

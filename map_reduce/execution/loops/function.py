@@ -23,7 +23,7 @@ class LoopFunction:
     Attributes:
         has_version: whether the cache identifies the function by a version instead of by its code.
         marker_tokens: the tokens of the markers that a worker had loaded before the first item,
-            which the function can therefore reference.
+            which the function can therefore reference (``migrations/item_digests.py``).
     """
 
     def __init__(

@@ -119,16 +119,17 @@ class CallLinker:
         # An EOFError means that the call stream has ended, so another stream will get the items.
         with suppress(EOFError):
             self._look_up([(call, call.digest, values) for call, values in missing.items()])
-            # Also look for results that release 0.5.0 cached. Its digests can differ, because it
-            # sent the script's global instances before they were registered as markers.
-            self._look_up(
-                [
-                    (call, digest, ())
-                    for call, values in missing.items()
-                    if not call.is_cached
-                    and (digest := digester.digest_unregistered(values, self._known_markers))
-                ]
-            )
+            if digester.unknown and self._channel.has_old_results():
+                from map_reduce.migrations.item_digests import digest_unregistered
+
+                self._look_up(
+                    [
+                        (call, digest, ())
+                        for call, values in missing.items()
+                        if not call.is_cached
+                        and (digest := digest_unregistered(digester, values, self._known_markers))
+                    ]
+                )
 
     def close(self) -> None:
         """Interrupt a pending lookup. Call this from another thread."""
@@ -154,6 +155,7 @@ class CallLinker:
             self._tokens,
             pickle.loads,
             self._digester,
+            has_old_results=self._channel.has_old_results,
             accepts_outdated=not self._tracks_files,
         )
         queries = [
@@ -166,5 +168,6 @@ class CallLinker:
                 if found is not None:
                     call.set_cached_result(found)
                     # The result may have been found under the digest of another form of the item.
-                    call.digest = found.digest
+                    if not call.is_converted:
+                        call.digest = found.digest
             del wanted[: len(results)], queries[: len(results)]

@@ -33,4 +33,4 @@ class LoopLookups:
     def _run(self) -> None:
         with closing(self._reader):
             for link, request in iter(self._requests.get, None):
-                link.reply(build_reply(self._reader.find, request))
+                link.reply(build_reply(self._reader.find, request, self._reader.has_old_results))

@@ -28,7 +28,7 @@ class StageCallResults:
 
     def look_up(self, link: CallLink, request: bytes) -> None:
         """Send an attempt the cached results that it has requested."""
-        link.reply(build_reply(self._reader.find, request))
+        link.reply(build_reply(self._reader.find, request, self._reader.has_old_results))
 
     def add_journal(self, path: Path) -> None:
         """Add a journal's successful calls to the cache."""

@@ -12,7 +12,7 @@ from expected_warnings import may_start_over
 
 from map_reduce import Cache, Options, Retry, counter, origin
 from map_reduce.client.loops import dedupe as equal_items
-from map_reduce.client.loops import loop_cache, map_loop
+from map_reduce.client.loops import map_loop
 from map_reduce.client.loops.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
@@ -127,15 +127,6 @@ def test_changed_limits_warn_once_before_any_call(server, cached, is_loop, befor
         run(after)
     run(after, "abcd")
     assert run(before) == first
-
-
-@pytest.mark.long
-def test_long_loop_with_duplicate_items_suggests_dedupe_once(server, cached, monkeypatch):
-    monkeypatch.setattr(loop_cache, "WATCHED_ITEMS", 4)
-    with pytest.warns(MapReduceWarning) as caught:
-        assert len({*server.map(ask, iter("ababcabab"), retry=1, options=cached)}) == 9
-    [text] = (str(one.message) for one in caught if "dedupe=True" in str(one.message))
-    assert "item 5 equals" in text
 
 
 def test_lookup_skips_references_to_missing_cached_results():

@@ -11,7 +11,7 @@ from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
 from map_reduce.client.cache.edited_files import PathUse
 from map_reduce.client.loops import loop_cache
-from map_reduce.client.loops.loop_cache import WATCHED_ITEMS, LoopCache
+from map_reduce.client.loops.loop_cache import LoopCache
 from map_reduce.counters import Origin
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.outcomes import digest_origin
@@ -60,7 +60,8 @@ def test_run_is_recorded_after_it_is_compared_with_the_last_one(fakes):
     _, run_id, code = lookup.record_run.call_args.args
     assert code == [fakes.calls.code]
     for item, number in [("text", 0), ({"a": 1}, 0), ({"b": 1}, 1)]:
-        cache.record_call(number, cache.build_query(item, number))
+        cache.build_query(item, number)
+        cache.record_call()
     owner = EntryOwner(run_id, "name")
     assert fakes.calls.mock_calls == [
         call.warn_if_results_not_reused("store", "name"),
@@ -98,22 +99,6 @@ def test_seed_is_part_of_the_key_unless_only_a_worker_can_derive_it(fakes):
     assert cache.build_query("a", 1).values == ["a", digest_builtin_item(["a"]).hex()]
     cache = open_cache(seeder=seeder)
     assert cache.build_query(custom, 1).key.digest != cache.build_query(custom, 2).key.digest
-
-
-def test_late_duplicate_of_an_early_item_warns_once(fakes):
-    cache = open_cache()
-
-    def record(item, number):
-        cache.record_call(number, cache.build_query(item, number))
-
-    record("a", 0)
-    record("b", 1)
-    record("a", WATCHED_ITEMS - 1)
-    record("late", WATCHED_ITEMS)
-    record("late", WATCHED_ITEMS + 1)
-    with pytest.warns(MapReduceWarning, match="step 1: item 5,000 equals an earlier one"):
-        record("a", 5000)
-    record("b", 5001)
 
 
 def test_shared_result_warns_once_and_only_without_dedupe(fakes):

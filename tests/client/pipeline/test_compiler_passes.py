@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from planning import ACTION, read
 
 from map_reduce import Cache, Csv, Options
-from map_reduce.client.pipeline.planning import legacy_batches
+from map_reduce.client.cache import call_keys
 from map_reduce.client.pipeline.planning.compiler import compile_plan
 from map_reduce.execution.pipeline import plan
 from map_reduce.util.user_warnings import logged_warnings
@@ -172,8 +172,8 @@ def test_batches_are_split_by_position_only_for_functions_with_results_of_versio
         keys = zip(numbers, ["first", "unbatched", "last"], strict=True)
         return {number: SimpleNamespace(key=key) for number, key in keys}
 
-    monkeypatch.setattr(legacy_batches, "describe_steps", describe_steps)
-    monkeypatch.setattr(legacy_batches, "CacheLookup", lambda *_: None)
+    monkeypatch.setattr(call_keys, "describe_steps", describe_steps)
+    monkeypatch.setattr(call_keys, "CacheLookup", lambda *_: None)
     pipeline = ITEMS.map_batches(draw, 2, retry=1).map(str).map(draw, retry=1)
     pipeline = pipeline.map_batches(draw, 3, retry=1)
     old, new = f"0-1-{'a' * 12}", f"0-1-{'a' * 16}"

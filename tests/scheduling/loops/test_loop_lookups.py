@@ -13,6 +13,7 @@ def test_queued_lookups_are_served_on_their_own_links_before_reader_closes():
     before = {*threading.enumerate()}
     fake = mock.Mock()
     fake.reader.find.side_effect = [[None], [None, None]]
+    fake.reader.has_old_results = lambda: False
     request = msgspec.msgpack.encode([])
     lookups = LoopLookups(fake.reader)
     [thread] = {*threading.enumerate()} - before

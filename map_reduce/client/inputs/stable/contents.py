@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -26,7 +26,6 @@ class SplitContent(NamedTuple):
         files: the display names of the files that the split reads. Empty for other data.
         stamps: see :class:`~map_reduce.messages.cache.CachedSplit`.
         tokens: the tokens of the script's classes and markers that occur in the split's items.
-        list_other_digests: returns the digests of equal items whose results can also be reused.
         released: the split's digests in releases 0.6.0, 0.5.0 and 0.4.0, if any of them differs
             from ``digest``. The cache also looks up entries under these digests.
         paths: the file paths among the split's items.
@@ -39,7 +38,6 @@ class SplitContent(NamedTuple):
     files: tuple[str, ...] = ()
     stamps: tuple[ContentStamp, ...] = ()
     tokens: ObjectTokens = ()
-    list_other_digests: Callable[[], Iterable[bytes]] = tuple
     released: tuple[bytes, ...] = ()
     paths: Sequence[PathItem] = ()
     unknown: str = ""

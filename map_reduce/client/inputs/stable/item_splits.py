@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from functools import partial
-from itertools import islice
 
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
@@ -23,7 +21,6 @@ from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.chunk_meter import ChunkMeter
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
 from map_reduce.client.inputs.stable.path_items import PathFinder
-from map_reduce.execution.calls.alternate_keys import iter_decimal_variants
 from map_reduce.fingerprints import Fingerprint, describe_unknown, fingerprint_items
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
@@ -32,9 +29,6 @@ log = logging.getLogger("map_reduce.client.inputs.stable.item_parts")
 
 CHUNKS_PER_DOUBLING = 32
 """Growth rate of chunks: a chunk has between 1/64 and 1/32 as many items as precede it."""
-
-OTHER_FORMS_MAX = 8
-"""Maximum number of Decimal variants of a ``server.map`` chunk to look up after a cache miss."""
 
 
 def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:
@@ -58,17 +52,13 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
         size = smallest << max(0, (items_max // smallest).bit_length() - 1)
 
 
-def describe_chunk(
-    chunk: InlineItems, *, is_of_map: bool = False, finder: PathFinder | None = None
-) -> SplitContent | None:
+def describe_chunk(chunk: InlineItems, *, finder: PathFinder | None = None) -> SplitContent | None:
     """Return the content description of a pickled chunk, or None if it cannot be fingerprinted.
 
     The fingerprint is computed from an unpickled copy, which is what ``map`` receives. The original
     items can differ, because pickling consumes any iterators inside them.
 
     Args:
-        is_of_map: whether the chunk belongs to ``server.map``, whose results can come from paid
-            calls.
         finder: finds the paths among the input's items.
     """
     try:
@@ -80,24 +70,15 @@ def describe_chunk(
         log.info("cannot cache item %d and later items: %r", chunk.first_index, error)
         return None
     paths = tuple(finder.find(items)) if finder else ()
-    content = SplitContent(
+    return SplitContent(
         _digest(chunk, fingerprint),
         tokens=fingerprint.tokens,
         paths=paths,
         unknown=describe_unknown(fingerprint.parts),
     )
-    # A pickle that contains a Decimal also contains the name of that class.
-    if is_of_map and b"Decimal" in chunk.data:
-        return content._replace(list_other_digests=partial(_list_other_digests, chunk))
-    return content
 
 
 def _digest(chunk: InlineItems, fingerprint: Fingerprint) -> bytes:
     # Releases up to 0.10.0 gave the functions copies of constants, so that ``is`` was false.
     label = "items with constants" if fingerprint.has_constants else "items"
     return digest_values(label, fingerprint.digest, chunk.first_index, chunk.keyed)
-
-
-def _list_other_digests(chunk: InlineItems) -> list[bytes]:
-    forms = islice(iter_decimal_variants(unpickle(chunk.data)), OTHER_FORMS_MAX)
-    return [_digest(chunk, fingerprint_items(items)) for items in forms]

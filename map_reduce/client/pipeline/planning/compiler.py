@@ -214,9 +214,12 @@ def _run_passes(
 
         stages = prune_feeds(planned, pruned, stores_whole=bool(whole_for))
     if any(stage.rebatches for stage in stages.stages):
-        from map_reduce.client.pipeline.planning.legacy_batches import preserve_legacy_batching
+        from map_reduce.client.cache.call_keys import list_old_files
 
-        stages = preserve_legacy_batching(runner.session, stages, options)
+        if old_files := list_old_files(runner.session, stages, options):
+            from map_reduce.migrations.batches import keep_positional_batches
+
+            stages = keep_positional_batches(stages, old_files)
     if is_cached:
         stages = with_stored_groups(stages)
     if len(stages.stages) > 1 and not whole_for:

@@ -270,11 +270,11 @@ class ItemMemo:
     def _find(self, call: _Call, lookup: CallResultLookup, *, expands: bool) -> tuple[Any] | None:
         """Repeat the effects of a stored call, and return its result in a tuple."""
         key = CallResultKey(identity.add_stamps(call.digest, call.read_stamps()), b"")
-        # Without the values, the lookup tries none of the digests of earlier releases.
+        # Without the values, the lookup tries no other digests.
         [found] = lookup.look_up([CacheQuery(key, ())])
         if found is None:
             return None
-        result, stored, _ = found
+        result, stored = found.result, found.stored
         if stored.is_recorded and not expands:
             return None
         if stored.edit:

@@ -18,17 +18,17 @@ from map_reduce.pickling.introspection import locate, owning_module
 from map_reduce.pickling.process_state import PROCESS
 
 
-class LegacyItemDigester(ItemDigester):
+class ForwardedItemDigester(ItemDigester):
     """Digests items, including their classes' code, as releases up to 0.5.0 forwarded them."""
 
     def __init__(self) -> None:
         super().__init__(with_code=True)
 
     def _make_walk(self) -> Walk:
-        return _LegacyItemWalk()
+        return _ForwardedItemWalk()
 
 
-class _LegacyItemWalk(Walk):
+class _ForwardedItemWalk(Walk):
     """A walk that digests the imported methods and globals instead of their replacements."""
 
     def __init__(self) -> None:

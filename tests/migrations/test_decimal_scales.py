@@ -4,7 +4,7 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce.execution.calls.alternate_keys import FORMS_MAX, iter_decimal_variants
+from map_reduce.migrations.decimal_scales import DEPTH_MAX, FORMS_MAX, iter_decimal_variants
 
 PRICE, IN_FILE = Decimal("12.90"), Decimal("12.900000000")
 
@@ -36,3 +36,25 @@ def test_items_without_ordinary_decimals_have_no_alternate_forms():
     circle += [circle] * 100
     for item in ({"a": 1.5}, Decimal("NaN"), Decimal("1E+999999"), circle):
         assert not [*iter_decimal_variants(item)]
+
+
+def test_decimal_variants_rescale_each_column_as_a_whole():
+    short, long = Decimal("1.5"), Decimal("1.500000000")
+    for item, expected in [
+        ([short, short], [[long, long]]),
+        ((short, short), [(long, long), (short, long), (long, short)]),
+        ({"a": short, "b": Decimal("Inf")}, [{"a": long, "b": Decimal("Inf")}]),
+        ([long, Decimal("0.123456780")], [[Decimal("1.50000000"), Decimal("0.12345678")]]),
+        (Decimal("1.0123456789"), [Decimal("1.012345678900000000")]),
+        (Decimal("100.000000000"), [Decimal(f"{100:.{places}f}") for places in range(9)]),
+        (Decimal(2**63), [Decimal(f"{2**63}.000000000"), 2**63]),
+        (Decimal(2**64), [Decimal(f"{2**64}.000000000")]),
+        (Decimal("1E77"), []),
+        ([short, "text", 1], [[long, "text", 1]]),
+        (Decimal(f"{2**63}.5"), [Decimal(f"{2**63}.500000000")]),
+    ]:
+        assert repr([*iter_decimal_variants(item)]) == repr(expected)
+    nested = short
+    for depth in range(DEPTH_MAX + 2):
+        assert len([*iter_decimal_variants(nested)]) == (depth <= DEPTH_MAX)
+        nested = [nested]

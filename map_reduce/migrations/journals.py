@@ -27,7 +27,7 @@ from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 
 
-class UndecodedJournal(msgspec.Struct, frozen=True, array_like=True):
+class _UndecodedJournal(msgspec.Struct, frozen=True, array_like=True):
     """The contents of a journal, with its rows still encoded."""
 
     tokens: ObjectTokens
@@ -56,7 +56,7 @@ class JournalDecoder(NamedTuple):
 def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | None:
     """Return a journal's decoder and an index of its successful calls, or None if it is damaged."""
     try:
-        journal = msgpack_decoder(UndecodedJournal).decode(data)
+        journal = msgpack_decoder(_UndecodedJournal).decode(data)
         rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
     except NOT_DECODABLE:
         return None
@@ -68,6 +68,7 @@ def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | 
     kept_offsets = array("I")
     for position, (row, offset, size_bytes) in enumerate(in_order):
         if not row.has_failed:
+            # Release 0.3.0 stored no ids.
             answer_id = row.answer_id or make_result_id(f"{name} {position}".encode())
             described.append(build_index_row(row, answer_id, size_bytes))
             kept_offsets.append(offset)
