@@ -1,5 +1,7 @@
 """The store for cached call results: lookups, merging, corruption and eviction."""
 
+# ruff: noqa: F811  the tests take imported fixtures as arguments
+
 import os
 import random
 import shutil

@@ -277,7 +277,7 @@ def test_scripts_digest_is_linked_to_the_result_which_later_needs_no_quota(strea
         assert (link.needs_origin, link.has_failed, row.needs_origin) == (False, False, True)
     stream.cache.add_journals(stream.files.values())
     stream.files.clear()
-    items[1] = make_item(1, Decimal("1.000000000"), digest=SCRIPT_DIGEST)
+    items[1] = make_item(1, Decimal(1), digest=SCRIPT_DIGEST)
     stream.run(items, quota=Allowance(calls=0), cache_key="key")
     assert stream.list_results() == [0, 2, 4]
     assert [one.stored_id for message in stream.messages for one in message.results] == [2, 4, 6]

@@ -5,8 +5,7 @@ from collections import deque
 from decimal import Decimal
 
 import pytest
-from call_result_files import KEY, OWNER, folder, no_delayed_sync, store  # noqa: F401
-from fake_processes import sandbox  # noqa: F401
+from call_result_files import KEY, OWNER
 
 from map_reduce.cache.call_results.reader import CallResultReader
 from map_reduce.cache.call_results.writer import CallResultWriter

@@ -5,17 +5,12 @@ import pytest
 from call_result_files import (
     KEY,
     TOKENS,
-    add,  # noqa: F401
     damage,
-    folder,  # noqa: F401
     found,
     key_of,
-    no_delayed_sync,  # noqa: F401
     numbers_of,
-    put,  # noqa: F401
     row,
     singles,
-    store,  # noqa: F401
 )
 
 from map_reduce.cache.call_results import files, merging
