@@ -78,7 +78,10 @@ for format in sys.argv[3:]:
 large = server.attach(ids["large"])
 assert str(large.explain())
 assert large.counters["seen"] >= 5000
-assert ["bad" in bad.record for bad in large.bad_records()] == [True]
+assert ["bad" in bad.record for bad in large.skipped] == [True]
+# Releases up to 0.2.0 stored only these examples, and had no pipelines.
+if "pipeline" in ids:
+    assert [bad.record for bad in large.bad_records()] == ["bad"]
 sizes = {key: [len(page.text) for page in pages] for key, pages in large.result().items()}
 assert sizes == dict.fromkeys(range(5000), [200])
 assert [*server.attach(ids["small"]).result().items()] == [("n0", 0), ("n1", 1), ("n2", 4)]
@@ -139,7 +142,8 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 """
 
 
-@pytest.mark.parametrize("release", [pytest.param("0.5.0", marks=pytest.mark.slow), "0.10.0"])
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["0.5.0", "0.10.0"])
 def test_paid_results_under_former_digests_are_converted(tmp_path, release):
     versions = Versions(tmp_path)
     (versions.home / "answer").write_text("paid")
