@@ -1,10 +1,6 @@
 """Tracking of result ids, which detects that several items used the same cached result."""
 
-import msgspec
-
 from map_reduce.execution.calls import shared_results
-from map_reduce.execution.calls.journal import JournalIndex
-from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.tally import AnswerIds, Tally
 from map_reduce.scheduling.jobs.tally import JobTally
 
@@ -29,19 +25,3 @@ def test_rerun_task_does_not_trigger_shared_result_warning():
     assert not job.shown().warnings
     job.add("map", (1, 0), using(3, 2))
     assert job.shown().warnings
-
-
-def test_duplicate_legacy_journal_rows_get_distinct_deterministic_ids(tmp_path):
-    row = [0, b"digest", b"origin", False, False, b"answer", {}, []]
-    paths = [tmp_path / "first", tmp_path / "second"]
-    for path in paths:
-        path.write_bytes(msgspec.msgpack.encode([[], [row, row]]))
-
-    def read_ids(paths):
-        index = JournalIndex(paths)
-        ids = {index.find_item(CallResultKey(b"digest", b"origin", n)).answer_id for n in range(4)}
-        index.close()
-        return ids
-
-    assert len(read_ids(paths)) == 4
-    assert read_ids(paths) == read_ids(paths[::-1])

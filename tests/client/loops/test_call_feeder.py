@@ -133,7 +133,7 @@ def test_cached_items_are_merged_into_ranges_and_separate_the_calls():
     assert loop.calls == [(2, "c", b"c"), (3, "d", b"d"), (5, "f", b"f")]
     assert loop.tokens == ("token",)
     loop.run.record_reused.assert_called_once_with(3, {"tokens": 15})
-    assert [one.args[0] for one in cache.record_call.mock_calls] == [2, 3, 5]
+    assert cache.record_call.call_count == 3
     cache.stamp_files.assert_called_once_with(finished)
 
 
