@@ -25,6 +25,7 @@ from map_reduce.cli.status import SMALL_RING_WARNINGS
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.findings import EXIT_STATUSES
 from map_reduce.client.cluster.health import ClusterHealth
+from map_reduce.client.cluster.jobs import describe_running_jobs, iter_job_lines, merge_job_lines
 from map_reduce.client.cluster.packages import (
     EnvironmentDifferences,
     compare_environments,
@@ -36,7 +37,7 @@ from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.dht.transport.credentials import Certificates, Credentials
 from map_reduce.dht.transport.roles import WARN_DAYS, Role
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
-from map_reduce.messages import NodeStatus
+from map_reduce.messages import ENDED, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
 from map_reduce.server.discovery import certs_in_use, find_cluster, find_origin
@@ -192,6 +193,7 @@ def _check_expiry(identity: Credentials) -> CheckResult:
 
 
 def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckResult]:
+    cluster = None
     try:
         cluster = find_cluster(address)
         if cluster is None:
@@ -209,6 +211,8 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
         with open_cluster(address, certs) as session:
             packages = compare_environments(session, [*report.nodes])
     except NoNodeError as error:
+        if error.untrusted and cluster is not None and find_origin(cluster.addresses) == "up":
+            yield from _check_jobs_over_ssh()
         advice = "start its nodes, or choose another cluster: map-reduce use HOST:PORT"
         yield CheckResult(str(error), EXIT_STATUSES["ring"], "" if error.untrusted else advice)
     except ClusterError as error:
@@ -216,8 +220,27 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
     except ConfigError as error:
         yield CheckResult(str(error), EXIT_USAGE)
     else:
+        jobs = merge_job_lines(iter_job_lines(report.nodes))
+        yield from _check_jobs({job.id: job.name for job in jobs if job.phase not in ENDED})
         yield from _check_ring(report, cluster.source)
         yield from _check_packages(packages)
+
+
+def _check_jobs(running: Mapping[str, str]) -> Iterator[CheckResult]:
+    if running:
+        advice = "before an upgrade that changes the protocol, let all jobs finish"
+        yield CheckResult(f"{describe_running_jobs(running)}\n         {advice}", is_note=True)
+
+
+def _check_jobs_over_ssh() -> Iterator[CheckResult]:
+    # Imported lazily, because these modules do not work on Windows.
+    from map_reduce.cli.ssh_setup.hosts import HostError
+    from map_reduce.cli.ssh_setup.running_jobs import query_jobs_of_other_protocol
+
+    try:
+        yield from _check_jobs(query_jobs_of_other_protocol())
+    except (HostError, ConfigError) as error:
+        yield CheckResult(str(error), is_note=True)
 
 
 def _check_cache_folder() -> Iterator[CheckResult]:

@@ -87,5 +87,6 @@ def add_up_and_down_commands(commands: Any) -> None:
             type=float,
             default=WAIT_S,
             metavar="S",
-            help=f"seconds to wait for a healthy ring after each change (default {WAIT_S:g})",
+            help="seconds to wait for a healthy ring after each change, or for running jobs before "
+            f"an upgrade (default {WAIT_S:g})",
         )

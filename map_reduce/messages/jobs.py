@@ -152,6 +152,8 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
         input_ends: for a job with a seed, the index after the last split of each input.
         uploaded_bytes: as in ``Figures``.
         work_key: equal for cached jobs that do the same work (``client/jobs/duplicate_jobs.py``).
+        protocol: the submitting client's protocol number, or 0 if it has recorded none. Only nodes
+            with the same number run the job.
     """
 
     job_id: str
@@ -176,6 +178,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     input_ends: tuple[Count, ...] = ()
     uploaded_bytes: int = 0
     work_key: str = ""
+    protocol: int = 0
 
 
 class SubmitJob(ClientRequest, frozen=True):

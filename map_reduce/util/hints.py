@@ -85,7 +85,8 @@ UPGRADE_CLIENT = "run pip install . in a clone of the nodes' version"
 _UPGRADE_WITH_DOWNTIME: dict[ClusterOrigin, str] = {
     **_UPGRADE,
     "up": "run `map-reduce down`, and then `map-reduce up`",
-    "manual": "stop all nodes, install this version on them or in their image, and start them",
+    "manual": "let the jobs finish that the nodes' own `map-reduce jobs` lists. Then stop all "
+    "nodes, install this version on them or in their image, and start them",
 }
 
 _FULL_DISK_MARK = " more must be free"

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import chain
 
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -111,6 +112,7 @@ def job(
         input_bytes=total,
         python="3.11",
         submitted_at_s=0.0,
+        protocol=PROTOCOL_NUMBER,
     )
 
 

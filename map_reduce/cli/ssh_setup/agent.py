@@ -51,6 +51,7 @@ If the host sets this variable too, the two lists are combined.
 
 CONNECT_S_MAX = 5.0
 START_S_MAX = 120.0
+LIST_S_MAX = 20.0
 HANDOVER_S = 10.0
 EXIT_S_MAX = 20.0
 POLL_S = 0.05
@@ -423,6 +424,33 @@ class HostAgent:
             if path.name != release:
                 # Errors can be ignored, because the next upgrade tries again.
                 shutil.rmtree(path, ignore_errors=True)
+
+    def list_jobs(self, port: int) -> list[dict[str, Any]]:
+        """Return the cluster's jobs, by running ``jobs --json`` with the node's own release.
+
+        The client cannot query the node itself if the two have different protocols.
+        """
+        if (node := self._read_node("node.json")) is None:
+            raise StepError("its node is not running")
+        python = self._folder / "releases" / node["setup"]["release"] / "bin" / "python"
+        host = f"[{self._address}]" if ":" in self._address else self._address
+        command = [str(python), "-m", "map_reduce", "jobs", "--json", f"--address={host}:{port}"]
+        try:
+            done = subprocess.run(
+                command,
+                input=b"",
+                capture_output=True,
+                cwd=self._folder,
+                env={**os.environ, "MR_CERTS_FOLDER": str(self._folder / "certs")},
+                timeout=LIST_S_MAX,
+            )
+        except subprocess.TimeoutExpired:
+            raise StepError(f"its node did not respond within {LIST_S_MAX:g} s") from None
+        try:
+            jobs: list[dict[str, Any]] = json.loads(done.stdout)
+        except ValueError:
+            raise StepError(f"map-reduce jobs failed ({_last_lines(done.stderr)})") from None
+        return jobs
 
     def stop(self) -> None:
         """Let the node hand over its data and exit, then kill its remaining processes."""

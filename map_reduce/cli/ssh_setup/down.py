@@ -13,6 +13,7 @@ from map_reduce.cli.ssh_setup.fleet import Fleet
 from map_reduce.cli.ssh_setup.membership import accept_nodes, await_health, use_cluster
 from map_reduce.cli.ssh_setup.planning import describe_incompatible_nodes
 from map_reduce.cli.ssh_setup.route import find_listening_hosts
+from map_reduce.cli.ssh_setup.running_jobs import announce_running_jobs
 from map_reduce.cli.ssh_setup.state import (
     STATE_NAME,
     Deployment,
@@ -73,6 +74,7 @@ def stop_cluster_nodes(
         if len(hosts) < len(known):
             problems = _remove_hosts(deployment, fleet, stop, wait_s, show)
         else:
+            announce_running_jobs(deployment, fleet, 0 if delete_data else wait_s, show)
             fleet.for_each([name for name in fleet.usable_hosts if name in fleet.facts], stop)
             problems = []
             _record_shutdown(deployment, fleet, forget=delete_data or bool(names))

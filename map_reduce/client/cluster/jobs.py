@@ -11,7 +11,12 @@ import msgspec
 from map_reduce.client.cluster.status import fetch_node_statuses
 from map_reduce.client.explain import JobReport
 from map_reduce.client.progress import WORKING, JobProgress, StageInfo, list_stages
-from map_reduce.client.reporting.formatting import SHORT_ID_LENGTH, format_missing_nodes, printable
+from map_reduce.client.reporting.formatting import (
+    SHORT_ID_LENGTH,
+    format_missing_nodes,
+    printable,
+    short_id,
+)
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -133,6 +138,14 @@ def merge_job_lines(
         )
         for line, master in latest_job_lines(lines)
     ]
+
+
+def describe_running_jobs(names: Mapping[str, str]) -> str:
+    """Return a sentence that lists these jobs, given their names by id."""
+    listed = [f"{short_id(job_id)} ({printable(name)})" for job_id, name in names.items()]
+    more = f" and {len(names) - CANDIDATES_MAX} more" if len(names) > CANDIDATES_MAX else ""
+    count = "1 job is" if len(names) == 1 else f"{len(names)} jobs are"
+    return f"{count} running: {', '.join(listed[:CANDIDATES_MAX])}{more}"
 
 
 def _report(line: JobLine, replicas: int) -> JobReport | None:

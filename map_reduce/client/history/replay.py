@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.errors import (
     ConfigError,
     FunctionError,
@@ -131,6 +132,10 @@ def _replay_folder() -> Path:
     return state_folder() / "replay"
 
 
+def _replay_path(job_id: str) -> Path:
+    return _replay_folder() / f"{job_id}.{PROTOCOL_NUMBER}"
+
+
 def store_functions(job_id: str, job: Job) -> None:
     """Store a job's functions, so that another program of the same user can replay its calls.
 
@@ -150,7 +155,7 @@ def store_functions(job_id: str, job: Job) -> None:
     make_private(folder)
     with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
         file.write(data)
-    replace_file(file.name, folder / job_id)
+    replace_file(file.name, _replay_path(job_id))
     paths = sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime)
     for path in paths[:-JOBS_MAX]:
         delete_file(path)
@@ -164,13 +169,18 @@ def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any
             workers, with the modules and settings that the job needs.
 
     Raises:
-        JobError: the functions are not stored on this machine, or contain a secret that is not
-            available in this process.
+        JobError: the functions are not stored on this machine, belong to another release, or
+            contain a secret that is not available in this process.
         FunctionError: the functions cannot be loaded here.
     """
     try:
-        data = (_replay_folder() / job_id).read_bytes()
+        data = _replay_path(job_id).read_bytes()
     except OSError:
+        if any(path != _replay_path(job_id) for path in _replay_folder().glob(f"{job_id}*")):
+            raise JobError(
+                f"job {job_id} ran with another version of map-reduce, and this version cannot "
+                "load its functions. Run the program again, and replay the new job"
+            ) from None
         raise JobError(
             f"the functions of job {job_id} are not on this machine. Replay the job on the "
             "machine that started it, or call job.replay() in the program that started it"

@@ -66,6 +66,7 @@ from map_reduce.client.reporting.titles import make_title
 from map_reduce.counters import PerTask
 from map_reduce.dht.records.record import Birth
 from map_reduce.dht.ring.placement import CHOICES, BlockPlacement
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.errors import (
     ClusterError,
     InputError,
@@ -610,6 +611,7 @@ class _Submission:
             input_ends=() if plan or self._job.options.seed is None else split_input.ends,
             uploaded_bytes=self.pending.uploaded_bytes,
             work_key=self._work_key,
+            protocol=PROTOCOL_NUMBER,
         )
         evictions = None
         if cache is not None:

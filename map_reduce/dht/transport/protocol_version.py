@@ -10,7 +10,11 @@ import re
 from map_reduce._version import VERSION
 
 PROTOCOL_NUMBER = 13
-"""Version of the wire format. Nodes and clients can only work together if their versions match."""
+"""Version of the messages, and of the pickled plans of jobs.
+
+Nodes and clients can only work together if their versions match. An unfinished job of another
+version fails, and its functions cannot be replayed.
+"""
 
 PROTOCOL = f"map-reduce/{PROTOCOL_NUMBER}"
 

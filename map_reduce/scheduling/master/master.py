@@ -40,9 +40,11 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from map_reduce._version import VERSION
 from map_reduce.dht.records.lease import Lease
 from map_reduce.dht.records.record import Birth
 from map_reduce.dht.transport.effects import Sleep
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.errors import ClusterError, MapReduceError, ProtocolError
 from map_reduce.messages import (
     CUT_OFF,
@@ -116,6 +118,12 @@ END_S_MAX = 2.0
 
 RETRY_S = 0.25
 """Delay between tries to become master while the record's members are unreachable."""
+
+OTHER_PROTOCOL = (
+    f"another version of map-reduce started it, and the nodes now run {VERSION}, which cannot "
+    "continue it. Submit it again. Its cached calls are kept, and will not be repeated"
+)
+"""Why a job fails whose pickled plan and stored progress belong to another release."""
 
 
 def reported_job_id(report: AttemptReport | AttemptsRunning) -> str:
@@ -368,6 +376,10 @@ class JobMaster:
         if spec.job_id != self.job_id:
             yield from self._fail(f"its specification belongs to job {spec.job_id[:80]!r}")
             return False
+        # A dataset runs no tasks, so it does not depend on the release that has stored it.
+        if spec.protocol != PROTOCOL_NUMBER and spec.dataset is None:
+            yield from self._fail(OTHER_PROTOCOL, "JobError")
+            return False
         ends = yield from self._with_retries(journal.read_stage_ends)
         if ends is None:
             return False
@@ -481,9 +493,9 @@ class JobMaster:
         journal.start_stage(stage.number, len(spec.splits), spec.partitions)
         self.state.scheduler = self._create_scheduler(spec, stage, elapsed_s)
 
-    def _fail(self, problem: str) -> Steps[None]:
+    def _fail(self, problem: str, kind: str = "JobLostError") -> Steps[None]:
         """Fail the job because of an error that occurred outside the scheduler."""
-        failure = Failure("JobLostError", f"job {self.job_id}: {problem}")
+        failure = Failure(kind, f"job {self.job_id}: {problem}")
         with self._lock:
             journal = self.state.journal
             progress = msgspec.structs.replace(self.state.progress(), phase="failed")
@@ -492,6 +504,7 @@ class JobMaster:
                 (),
                 failure,
                 name=self.state.name,
+                submitted_at_s=self.state.submitted_at_s,
                 owner=self.state.owner,
                 title=self.state.title,
             )

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from map_reduce.dht.records.record import Birth
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.errors import ClusterError
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.inputs.batch_reader import read_batches
@@ -75,6 +76,7 @@ def make_job_spec(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSp
         python="",
         submitted_at_s=0.0,
         bounds=b"of the ranges of keys",
+        protocol=PROTOCOL_NUMBER,
     )
 
 

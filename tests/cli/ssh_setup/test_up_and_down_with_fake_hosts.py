@@ -91,6 +91,8 @@ class Connection:
                 machine.running = arguments["setup"]
             case "remove_other_releases":
                 machine.releases = [arguments["release"]]
+            case "list_jobs":
+                return []
             case "stop":
                 machine.running = None
             case "delete":
@@ -630,3 +632,12 @@ def test_random_commands_keep_nodes_and_saved_state_consistent(world):
             assert {world[name].running["release"] for name in members} == {world.release}
         assert {*world.running} == {*world.saved} == members
         assert {address[0] for address in cluster_file().addresses} == members
+
+
+def test_down_stops_nodes_that_cannot_list_their_jobs(world):
+    world.run("up a b")
+    for name in "ab":
+        world[name].failures["list_jobs"] = 1
+    world.run("down")
+    assert "the running jobs cannot be listed: a: list_jobs failed" in world.out
+    assert not world.running

@@ -580,22 +580,18 @@ os._exit(0)  # without releasing the jobs
 END_JOBS = """
 import json, sys, warnings
 from map_reduce import ServerInterface
+from map_reduce.errors import JobError
 
 warnings.simplefilter("ignore")
 server = ServerInterface(sys.argv[1], quiet=True)
 for name, job_id in json.loads(sys.argv[2]).items():
     job = server.attach(job_id)
     try:
-        if name.startswith("saving"):
-            result = [part.read_text().split() for part in job.save(name, "csv")]
-        else:
-            result = job.result(60)
+        result = job.result(60)
     except ValueError as error:
         result = str(error).splitlines()[0]
-    if name == "bad records":
-        result = result, [bad.record for bad in job.bad_records()]
-    if name in ("calls", "shell"):
-        result = sorted(result.items() if name == "calls" else result)
+    except JobError as error:
+        result = "submit it again" if "Submit it again" in str(error) else error
     print(f"{name}: {result}")
 """
 
@@ -810,40 +806,27 @@ with ServerInterface(sys.argv[1], quiet=True) as server:
 
 
 @for_releases_since("0.3.0")
-def test_jobs_in_old_data_folder_resume_with_correct_outcomes(
+def test_old_data_folder_keeps_finished_jobs_and_fails_unfinished_ones(
     versions: Versions, release: str
 ) -> None:
-    has_folds = release in releases_since("0.9.0")
-    slots = "3" if has_folds else "2"
+    slots = "3" if release in releases_since("0.9.0") else "2"
     with versions.node(release, "--slots", slots) as address:
         jobs = versions.script(release, START_JOBS, address, release)
     (versions.home / "calls.log").write_text("")
     (versions.home / "open").touch()
-    # Waiting tasks read their files on the node that has this address.
-    with versions.node(None, "--slots", slots, port=address.rpartition(":")[2]) as address:
+    with versions.node(None, "--slots", slots) as address:
         results = versions.script(None, END_JOBS, address, jobs)
     revenue = "[('Italy', {'sales': 2, 'total': 15}), ('Norway', {'sales': 1, 'total': 7})]"
     assert results.splitlines() == [
         f"finished: {revenue}",
         "failed: ValueError: invalid literal for int() with base 10: 'two'",
-        *(["loop: []"] if release == "0.4.0" else []),
-        f"interrupted: {revenue}",
-        "calls: [('1', 1), ('3', 1), ('two', 3)]",
-        *(["interrupted fold: [('Italy', 15), ('Norway', 7)]"] if has_folds else []),
-        f"saving pipeline: {[['page,size', '/home,5', '/home,7']] * 2}",
-        "saving job: [['key,total', 'Oslo,7', 'Rome,15']]",
-        "bad records: ([1, 3], ['two'])",
-        *(["column: [{'size': 4}, {'size': 4}]"] if release in releases_since("0.7.0") else []),
-        *(["broadcast rows: [('Italy', 10), ('Norway', 7)]"] if has_folds else []),
-        "failing: ValueError: invalid literal for int() with base 10: 'two'",
-        "chained: {'all': 6}",
-        "shell: [('Oslo', {'count': 1, 'sum': 7}), ('Rome', {'count': 1, 'sum': 10})]",
+        *(f"{name}: submit it again" for name in list(json.loads(jobs))[2:]),
     ]
-    assert (versions.home / "calls.log").read_text() == "", "a finished stage ran again"
+    assert (versions.home / "calls.log").read_text() == ""
 
 
 @for_releases_since("0.3.0")
-def test_failed_jobs_in_old_history_are_shown_and_replayed(
+def test_failed_jobs_in_old_history_are_shown_but_not_replayed(
     versions: Versions, release: str
 ) -> None:
     failed = versions.script(release, FAIL_JOBS).split()
@@ -853,8 +836,7 @@ def test_failed_jobs_in_old_history_are_shown_and_replayed(
         assert job[:8] in listed
         assert "no number: two" in record
         replayed = versions.run(None, "-m", "map_reduce", "replay", job, status=1)
-        assert "in check" in replayed
-        assert "Refusal: no number: two" in replayed
+        assert "ran with another version of map-reduce" in replayed
 
 
 COUNT_TYPED_ROWS = """

@@ -16,7 +16,7 @@ from itertools import takewhile
 from pathlib import Path
 
 import pytest
-from releases import ROOT, check_out
+from releases import ROOT, Versions, check_out, for_releases_since
 from waiting import eventually, take_time
 
 from map_reduce._version import VERSION
@@ -134,8 +134,8 @@ def test_hint_for_old_nodes_depends_on_how_nodes_were_started(
         try:
             for known, advice in (
                 (ClusterFile("0", (address,), 0, source="up"), "down`, and then `map-reduce up"),
-                (ClusterFile("0", (address,), 0), "stop all nodes, install"),
-                (ClusterFile("0", ("127.0.0.1:1",), other.pid), "stop all nodes, install"),
+                (ClusterFile("0", (address,), 0), "Then stop all nodes, install"),
+                (ClusterFile("0", ("127.0.0.1:1",), other.pid), "Then stop all nodes, install"),
             ):
                 write_cluster_file(known, path)
                 with pytest.raises(NoNodeError, match=advice):
@@ -187,6 +187,107 @@ def test_data_folder_of_0_1_0_is_still_readable(released: Path, tmp_path: Path) 
         fetch = ("fetch", printed.strip(), "--json", "--address", address)
         results, status = output(ROOT, "-m", "map_reduce", *fetch)
     assert (sorted(results.splitlines()), status) == (['["a", 1]', '["b", 2]'], 0)
+
+
+PAID_STEP = """
+import json, os, sys, time
+from map_reduce import Options, ServerInterface
+
+HOME = os.getcwd()
+server = ServerInterface(sys.argv[1], quiet=True)
+
+def ask(number):
+    while number == 15 and not os.path.exists(f"{HOME}/open"):
+        time.sleep(0.02)
+    with open(f"{HOME}/calls.log", "a") as log:
+        print(number, file=log)
+    return number * number
+
+def squares(count):
+    return server.read(range(count), options=Options(cache=True)).map(ask, concurrency=3)
+"""
+
+BEFORE_UPGRADE = f"""{PAID_STEP}
+finished = squares(10).start()
+finished.wait()
+dataset = server.dataset(["tea", "milk"], name="drinks")
+unfinished = squares(20).start()
+while len(set(open("calls.log"))) < 19:
+    time.sleep(0.02)
+print(finished.id, dataset.id, unfinished.id, flush=True)
+os._exit(0)  # without releasing the jobs
+"""
+
+AFTER_UPGRADE = f"""{PAID_STEP}
+from map_reduce.errors import JobError
+
+unpickled = set()
+sys.addaudithook(lambda event, args: event == "pickle.find_class" and unpickled.add(args[0]))
+finished, dataset, unfinished = map(server.attach, sys.argv[2:])
+seen = dict(finished=finished.result(60), explained=str(finished.explain()))
+try:
+    unfinished.result(60)
+except JobError as error:
+    seen["error"] = f"{{type(error).__name__}}: {{error}}"
+seen["phases"] = [
+    {{job.id: job.phase for job in server.jobs()}}[job.id] for job in (finished, unfinished)
+]
+seen["unpickled"] = sorted(name for name in unpickled if name.startswith("map_reduce"))
+seen["dataset"] = server.read(dataset).collect()
+seen["again"] = squares(20).collect()
+print(json.dumps(seen))
+"""
+
+
+@contextmanager
+def ring_of_three(versions: Versions, release: str | None) -> Iterator[str]:
+    """Run three nodes, and yield an address. All versions use the same data folders."""
+    addresses: list[str] = []
+    with ExitStack() as stack:
+        processes = []
+        try:
+            for number in range(3):
+                data = versions.folder / f"data{number}"
+                flags = ["--port=0", "--slots=1", f"--data-folder={data}"]
+                flags += [f"--join={address}" for address in addresses[:1]]
+                command = "-m", "map_reduce", "node", *flags
+                process = versions.start(release, *command, errors=sys.__stderr__.fileno())
+                processes.append(stack.enter_context(process))
+                addresses.append(process.stdout.readline().split()[1])
+            wait = "ring", "--nodes=3", "--wait=60", f"--address={addresses[0]}"
+            versions.run(release, "-m", "map_reduce", *wait)
+            yield addresses[0]
+        finally:
+            # All nodes stop together, as in `map-reduce down`.
+            for process in processes:
+                process.terminate()
+
+
+@pytest.mark.timeout(300)
+@for_releases_since("0.3.0")
+def test_upgrade_keeps_stored_data_and_fails_unfinished_job(tmp_path: Path, release: str) -> None:
+    versions = Versions(tmp_path)
+    calls = versions.home / "calls.log"
+    with ring_of_three(versions, release) as address:
+        ids = versions.script(release, BEFORE_UPGRADE, address).split()
+    calls.write_text("")
+    (versions.home / "open").touch()
+    with ring_of_three(versions, None) as address:
+        seen = json.loads(versions.script(None, AFTER_UPGRADE, address, *ids))
+        shown = [
+            versions.run(None, "-m", "map_reduce", "show", job, "--address", address)
+            for job in (ids[0], ids[2])
+        ]
+    assert seen["finished"] == [number**2 for number in range(10)]
+    assert "map(ask)" in seen["explained"]
+    assert "map(ask)" in shown[0]
+    assert seen["dataset"] == ["tea", "milk"]
+    assert seen["unpickled"] == [], "the classes of plans must be free to move"
+    assert seen["phases"] == ["done", "failed"]
+    assert re.match(r"JobError: .*another version of map-reduce.* Submit it again", seen["error"])
+    assert "Submit it again" in shown[1]
+    assert seen["again"] == [number**2 for number in range(20)]
+    assert calls.read_text().split() == ["15"]
 
 
 LATER = "9.9.9"
