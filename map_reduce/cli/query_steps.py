@@ -181,7 +181,6 @@ class WithNumber:
     """
 
     convert: Callable[[Any], Any] | None
-    # These fields need defaults, because stored pickles might contain only the first field.
     counter_name: str = WITHOUT_VALUE
     text_reducer: str = ""
     for_aggregate: bool = False

@@ -38,13 +38,6 @@ class StepLabel(NamedTuple):
     follows_batch: bool = False
 
 
-class BorderLabel(StepLabel):
-    """A label in the stored plans of releases up to 0.11.0. Its attributes have no effect."""
-
-    rule = "open"
-    is_requested = False
-
-
 class KnownCrash(Exception):
     """Replaces a call that has crashed, timed out, run out of memory or broken a worker before.
 

@@ -162,15 +162,12 @@ class CachePlan(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         summary: explains to the user what is reused, and why the rest is not.
-        groups_splits: whether several splits can share a task. A job that was started by an earlier
-            release must keep its existing tasks.
     """
 
     inputs: tuple[CachedInput, ...]
     tokens: ObjectTokens = ()
     summary: str = ""
     stages: tuple[CachedStage, ...] = ()
-    groups_splits: bool = False
 
 
 class CacheWork(msgspec.Struct, frozen=True, array_like=True):

@@ -213,7 +213,7 @@ class GetJob(ClientRequest, frozen=True):
         position: if set, also return the parts that are ready after this position. New parts count
             as an update, and so does a master of another epoch, whose list of parts starts over.
         idle_warning: the warning about idle slots that the script has just printed, for the
-            dashboard. It is a field instead of a request, so that older nodes ignore it.
+            dashboard.
     """
 
     job_id: str
@@ -248,8 +248,7 @@ class ReleaseJob(ClientRequest, frozen=True):
 class MarkFetched(ClientRequest, frozen=True):
     """Report that a client has fetched or saved all results, so that they can expire sooner.
 
-    Nodes of version 0.7 reject this request; they retain all results only as long as fetched ones
-    anyway. Response: Done or NoJob.
+    Response: Done or NoJob.
     """
 
     job_id: str

@@ -247,7 +247,7 @@ class NodeStatus(Response, frozen=True):
         code_digest: see ``_version.py``. It is empty for an embedded node.
         job_bytes: the total size of each job's blocks, if requested.
         claims: the names of the held requests that start with ``CLAIM_PREFIX``.
-        clock_s: the Unix time on the node, or 0 if its version does not report it.
+        clock_s: the Unix time on the node.
     """
 
     member: Member

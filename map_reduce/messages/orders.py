@@ -39,8 +39,7 @@ class SetCallQuota(msgspec.Struct, frozen=True, tag="AllowCalls", array_like=Tru
 
     Attributes:
         has_idle_slots: slots are idle, so the attempt should return some of its records if much
-            work remains. This is not a separate order type, because a node of version 0.6 could not
-            decode a batch that contained one.
+            work remains.
     """
 
     attempt: AttemptId

@@ -255,7 +255,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         steps: the metrics of a pipeline's steps.
         answers: the results used by cached calls without ``dedupe``.
         left_out: the numbers of all items that a loop's attempt has skipped.
-        items_lost, separated: unused.
+        items_lost, records_kept, separated: unused. They hold the positions of the later fields in
+            finished jobs, histories and cached stages.
         further_items: how many of the skipped records a percentage does not count as records. They
             are in ``levels``, or are additional bad items of a batch with ``per_item``.
         unread_files, unread_bytes: the number and size of the files and parts that an attempt
@@ -263,7 +264,6 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         unread_share: the largest fraction of any stage's input that such files make up.
         unread_records: their estimated number of records, apart from one bad record for each file.
         has_printed: whether a node has printed lines that the user only sees on request.
-        records_kept: unused.
         defaults: how many of the skipped records were replaced by the ``default=`` value.
         extra_failed: the additional items of batches that failed as a whole. Each such batch is one
             of ``records_skipped``.

@@ -1,7 +1,4 @@
-"""Recreates the user's ``MRJob`` in a worker process, in the environment that it expects.
-
-Stored pickles contain the attributes of :class:`Program`, so their names must not change.
-"""
+"""Recreates the user's ``MRJob`` in a worker process, in the environment that it expects."""
 
 from __future__ import annotations
 

@@ -93,8 +93,6 @@ class StepFunction(PerTask):
     """
 
     folder = Path()
-    # This default is for stored pickles that do not have the attribute.
-    empty: Sequence[str] = ()
 
     def __init__(
         self,

@@ -39,8 +39,6 @@ class UploadedFile(NamedTuple):
 class UploadedFiles:
     """All files that are uploaded with a job.
 
-    Stored pickles contain the attributes of this class, so their names must not change.
-
     Args:
         files, folders, archives: local paths. Use ``path#name`` to upload under a different name.
         options: the paths given in the program's file options.

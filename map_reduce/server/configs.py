@@ -205,13 +205,10 @@ class ClusterConfig(_Settings):
         return {setting.name: getattr(self, setting.name) for setting in fields(self)}
 
     def differs_from(self, theirs: Mapping[str, object], where: str) -> str:
-        """Describe the first setting that differs from ``theirs``. Return "" if all match.
-
-        Settings that an older version does not have are assumed to have their default values.
-        """
+        """Describe the first setting that differs from ``theirs``. Return "" if all match."""
         for setting in fields(self):
             here = getattr(self, setting.name)
-            there = theirs.get(setting.name, setting.default)
+            there = theirs.get(setting.name)
             if here != there:
                 return (
                     f"{setting.name} is {here!r} here and {there!r} {where}; set "

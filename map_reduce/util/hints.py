@@ -99,10 +99,7 @@ def current_cluster_origin() -> ClusterOrigin:
 
 
 def parse_origin(text: str, default: ClusterOrigin) -> ClusterOrigin:
-    """Return the cluster origin named by ``text``, or ``default`` if the name is not recognised.
-
-    Nodes of other versions can send an empty or unknown name.
-    """
+    """Return the cluster origin named by ``text``, or ``default`` if the name is not recognised."""
     return next((origin for origin in get_args(ClusterOrigin) if origin == text), default)
 
 

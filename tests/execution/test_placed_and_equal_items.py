@@ -107,11 +107,8 @@ def test_failed_batch_is_retried_item_by_item_without_its_counters():
 def test_sample_depends_on_seed_depth_and_seed_path():
     paths = [f"{line} {ordinal} f" for line in range(20) for ordinal in range(3)]
     expected = [blake2b(f"5 2 {path}".encode(), digest_size=8).digest()[0] < 64 for path in paths]
-    is_chosen = make_sampler(
-        plan.SampleItems(0.25, 5, 2), (("f", "line", n // 3) for n in range(60)).__next__
-    )
+    is_chosen = make_sampler(plan.SampleItems(0.25, 5, 2))
     assert [is_chosen(Placed(path, 0)) for path in paths] == expected
-    assert [is_chosen(0) for _ in paths] == expected
 
 
 def test_equal_columns_share_a_question():

@@ -117,7 +117,6 @@ def test_each_operation_and_output_produces_its_pairs():
         (stage(plan.MapItems(DropColumns(("a",)))), [{}]),
         (stage(plan.DigestItems()), [(equal_items.digest_item(ROW), ("f", "line", 7), ROW)]),
         (stage(plan.KeepFirst(8), output=STORE), [(None, ROW)]),
-        (stage(plan.SampleItems(0, 1)), []),
         (stage(plan.KeyForJoin("inner", True, len)), [(1, ROW)]),
         (stage(plan.ApplyReadyMade(lambda *pair: [pair])), [(None, ROW)]),
         (stage(output=plan.CountItems()), [(None, None)]),

@@ -93,9 +93,8 @@ def test_cluster_settings_include_every_config_field():
     }
 
 
-def test_setting_unknown_to_older_ring_is_assumed_to_have_default_value():
+def test_differing_cluster_setting_is_named_with_its_variable():
     theirs = ClusterConfig().settings()
-    del theirs["backups"]
     assert ClusterConfig().differs_from(theirs, "there") == ""
     says = "backups is 0 here and 1 there; set MR_BACKUPS to the same value on all nodes"
     assert ClusterConfig(backups=0).differs_from(theirs, "there") == says

@@ -95,7 +95,7 @@ class JobLookupResult(NamedTuple):
 
     def plan(self) -> CachePlan:
         inputs = tuple(found.cached for found in self.feeds)
-        return CachePlan(inputs, self.tokens(), self.summary(), groups_splits=True)
+        return CachePlan(inputs, self.tokens(), self.summary())
 
     def count_partitions(self, slots: int) -> int:
         """Return the number of partitions to use for shuffling these feeds.

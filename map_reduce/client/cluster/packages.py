@@ -13,7 +13,6 @@ from map_reduce.errors import ClusterError
 from map_reduce.fingerprints.packages import list_distributions
 from map_reduce.messages import GetPackages, NodePackages
 from map_reduce.messages.identifiers import Member
-from map_reduce.server.discovery import find_origin
 from map_reduce.session.cluster import Session
 from map_reduce.util import hints
 
@@ -92,9 +91,8 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
 
 
 def read_origin(answers: Mapping[Member, NodePackages]) -> hints.ClusterOrigin:
-    """Return how the cluster was set up, inferring it for old nodes that do not report it."""
-    named = next((answer.origin for answer in answers.values() if answer.origin), "")
-    return hints.parse_origin(named, find_origin(member.address for member in answers))
+    """Return how the cluster was set up, according to any node that has responded."""
+    return hints.parse_origin(next((answer.origin for answer in answers.values()), ""), "manual")
 
 
 def describe_versions(

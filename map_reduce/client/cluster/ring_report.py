@@ -144,9 +144,8 @@ def collect_ring_report(session: Session, start: Sequence[Address]) -> RingRepor
         except ClusterError as error:
             problems.append(f"{place.member} stopped answering: {error}")
             continue
-        clock_s = nodes[place.member].clock_s
-        offset_s = clock_s - time.time()
-        if clock_s and abs(offset_s) > CLOCK_OFFSET_S_MAX:
+        offset_s = nodes[place.member].clock_s - time.time()
+        if abs(offset_s) > CLOCK_OFFSET_S_MAX:
             warnings.append(
                 f"the clock of {place.member} differs from this machine's by {offset_s:+,.0f} s; "
                 "synchronize both clocks, for example with NTP"

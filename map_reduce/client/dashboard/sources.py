@@ -447,7 +447,7 @@ class JobViewCache:
                 status.master.address, GetTasks(self._job_id), JobTasks, NoJob
             )
         except ClusterError:
-            # The node runs an older version, or is about to stop.
+            # The node is about to stop.
             return None
         self._next_tasks_s = _next_request_time_s(start_s, LIST_S_MAX)
         self._last_tasks = reply if isinstance(reply, JobTasks) else None

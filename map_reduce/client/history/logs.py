@@ -22,7 +22,6 @@ from map_reduce.errors import (
     ClusterError,
     JobLostError,
     NoNodeError,
-    ProtocolError,
 )
 from map_reduce.messages import ENDED, GetOutput, TaskOutput, WrittenLine
 from map_reduce.messages.identifiers import Address
@@ -92,9 +91,6 @@ class JobLog:
             try:
                 for line in self._fetch_from(member.address):
                     fetched.append((line.at_s, member.address, line))
-            except ProtocolError:
-                # The node runs an old version that does not store output.
-                continue
             except ClusterError as error:
                 self.silent.append(str(member.address))
                 problems.append(str(error))

@@ -64,9 +64,6 @@ class ClusterHistory:
         for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
                 reply = self._session.peers.request(address, message, PastJobSummaries)
-            except ProtocolError:
-                # The node runs an old version that has no history.
-                reply = PastJobSummaries((), more=False)
             except ClusterError as error:
                 problems.append(str(error))
                 continue

@@ -216,7 +216,6 @@ class PipelineCache:
             tokens,
             ". ".join(sentences) or ("" if self._calls else self._describe_no_reuse()),
             tuple(stages),
-            groups_splits=True,
         )
 
     def describe_expected_reuse(self, slots: int) -> list[str]:

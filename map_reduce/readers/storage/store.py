@@ -269,7 +269,7 @@ class RemoteStore:
             raise changed_error(
                 split.path, f"it had {split.file_size} bytes and now has {status.size}"
             )
-        # Jobs from release 0.6.0 have no checksum for hf:// URLs.
+        # A store's listing can omit the checksum, even if the file's own metadata has one.
         if split.ending and status.mark != split.ending:
             raise changed_error(split.path, "it was rewritten")
         return status

@@ -153,8 +153,7 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
 
     ``troubles`` holds the tasks' failure histories, up to ``FAILURE_HISTORIES_BYTES_MAX``, so that
     the next master does not have to rediscover the failures. ``begun`` counts the attempts that
-    cannot be inferred from the wins. ``runs`` holds the wins of runs and of their spools' tasks. A
-    master of release 0.10.0 or earlier does not see them, and so maps each of their parts once.
+    cannot be inferred from the wins. ``runs`` holds the wins of runs and of their spools' tasks.
     """
 
     maps: tuple[MapWin, ...] = ()

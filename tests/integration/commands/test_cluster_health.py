@@ -233,11 +233,8 @@ def test_blocked_bulk_ports_fail_only_doctor_and_only_if_jobs_cannot_run(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("factor", "is_reported"), [(0.9, True), (1.1, True), (1, False), (0, False)]
-)
+@pytest.mark.parametrize(("factor", "is_reported"), [(0.9, True), (1.1, True), (1, False)])
 def test_wrong_clock_is_a_warning(local_cluster, monkeypatch, capsys, factor, is_reported):
-    """A factor of 0 imitates an older node, which does not report its time."""
     call = PyroTransport.call
 
     def call_with_wrong_clock(transport, peer, request, timeout_s):

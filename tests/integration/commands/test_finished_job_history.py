@@ -14,15 +14,13 @@ from waiting import eventually
 
 from map_reduce import Options, ServerInterface, counter
 from map_reduce.cli.entry_point import main
-from map_reduce.client.history.listing import all_jobs
 from map_reduce.client.history.records import find_cluster_record
 from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.submission import submit
-from map_reduce.errors import ConfigError, JobLostError, MapError, ProtocolError
+from map_reduce.errors import ConfigError, JobLostError, MapError
 from map_reduce.job import Job
-from map_reduce.messages import GetPastJobs, ListPastJobs, Message
-from map_reduce.messages.identifiers import Address
+from map_reduce.messages import ListPastJobs
 from map_reduce.scheduling.master.master import JobMaster
 
 pytestmark = pytest.mark.long
@@ -143,19 +141,3 @@ def test_job_is_recorded_if_master_dies_before_announcing_completion(
     monkeypatch.setattr(JobMaster, "_add_to_history", lambda self: b"")
     job_id = run(ring)
     eventually(lambda: all_remember_only(ring, job_id))
-
-
-def test_old_nodes_without_history_support_are_tolerated(
-    ring: MemoryRing, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    real = ring.access.peers.request
-
-    def request(address: Address, message: Message, *kinds: type[Message]) -> Message:
-        if isinstance(message, ListPastJobs | GetPastJobs):
-            raise ProtocolError("this node does not know such a message")
-        return real(address, message, *kinds)
-
-    monkeypatch.setattr(ring.access.peers, "request", request)
-    assert all_jobs(ring.access) == []
-    with pytest.raises(JobLostError, match="no job matches"):
-        find_cluster_record(ring.access, "0" * 64)
