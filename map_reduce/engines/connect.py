@@ -29,7 +29,7 @@ FIRST_WORKER_S_MAX = 600.0
 FIRST_WORKER_WARNING_S = 10.0
 INSTALL_HINT = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
 DASK_SCHEMES = {"dask": "tcp", "tcp": "tcp", "tls": "tls"}
-_log = logging.getLogger("map_reduce.engines.opening")
+_log = logging.getLogger(__name__)
 
 _PACKAGES = {"dask": "distributed", "ray": "'ray[client]'", "spark": "pyspark"}
 

@@ -250,7 +250,7 @@ def test_oversized_reply_becomes_internal_error(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, address = world.node(always(BlockChunk(b"x" * (MESSAGE_BYTES_MAX + 1), 1)))
-    with caplog.at_level(logging.ERROR, "map_reduce.transport"):
+    with caplog.at_level(logging.ERROR, "map_reduce.dht.transport"):
         reply = world.transport().call(address, ask(GetChunk("a block", 0, 1)), WAIT_S)
     assert isinstance(reply, Rejected)
     assert reply.reason.startswith("internal error")
@@ -265,7 +265,7 @@ def test_handler_exception_is_logged_but_not_revealed_to_caller(
 
     _, address = world.node(faulty)
     transport = world.transport()
-    with caplog.at_level(logging.ERROR, "map_reduce.transport"):
+    with caplog.at_level(logging.ERROR, "map_reduce.dht.transport"):
         replies = [transport.call(address, ask(Ping()), WAIT_S) for _ in range(3)]
     for reply in replies:
         assert isinstance(reply, Rejected)

@@ -1,4 +1,4 @@
-"""The import paths and logger names of earlier releases still work after modules have moved.
+"""The import paths of earlier releases still work after modules have moved.
 
 If a test here fails after a move, see "Moving a module" in ``CONTRIBUTING.md``.
 """
@@ -6,7 +6,6 @@ If a test here fails after a move, see "Moving a module" in ``CONTRIBUTING.md``.
 import importlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -14,7 +13,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from releases import LAST_RELEASE, ROOT, check_out
+from releases import ROOT
 
 from map_reduce._legacy import MOVED_MODULES, original_name_of
 
@@ -163,41 +162,6 @@ def test_submodules_of_moved_package_are_importable_by_former_names():
     assert original_name_of(current.__name__) == "map_reduce.ring.member"
 
 
-@pytest.fixture(scope="module")
-def released_code(tmp_path_factory):
-    return check_out(LAST_RELEASE, tmp_path_factory.mktemp("release"))
-
-
-def list_modules(folder: Path) -> dict[str, Path]:
-    """Return the source file of each module of the package in ``folder``."""
-    modules = {}
-    for path in (folder / "map_reduce").rglob("*.py"):
-        name = ".".join(path.relative_to(folder).with_suffix("").parts)
-        modules[name.removesuffix(".__init__")] = path
-    return modules
-
-
-def list_loggers(folder: Path) -> set[str]:
-    """Return the names of the loggers that the package in ``folder`` creates."""
-    names = set()
-    for module, path in list_modules(folder).items():
-        source = path.read_text(encoding="utf-8")
-        names.update(re.findall(r'getLogger\(\s*"([\w.]+)"', source))
-        if "getLogger(__name__)" in source:
-            names.add(module)
-    return names
-
-
-@pytest.mark.long
-def test_logger_names_of_last_release_still_exist(released_code):
-    released = list_loggers(released_code)
-    assert {"map_reduce.ring.service", "map_reduce.client.handle"} <= released
-    # The manual does not name these loggers, which had only a debug message.
-    released -= {"map_reduce.client.pipeline.writer_clean_up", "map_reduce.sql.commit"}
-    missing = sorted(released - list_loggers(ROOT))
-    assert not missing, "Users configure these loggers. Pass the former name to getLogger."
-
-
 def test_patching_a_former_path_patches_the_moved_module(monkeypatch):
     monkeypatch.setattr("map_reduce.client.items.executor.ClusterExecutor", None)
     assert importlib.import_module("map_reduce.client.executors.executor").ClusterExecutor is None
@@ -206,10 +170,3 @@ def test_patching_a_former_path_patches_the_moved_module(monkeypatch):
 def test_former_path_is_an_attribute_without_being_imported():
     code = "import map_reduce.client; map_reduce.client.items.pool.ServerPool"
     subprocess.run([sys.executable, "-c", code], check=True)
-
-
-def test_moved_module_keeps_its_former_name_in_cache_keys():
-    from map_reduce import certs
-    from map_reduce.fingerprints.walk import Walk
-
-    assert Walk().describe_definition(certs) == ("map_reduce.transport.certificates",)

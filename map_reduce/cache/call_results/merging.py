@@ -25,7 +25,7 @@ from map_reduce.messages.entry_names import (
     holds_automatic_results,
 )
 
-log = logging.getLogger("map_reduce.cache.answers.merging")
+log = logging.getLogger(__name__)
 
 FAN_IN = 16
 """Number of files in a tier that triggers a merge, and the ratio of row counts between tiers."""

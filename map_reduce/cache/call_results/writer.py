@@ -35,7 +35,7 @@ from map_reduce.messages.entry_names import (
     holds_automatic_results,
 )
 
-log = logging.getLogger("map_reduce.cache.answers.writer")
+log = logging.getLogger(__name__)
 
 _EncodedRow = tuple[IndexRow, bytes]
 

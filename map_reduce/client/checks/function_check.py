@@ -44,7 +44,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.shipping.functions import pickle_functions
 
-log = logging.getLogger("map_reduce.client.function_check")
+log = logging.getLogger(__name__)
 
 CHECK_S_MAX = 10.0
 """Maximum time that a submission waits for the check of its functions."""

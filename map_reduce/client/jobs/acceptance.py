@@ -22,7 +22,7 @@ from map_reduce.messages.timeouts import ACCEPT_S_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
-log = logging.getLogger("map_reduce.client.acceptance")
+log = logging.getLogger(__name__)
 
 POLL_S = 0.0005
 

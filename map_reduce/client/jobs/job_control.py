@@ -40,8 +40,7 @@ if TYPE_CHECKING:
     from map_reduce.client.history.records import Skipped
     from map_reduce.client.results.bad_records import BadRecords
 
-# Users configure the logger by this name, so it differs from the module's name.
-log = logging.getLogger("map_reduce.client.handle")
+log = logging.getLogger(__name__)
 
 StateName = Literal["waiting", "map", "reduce", "done", "failed", "cancelled"]
 

@@ -39,7 +39,7 @@ from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus, MarkFet
 from map_reduce.session.cluster import Session
 from map_reduce.util import native
 
-log = logging.getLogger("map_reduce.client.monitor")
+log = logging.getLogger(__name__)
 
 POLL_S_MIN, POLL_S_MAX, POLL_FRACTION = 0.001, 0.2, 0.05
 """Bounds of the polling interval, and its size as a fraction of the time waited so far.

@@ -114,7 +114,7 @@ if TYPE_CHECKING:
     from map_reduce.job import Options
     from map_reduce.messages.cache import ItemCachePlan
 
-log = logging.getLogger("map_reduce.client.submission")
+log = logging.getLogger(__name__)
 
 
 NONCE_BYTES = 16

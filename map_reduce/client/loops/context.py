@@ -18,8 +18,7 @@ from map_reduce.util.user_warnings import warn
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.runner import PipelineRunner
 
-# Keep this logger name, because users configure its level.
-log = logging.getLogger("map_reduce.client.handle")
+log = logging.getLogger(__name__)
 
 
 class LoopContext(NamedTuple):

@@ -48,7 +48,7 @@ from map_reduce.util.deferred_signals import deferred_signals
 if TYPE_CHECKING:
     from map_reduce.client.loops.membership import RingWatch
 
-log = logging.getLogger("map_reduce.client.items.driver")
+log = logging.getLogger(__name__)
 
 TICK_S = 0.1
 """Interval at which the scheduler checks its timers, and the progress is updated."""

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from map_reduce.client.reporting.worker_logs import RecordEmitter
     from map_reduce.session.cluster import Session
 
-log = logging.getLogger("map_reduce.client.task_output")
+log = logging.getLogger(__name__)
 
 
 EXACT_LINES_MAX = 1 << 22

@@ -22,7 +22,7 @@ from map_reduce.client.results.permissions import Permissions
 from map_reduce.system.files import read_attribute, replace_file, write_attribute, write_file
 from map_reduce.system.paths import real_path, to_extended_folder_path
 
-log = logging.getLogger("map_reduce.client.results.marks")
+log = logging.getLogger(__name__)
 
 METADATA = {"writer": "map-reduce"}
 """The object metadata that serves as the save marker in S3."""

@@ -25,7 +25,7 @@ from map_reduce.messages import BlockParts, BlockRef, BlocksBuilt, BuildBlocks, 
 from map_reduce.messages.identifiers import CHUNK_BYTES, Member
 from map_reduce.system.files import discard_file
 
-log = logging.getLogger("map_reduce.blocks.building")
+log = logging.getLogger(__name__)
 
 BuildSteps = Generator[Ask | UseDisk, Any, T]
 

@@ -32,7 +32,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import CHUNK_BYTES, Member, digest_of
 
-log = logging.getLogger("map_reduce.blocks.client_transfer")
+log = logging.getLogger(__name__)
 
 BULK_TIMEOUT_S = 10.0
 """Timeout for transferring one chunk of 1 MiB."""

@@ -49,7 +49,7 @@ from map_reduce.system.files import (
 from map_reduce.util.fs import make_storage_error
 from map_reduce.util.scratch import copy_file
 
-log = logging.getLogger("map_reduce.blocks.disk_store")
+log = logging.getLogger(__name__)
 PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
 KEPT = "map-reduce-uploads"

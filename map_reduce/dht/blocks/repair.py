@@ -57,7 +57,7 @@ from map_reduce.messages.identifiers import Member
 
 T = TypeVar("T")
 
-log = logging.getLogger("map_reduce.blocks.repair")
+log = logging.getLogger(__name__)
 
 LATE_INTERVALS = 5
 """Number of repair intervals after which a persistent problem is reported to the operator.

@@ -44,7 +44,7 @@ from map_reduce.util.scratch import copy_file
 
 T = TypeVar("T")
 
-log = logging.getLogger("map_reduce.blocks.service")
+log = logging.getLogger(__name__)
 
 STORE_S_MAX = 20.0
 """Time limit for retrying a block write.

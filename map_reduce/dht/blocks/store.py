@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import (
 from map_reduce.messages.names import NamesByJob, get_job_id
 from map_reduce.system.files import discard_file
 
-log = logging.getLogger("map_reduce.blocks.store")
+log = logging.getLogger(__name__)
 
 
 class BlockStore(Protocol):

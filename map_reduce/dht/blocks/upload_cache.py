@@ -22,7 +22,7 @@ from map_reduce.errors import Refused
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 
-log = logging.getLogger("map_reduce.blocks.kept")
+log = logging.getLogger(__name__)
 
 PARTS_MAX = 4096
 """Maximum number of parts in the upload cache.

@@ -38,7 +38,7 @@ from map_reduce.dht.records.store import new_identity
 from map_reduce.errors import ConfigError
 from map_reduce.util.fs import File, Folder, OsFolder, make_storage_error
 
-log = logging.getLogger("map_reduce.records.disk_store")
+log = logging.getLogger(__name__)
 JOURNAL = "journal"
 NEW = "journal.new"
 SET_ASIDE = "journal.damaged"

@@ -45,7 +45,7 @@ from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.records import Config, RecordState, Replica
 from map_reduce.messages.timeouts import RECORD_PAUSE_S_MAX
 
-log = logging.getLogger("map_reduce.records.repair")
+log = logging.getLogger(__name__)
 
 STEP_S_MAX = 2.0
 

@@ -28,7 +28,7 @@ from map_reduce.messages import Message, Rejected
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import GetReplica, ListRecords, Replica, ReplicaInfo
 
-log = logging.getLogger("map_reduce.records.replica")
+log = logging.getLogger(__name__)
 
 
 class LocalReplica:

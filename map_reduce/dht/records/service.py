@@ -59,7 +59,7 @@ from map_reduce.messages.records import (
     ReplicaInfo,
 )
 
-log = logging.getLogger("map_reduce.records.service")
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member
 from map_reduce.messages.timeouts import HANDSHAKE_TIMEOUT_S
 
-log = logging.getLogger("map_reduce.ring.service")
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

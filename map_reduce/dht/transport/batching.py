@@ -49,7 +49,7 @@ from map_reduce.messages.identifiers import Address
 
 T = TypeVar("T")
 
-log = logging.getLogger("map_reduce.transport.batching")
+log = logging.getLogger(__name__)
 
 Item = TypeVar("Item")
 

@@ -50,7 +50,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import HANDSHAKE_TIMEOUT_S, HOLD_HEARTBEAT_S
 from map_reduce.system.processes import at_fork
 
-log = logging.getLogger("map_reduce.transport")
+log = logging.getLogger(__name__)
 
 _REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
 _CALL_HEAD = encode_call_prefix(OBJECT_ID, METHOD)

@@ -36,7 +36,7 @@ from map_reduce.dht.transport.roles import WARN_DAYS, Caller, Role, normalize_ho
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 
-log = logging.getLogger("map_reduce.transport")
+log = logging.getLogger(__name__)
 
 AUTHORITIES_NAME = "authorities.pem"
 CERTIFICATE_NAME = "certificate.pem"

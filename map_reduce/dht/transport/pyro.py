@@ -78,7 +78,7 @@ from map_reduce.system import IS_MACOS
 
 T = TypeVar("T")
 
-log = logging.getLogger("map_reduce.transport")
+log = logging.getLogger(__name__)
 BACKLOG = 1024
 
 POSTED_BYTES_MAX = 32 << 10

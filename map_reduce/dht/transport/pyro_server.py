@@ -74,7 +74,7 @@ from map_reduce.messages import HELD, Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import HANDSHAKE_TIMEOUT_S, HOLD_HEARTBEAT_S
 
-log = logging.getLogger("map_reduce.transport")
+log = logging.getLogger(__name__)
 
 # The pause after accept() fails, for example because there are no free file descriptors.
 ACCEPT_PAUSE_S = 0.05

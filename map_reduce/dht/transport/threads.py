@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from map_reduce.errors import MapReduceError
 
-log = logging.getLogger("map_reduce.transport.threads")
+log = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 JITTER = 0.2
 CONCURRENT_CALLS_MAX = 16

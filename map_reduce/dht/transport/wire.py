@@ -28,7 +28,7 @@ from map_reduce.messages import MESSAGES, Message, Rejected, Request
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.identifiers import Member
 
-log = logging.getLogger("map_reduce.transport")
+log = logging.getLogger(__name__)
 
 Decoded = TypeVar("Decoded")
 

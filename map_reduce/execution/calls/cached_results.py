@@ -29,7 +29,7 @@ from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.unlisted_tokens import match_unlisted_tokens
 from map_reduce.util.secret_values import reveal
 
-log = logging.getLogger("map_reduce.execution.calls.stored_answers")
+log = logging.getLogger(__name__)
 
 REJECTED_MAX = 8
 """Maximum number of unusable cache hits for an item before the function is called instead."""

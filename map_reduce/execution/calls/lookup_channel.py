@@ -17,7 +17,7 @@ from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens, msgpack_decoder
 from map_reduce.messages.call_cache import CachedCallResult, CallResultKey, FindCallResults
 
-log = logging.getLogger("map_reduce.execution.calls.answer_channel")
+log = logging.getLogger(__name__)
 
 PART_BYTES_MAX = 4 << 20
 

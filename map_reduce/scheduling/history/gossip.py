@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.scheduling.history.store import History
 from map_reduce.scheduling.jobs.events import NodeSlots
 
-log = logging.getLogger("map_reduce.jobs.history.gossip")
+log = logging.getLogger(__name__)
 
 
 POLL_S, FAST_POLL_S = 10.0, 0.5

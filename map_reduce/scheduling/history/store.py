@@ -58,7 +58,7 @@ from map_reduce.scheduling.history.entries import (
 from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.system.files import DELETABLE, lock_file, open_descriptor, read_at, replace_file
 
-log = logging.getLogger("map_reduce.jobs.history.store")
+log = logging.getLogger(__name__)
 
 CURRENT_FILE = "jobs.jsonl"
 PREVIOUS_FILE = "jobs-before.jsonl"

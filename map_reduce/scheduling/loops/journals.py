@@ -26,7 +26,7 @@ from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import AttemptId
 from map_reduce.system.files import discard_file
 
-log = logging.getLogger("map_reduce.loops.journals")
+log = logging.getLogger(__name__)
 
 RESCUED_BYTES_MAX = 1 << 20
 """Maximum total size of the results to recover from a dead worker's journal.

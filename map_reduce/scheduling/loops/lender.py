@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.loops.lent_loop import LentLoop
     from map_reduce.scheduling.loops.lookups import LoopLookups
 
-log = logging.getLogger("map_reduce.loops.lender")
+log = logging.getLogger(__name__)
 
 LOOPS_MAX = 4096
 """Maximum number of concurrent loops on a node, and of finished loops that it remembers."""

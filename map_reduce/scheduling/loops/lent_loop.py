@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.loops.journals import LoopJournals
     from map_reduce.scheduling.loops.lookups import LoopLookups
 
-log = logging.getLogger("map_reduce.loops.lent_loop")
+log = logging.getLogger(__name__)
 
 
 class LentLoop:

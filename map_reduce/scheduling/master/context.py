@@ -26,7 +26,7 @@ from map_reduce.scheduling.master.leases import LeasePolicy
 from map_reduce.scheduling.master.ring_clock import RingClock
 from map_reduce.util.environment import Secrets
 
-log = logging.getLogger("map_reduce.jobs.master.context")
+log = logging.getLogger(__name__)
 
 END_JOB_TRIES = 4
 """Maximum number of tries to notify a busy node that a job or a stage has finished.

@@ -62,7 +62,7 @@ from map_reduce.scheduling.jobs.stored_state import (
 )
 from map_reduce.scheduling.master.leases import JobLease
 
-log = logging.getLogger("map_reduce.jobs.master.journal")
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

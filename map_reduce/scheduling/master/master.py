@@ -103,7 +103,7 @@ from map_reduce.scheduling.master.specification import read_specification
 from map_reduce.scheduling.master.stage_completion import StageFinisher
 from map_reduce.scheduling.master.state import MasterState
 
-log = logging.getLogger("map_reduce.jobs.master.master")
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.master.ring_clock import RingClock
 
-log = logging.getLogger("map_reduce.jobs.master.directory")
+log = logging.getLogger(__name__)
 
 
 class NodeDirectory:

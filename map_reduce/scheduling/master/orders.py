@@ -29,7 +29,7 @@ from map_reduce.scheduling.jobs.events import AttemptRefused, AttemptTaken, Atte
 from map_reduce.scheduling.jobs.tasks import NO_STAGE, StageTasks
 from map_reduce.scheduling.master.context import OrderSender
 
-log = logging.getLogger("map_reduce.jobs.master.orders")
+log = logging.getLogger(__name__)
 
 
 class Orders:

@@ -35,7 +35,7 @@ from map_reduce.scheduling.master.master import JobMaster
 from map_reduce.scheduling.master.retention import Retention
 from map_reduce.scheduling.master.watcher import SpecificationStore, Watcher
 
-log = logging.getLogger("map_reduce.jobs.master.registry")
+log = logging.getLogger(__name__)
 
 JOBS_WITH_COUNTERS_MAX = 100
 """Number of most recent jobs whose counters are included in the job list, to limit its size."""

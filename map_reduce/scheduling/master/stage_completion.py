@@ -20,7 +20,7 @@ from map_reduce.scheduling.jobs.stages import StageSequence
 from map_reduce.scheduling.jobs.stored_state import JobEnd, StageEnd
 from map_reduce.scheduling.master.context import EndedStage, MasterContext
 
-log = logging.getLogger("map_reduce.jobs.master.stage_ends")
+log = logging.getLogger(__name__)
 
 
 class StageFinisher:

@@ -68,7 +68,7 @@ from map_reduce.scheduling.master.retention import Retention
 from map_reduce.scheduling.master.ring_clock import SKEW_S_MAX
 from map_reduce.scheduling.master.specification import read_specification
 
-log = logging.getLogger("map_reduce.jobs.master.watcher")
+log = logging.getLogger(__name__)
 
 
 FINAL_STATES_CACHED_MAX = 64

@@ -21,7 +21,7 @@ from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.scheduling.runner.stage_call_cache import StageCallResults
 from map_reduce.system.files import discard_file
 
-log = logging.getLogger("map_reduce.jobs.executor.call_journals")
+log = logging.getLogger(__name__)
 
 
 class CallJournals:

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
     from map_reduce.scheduling.runner.call_journals import CallJournals
 
-log = logging.getLogger("map_reduce.jobs.executor.fetch")
+log = logging.getLogger(__name__)
 
 BLOCK_IN_MEMORY_BYTES_MAX = 16 << 20
 """Maximum size of a block that is concatenated in memory. Larger blocks go through a file."""

@@ -38,7 +38,7 @@ from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.scheduling.master.context import LocalPeer
 from map_reduce.scheduling.runner.state import TaskRunnerState
 
-log = logging.getLogger("map_reduce.jobs.executor.reporter")
+log = logging.getLogger(__name__)
 
 FindMaster = Callable[[str], Steps[JobStatus | JobFinished | None]]
 """Callback that queries a job's watchers. It returns None if no node knows the job."""

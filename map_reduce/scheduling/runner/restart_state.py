@@ -33,7 +33,7 @@ from map_reduce.scheduling.runner.reporter import MasterContact
 from map_reduce.system.files import discard_file
 from map_reduce.util.fs import make_storage_error
 
-log = logging.getLogger("map_reduce.jobs.executor.restored")
+log = logging.getLogger(__name__)
 
 UNKNOWN_S_MAX = 300.0
 """How long to keep a job's restored data if no node recognizes the job.

@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.runner.restart_state import RestoredJobs
     from map_reduce.scheduling.runner.stage_call_cache import StageCallResults
 
-log = logging.getLogger("map_reduce.jobs.executor.executor")
+log = logging.getLogger(__name__)
 
 JOURNALS_WAIT_S = 3.0
 """Maximum time to wait for a stopped attempt's journals to be uploaded.

@@ -313,7 +313,7 @@ def test_aborted_tls_handshake_is_not_logged_as_rejection(
     monkeypatch.setattr("map_reduce.dht.transport.pyro_server.has_left", lambda sock: False)
     node = serve(make_folder(tmp_path / "n1"))
     with (
-        caplog.at_level(logging.DEBUG, "map_reduce.transport"),
+        caplog.at_level(logging.DEBUG, "map_reduce.dht.transport"),
         socket.create_connection((node.host, node.port), WAIT_S) as caller,
     ):
         caller.sendall(first_of_tls() + end)
@@ -362,7 +362,7 @@ def test_renewed_certificates_are_used_for_new_connections(
     kept = first._pool.take(address)
     assert kept is not None
     first._pool.release(kept)
-    with caplog.at_level(logging.INFO, "map_reduce.transport"):
+    with caplog.at_level(logging.INFO, "map_reduce.dht.transport"):
         make_folder(node, authority=FOREIGN_AUTHORITY)
         with pytest.raises(NotTrusted):
             transport(certificates).call(address, PING_REQUEST, WAIT_S)

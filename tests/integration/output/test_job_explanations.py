@@ -52,7 +52,7 @@ def test_summary_line_is_logged_or_replaces_progress_bar(server, monkeypatch, ca
         take_time(0.05)
         return [(item, 1)]
 
-    with caplog.at_level(logging.INFO, logger="map_reduce.client.handle"):
+    with caplog.at_level(logging.INFO, logger="map_reduce.client"):
         job = server.startup(["a"] * 16, slow, count, name="slow")
         job.result()
         assert capsys.readouterr().err == ""

@@ -30,7 +30,7 @@ from map_reduce.system.files import (
     has_other_writer,
 )
 
-log = logging.getLogger("map_reduce.client.inputs.files.growing")
+log = logging.getLogger(__name__)
 
 CACHED_ENCODING_BYTES_MIN = 16 << 20
 """Minimum file size for caching the guessed encoding.

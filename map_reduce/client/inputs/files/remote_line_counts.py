@@ -23,7 +23,7 @@ from map_reduce.messages.work import COUNTED_PARTS_MAX, CountWork
 if TYPE_CHECKING:
     from map_reduce.client.checks.function_check import FunctionCheck
 
-log = logging.getLogger("map_reduce.client.inputs.files.node_counts")
+log = logging.getLogger(__name__)
 
 SCRIPT_BYTES_MAX = 32 << 20
 """Maximum amount of data that the script counts itself, which is faster than asking a node."""

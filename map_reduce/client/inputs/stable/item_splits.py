@@ -28,7 +28,7 @@ from map_reduce.fingerprints import Fingerprint, describe_unknown, fingerprint_i
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
 
-log = logging.getLogger("map_reduce.client.inputs.stable.item_parts")
+log = logging.getLogger(__name__)
 
 CHUNKS_PER_DOUBLING = 32
 """Growth rate of chunks: a chunk has between 1/64 and 1/32 as many items as precede it."""

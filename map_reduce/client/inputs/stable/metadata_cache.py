@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from sqlite3 import Connection
 
-log = logging.getLogger("map_reduce.client.inputs.stable.file_memo")
+log = logging.getLogger(__name__)
 
 MEMO_BYTES_MAX = 128 << 20
 """Maximum database size, enough for half a million files. The oldest values are evicted first."""
