@@ -97,8 +97,7 @@ _NAMES_BY_MODULE = {
 }
 """The public names that each module defines. All others come from :mod:`map_reduce.files`."""
 
-_MODULES = {"maps": "maps", "reducers": "reducers", "certs": "dht.transport.certificates"}
-"""Attributes that refer to submodules. ``certs`` is a former name that programs still import."""
+_MODULES = ("maps", "reducers")
 
 _legacy.install_finder()
 
@@ -110,7 +109,7 @@ def __getattr__(name: str) -> Any:
     import importlib
 
     if name in _MODULES:
-        return importlib.import_module(f"map_reduce.{_MODULES[name]}")
+        return importlib.import_module(f"map_reduce.{name}")
     home = next((home for home, names in _NAMES_BY_MODULE.items() if name in names), "files")
     return getattr(importlib.import_module(f"map_reduce.{home}"), name)
 

@@ -62,7 +62,7 @@ from map_reduce.server.cache import (
     open_ring_cache,
     store_stage,
 )
-from map_reduce.server.configs import ClusterConfig, DefaultSeconds, NodeConfig
+from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.job_handlers import JobHandlers
 from map_reduce.server.lending import LendingParts, RingHooks, open_lending
@@ -539,5 +539,4 @@ def choose_retention(config: NodeConfig) -> Retention:
     ttl_s = config.result_ttl_s
     # Identity distinguishes the default from an equal value that the user has set. The default is
     # a plain float, because YAML and msgspec reject subclasses.
-    is_default = ttl_s is NodeConfig.result_ttl_s or isinstance(ttl_s, DefaultSeconds)
-    return Retention(ttl_s, is_default=is_default)
+    return Retention(ttl_s, is_default=ttl_s is NodeConfig.result_ttl_s)

@@ -40,10 +40,6 @@ ENVIRONMENT_PREFIX = "MR_"
 Config = TypeVar("Config", bound="_Settings")
 
 
-class DefaultSeconds(float):
-    """The type of the default ``result_ttl_s`` in 0.8.0. Such a value still means "unset"."""
-
-
 def _setting(
     default: Any,
     variable: str,

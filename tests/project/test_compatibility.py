@@ -1,8 +1,6 @@
-"""Checks that all released names, arguments, commands, flags and settings still exist.
+"""Checks that the last release's names, arguments, commands, flags and settings still exist.
 
-``released_VERSION.json`` lists a release's public API, and never changes. To create one, run this
-file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob`` that
-mrjob itself does not have. ``tests/support/releases.py`` lists the commits.
+``last_release.json`` lists that release's public API. To replace it, run this file as a script.
 
 A new public name must be listed in ``NEW_NAMES``, so that no helper becomes public by accident.
 """
@@ -13,7 +11,6 @@ import importlib
 import inspect
 import json
 import pkgutil
-import re
 from pathlib import Path
 
 import pytest
@@ -23,10 +20,7 @@ from map_reduce import errors
 from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
-RECORDS = sorted(
-    Path(__file__).parent.glob("released_*.json"),
-    key=lambda path: [int(number) for number in path.stem.split("_")[1:]],
-)
+RECORD = Path(__file__).with_name("last_release.json")
 MODULES = [
     "map_reduce",
     "map_reduce.client.server_interface",
@@ -85,10 +79,6 @@ INTERNAL_NAMES = {
         for handle in ("JobHandle", "PipelineHandle", "client.inputs.Dataset")
         for method in ("as_source", "fetch_block", "hold", "let_go")
     ),
-}
-"""Internal helpers that were released by accident. They keep working, but are not documented."""
-
-UNRECORDED_HELPERS = {
     "map_reduce.mrjob.MRStep.calls",
     "map_reduce.mrjob.MRStep.has",
     "map_reduce.mrjob.compat.jobconf_aliases",
@@ -107,7 +97,7 @@ UNRECORDED_HELPERS = {
     "map_reduce.mrjob.step.identity_mapper",
     "map_reduce.mrjob.step.identity_reducer",
 }
-"""Internal helpers that look public, but are in no release's record. Do not add any."""
+"""Internal helpers that look public. Any release can change them. Do not add any."""
 
 
 def arguments(function):
@@ -159,7 +149,7 @@ def public_surface():
         surface[path] = arguments(value) if is_called else None
         if inspect.isclass(value) and is_ours:
             surface |= attributes(path, value)
-    return surface
+    return {path: value for path, value in surface.items() if path not in INTERNAL_NAMES}
 
 
 def command_flags():
@@ -200,9 +190,9 @@ def accepts(today, then):
     return free and order[: len(old_order)] == old_order
 
 
-@pytest.fixture(params=RECORDS, ids=lambda path: path.stem)
-def release(request):
-    return json.loads(request.param.read_text())
+@pytest.fixture
+def release():
+    return json.loads(RECORD.read_text())
 
 
 def test_released_names_still_exist(release):
@@ -218,16 +208,13 @@ def is_inherited_from_python(path):
 
 
 def find_unlisted_names():
-    listed = NEW_NAMES | UNRECORDED_HELPERS
-    for record in RECORDS:
-        listed.update(json.loads(record.read_text())["names"])
-    unlisted = public_surface().keys() - listed
+    unlisted = public_surface().keys() - NEW_NAMES - json.loads(RECORD.read_text())["names"].keys()
     return sorted(path for path in unlisted if not is_inherited_from_python(path))
 
 
 def test_every_public_name_is_listed():
     assert find_unlisted_names() == [], (
-        "Every later release has to keep a public name. Start the name with an underscore, move it "
+        "The next release has to keep a public name. Start the name with an underscore, move it "
         "to a private module, or add it to NEW_NAMES if users are meant to use it."
     )
 
@@ -242,16 +229,8 @@ def test_unlisted_function_and_method_are_detected(monkeypatch):
     assert {"map_reduce.Pipeline.helper", "map_reduce.errors.helper"} <= set(find_unlisted_names())
 
 
-def test_new_and_internal_names_exist():
-    assert sorted((NEW_NAMES | INTERNAL_NAMES) - public_surface().keys()) == []
-
-
-def test_internal_names_are_not_in_api_reference():
-    pages = (Path(__file__).parents[2] / "docs" / "api").glob("*.md")
-    text = "".join(page.read_text(encoding="utf-8") for page in pages)
-    documented = set(re.findall(r"\.\. auto\w+:: (?:\w+\.)*(\w+)", text))
-    assert "MapError" in documented
-    assert documented & {path.rpartition(".")[2] for path in INTERNAL_NAMES} == set()
+def test_new_names_exist():
+    assert sorted(NEW_NAMES - public_surface().keys()) == []
 
 
 def test_released_functions_accept_their_released_arguments(release):

@@ -30,7 +30,6 @@ def test_default_result_ttl_is_distinguishable_from_same_explicit_value():
     explicit = NodeConfig.from_environment({"MR_RESULT_TTL": "3600"})
     assert default.result_ttl_s == explicit.result_ttl_s == 3600.0
     assert choose_retention(default).is_default
-    assert choose_retention(NodeConfig(result_ttl_s=configs.DefaultSeconds(3600))).is_default
     assert not choose_retention(explicit).is_default
     assert not choose_retention(NodeConfig(result_ttl_s=3600.0)).is_default
 

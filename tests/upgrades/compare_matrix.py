@@ -21,7 +21,7 @@ from typing import NamedTuple
 from matrix_cases import Case
 from matrix_packages import PATHS, create_package
 from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, excerpts
-from releases import ROOT, read_version
+from releases import ROOT
 
 RUNNER = Path(__file__).with_name("run_matrix.py")
 
@@ -81,7 +81,7 @@ def run_cases(package: Path, home: Path, cases: Sequence[Case]) -> list[Outcome]
 
 
 def run_group(
-    folder: Path, packages: Sequence[Path], cases: list[Case], old_version: tuple[int, ...]
+    folder: Path, packages: Sequence[Path], cases: list[Case]
 ) -> Iterator[tuple[str, Case, Outcome, Outcome]]:
     """Yield each kind of run and case, with the outcomes of the older and the newer version."""
     cached = [case for case in cases if case.has_cache]
@@ -93,9 +93,7 @@ def run_group(
     if cached and cases[0].cluster != "ring":
         upgraded = run_cases(packages[1], homes[0], cached)
         for case, before, after in zip(cached, old[len(cases) :], upgraded, strict=True):
-            # Before 0.9.0 added this step, the case is a different program with other cache keys.
-            if case.operation != "fold_by_key" or old_version >= (0, 9):
-                yield UPGRADED_RUN, case, before, after
+            yield UPGRADED_RUN, case, before, after
 
 
 def check_matrix(
@@ -106,7 +104,6 @@ def check_matrix(
         create_package(version, Path(tempfile.mkdtemp(dir=folder, prefix=prefix)))
         for version, prefix in ((old, "old-"), (new, "new-"))
     ]
-    old_version = read_version(old, folder)
     groups = defaultdict(list)
     for case in cases:
         groups[case.cluster, case.is_compiled].append(case)
@@ -115,7 +112,7 @@ def check_matrix(
     for (cluster, is_compiled), group in groups.items():
         language = "C" if is_compiled else "pure Python"
         print(f"Running {len(group)} cases of the matrix: {cluster}, {language}.", flush=True)
-        for kind, case, before, after in run_group(folder, packages, group, old_version):
+        for kind, case, before, after in run_group(folder, packages, group):
             paths.update(after.paths)
             paths["values that the release cannot save"] += before.error is not None
             paths["the release's cache"] += kind == UPGRADED_RUN and not after.calls

@@ -13,21 +13,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from accepted_differences import ACCEPTED, Accepted, has_equal_numbers_in_parquet
+from accepted_differences import ACCEPTED, Accepted
 from compare_matrix import check_matrix
 from matrix_cases import QUICK_OPERATIONS, Case, draw_cases
-from plain_programs import PLAIN_PROGRAMS, find_break, read_first_release
-from random_programs import draw_program, reads_saved_parquet
+from plain_programs import PLAIN_PROGRAMS, find_break
+from random_programs import draw_program
 from release_runs import (
     FIRST_RUN,
+    UPGRADED_RUN,
     Difference,
     Installation,
-    Runs,
     excerpts,
     find_differences,
     find_error,
 )
-from releases import check_out, parse_version, read_version, releases_since
+from releases import LAST_RELEASE, check_out, parse_version, read_version, releases_since
 
 RELEASES = releases_since("0.4.0")
 """The releases that can run the programs. The last one is the default."""
@@ -56,30 +56,23 @@ def compare(
     """Compare each old commit with ``new``, or with the current code if ``new`` is None."""
     newest = read_version(new, folder)
     rules = {old: select_accepted(read_version(old, folder), newest) for old in olds}
-    restored = {one.restores for old in olds for one in rules[old] if one.restores}
-    # So far, the rules with `restores` only apply to programs that read a saved table.
-    saving = [seed for seed in seeds if reads_saved_parquet(draw_program(seed))]
-    for commit in restored:
-        check_out(commit, folder)
 
     with ThreadPoolExecutor() as pool:
         fresh = pool.submit(Installation(folder, new).run_twice, seeds)
         upgrades = {
             old: pool.submit(Installation(folder, old).run_and_upgrade, seeds, new) for old in olds
         }
-        earlier = {
-            commit: Installation(folder, commit).run(commit, saving, FIRST_RUN)
-            for commit in restored.difference(olds)
-        }
-    earlier |= {old: upgrades[old].result()[0] for old in olds}
 
     comparisons = []
     for old in olds:
+        version = read_version(old, folder)
         old_runs, upgraded = upgrades[old].result()
         completed = sum(not find_error(old_runs[seed, FIRST_RUN]) for seed in seeds)
         comparison = Comparison(old, [], [], completed)
         for difference in find_differences(old_runs, fresh.result() | upgraded):
-            is_accepted = any(accepts(one, difference, earlier) for one in rules[old])
+            if new is None and not is_promised(version, difference):
+                continue
+            is_accepted = any(accepts(one, difference) for one in rules[old])
             (comparison.accepted if is_accepted else comparison.breaks).append(difference)
         comparisons.append(comparison)
     return comparisons
@@ -89,16 +82,14 @@ def select_accepted(old: tuple[int, ...], new: tuple[int, ...]) -> list[Accepted
     return [one for one in ACCEPTED if old < parse_version(one.version) <= new]
 
 
-def accepts(accepted: Accepted, difference: Difference, earlier: dict[str, Runs]) -> bool:
-    if difference.old is None or not accepted.rule(difference):
-        return False
-    if accepted.restores is None:
-        return True
-    observations = earlier[accepted.restores].get((difference.seed, FIRST_RUN), {})
-    if (restored := observations.get(difference.label)) is None:
-        return False
-    remainder = difference._replace(old=restored)
-    return remainder.old == remainder.new or has_equal_numbers_in_parquet(remainder)
+def is_promised(old: tuple[int, ...], difference: Difference) -> bool:
+    """Return whether this code must behave like that version. Old ones only have paid results."""
+    is_about_calls = difference.subject == "paid calls" or difference.old is None
+    return old >= parse_version(LAST_RELEASE) or (difference.run == UPGRADED_RUN and is_about_calls)
+
+
+def accepts(accepted: Accepted, difference: Difference) -> bool:
+    return difference.old is not None and accepted.rule(difference)
 
 
 def describe_breaks(comparison: Comparison, new: str | None) -> str:
@@ -142,17 +133,12 @@ def check_random_programs(
 
 def check_plain_programs(folder: Path, old: str, new: str | None, names: Sequence[str]) -> bool:
     """Print the outcome of the plain programs, and return whether they have passed."""
-    version = read_version(old, folder)
-    if new is not None:
-        check_out(new, folder)  # Check out once, before the threads start.
-    breaks = {}
+    for version in filter(None, (old, new)):
+        check_out(version, folder)  # Check out once, before the threads start.
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for name in names:
-            first_release = read_first_release(PLAIN_PROGRAMS[name])
-            if version < parse_version(first_release):
-                print(f"{name} is not compared with {old}, because it needs {first_release}.")
-            else:
-                breaks[name] = pool.submit(find_break, folder, PLAIN_PROGRAMS[name], old, new)
+        breaks = {
+            name: pool.submit(find_break, folder, PLAIN_PROGRAMS[name], old, new) for name in names
+        }
     has_passed = True
     for name, found in breaks.items():
         if description := found.result():
@@ -215,7 +201,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         try:
-            passed = [check_plain_programs(folder, old, arguments.new, names) for old in olds]
+            passed = [check_plain_programs(folder, olds[-1], arguments.new, names)]
             if seeds:
                 passed.append(check_random_programs(folder, olds, arguments.new, seeds))
             if cases:

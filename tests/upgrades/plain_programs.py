@@ -27,14 +27,6 @@ class ProgramError(Exception):
     """A program failed or printed nothing, so its output cannot be compared."""
 
 
-def read_first_release(program: Path) -> str:
-    """Return the oldest release that supports a program, according to its docstring."""
-    found = re.search(r"Works since (\d+\.\d+\.\d+)", program.read_text(encoding="utf-8"))
-    if found is None:
-        raise ValueError(f'The docstring of {program} needs a line such as "Works since 0.6.0."')
-    return found[1]
-
-
 def find_break(folder: Path, program: Path, old: str, new: str | None) -> str | None:
     """Describe the first run that fails or whose output differs. Return None if there is none.
 

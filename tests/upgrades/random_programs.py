@@ -125,10 +125,6 @@ def uses_cache(program: str) -> bool:
     return "cache=True" in program
 
 
-def reads_saved_parquet(program: str) -> bool:
-    return bool(re.search(r'Parquet\("out/\d+/saved', program))
-
-
 class _Program:
     """Builds a program line by line. The program's variable ``rows`` is a pipeline of dicts.
 

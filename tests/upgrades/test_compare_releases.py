@@ -7,9 +7,9 @@ import sys
 
 import pytest
 from accepted_differences import ACCEPTED
-from compare_releases import Comparison, accepts, compare, describe_breaks, select_accepted
-from plain_programs import PLAIN_PROGRAMS, find_break, read_first_release
-from random_programs import draw_program, reads_saved_parquet
+from compare_releases import Comparison, compare, describe_breaks, is_promised, select_accepted
+from plain_programs import find_break
+from random_programs import draw_program
 from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, Difference, find_differences
 from releases import COMMITS, LAST_RELEASE, ROOT, SHARED_FOLDER_VARIABLE, parse_version
 
@@ -53,12 +53,6 @@ def test_comparison_fails_in_clone_without_release_commit(tmp_path, monkeypatch)
     ended = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
     assert ended.returncode == 1
     assert re.search(f"FAILED.* {LAST_RELEASE}.*git fetch --unshallow", ended.stdout)
-
-
-def test_each_plain_program_targets_an_existing_release():
-    """A program that requires an unreleased version would never be compared."""
-    assert PLAIN_PROGRAMS
-    assert {read_first_release(path) for path in PLAIN_PROGRAMS.values()} <= set(COMMITS)
 
 
 FORGETS_AFTER_UPGRADE = """
@@ -141,35 +135,24 @@ def test_cache_misses_after_upgrade_are_reported_as_difference():
     assert list(found) == [Difference(0, UPGRADED_RUN, CALLS, "0", "5")]
 
 
-def is_accepted(versions, seed, subject, old, new, earlier=None):
-    """Return whether a difference in a program's last line is accepted.
-
-    ``earlier`` is the output of 0.4.0 for that line.
-    """
-    label = f"line {len(draw_program(seed).splitlines())}, {subject}"
-    difference = Difference(seed, FIRST_RUN, label, old, new)
-    runs = {"0.4.0": {(seed, FIRST_RUN): {label: earlier}}}
-    return any(accepts(one, difference, runs) for one in select_accepted(*versions))
-
-
 def test_known_difference_is_accepted_only_for_release_that_introduced_it():
-    difference = 0, "type of id in Parquet", "int64", "int32"
-    assert is_accepted([(0, 4, 0), (0, 6, 0)], *difference)
-    assert not is_accepted([(0, 5, 0), (0, 6, 0)], *difference)
-    assert not is_accepted([(0, 4, 0), (0, 6, 0)], 0, "type of id in Parquet", "int64", "double")
+    assert select_accepted((0, 5, 0), (0, 6, 0))
+    assert not select_accepted((0, 6, 0), (0, 7, 0))
 
 
-def test_reverted_parquet_result_is_accepted_only_if_older_release_agrees():
-    saving, other = (
-        next(seed for seed in range(100) if reads_saved_parquet(draw_program(seed)) == wanted)
-        for wanted in (True, False)
-    )
-    versions = (0, 5, 0), (0, 6, 0)
-    assert is_accepted(versions, saving, "items", "[1.500]", "[1.50]", "[1.50]")
-    assert not is_accepted(versions, saving, "items", "[1.500]", "[1.5]", "[1.50]")
-    assert not is_accepted(versions, other, "items", "[1.500]", "[1.50]", "[1.50]")
-    assert not is_accepted(versions, saving, "type of id in Parquet", "int32", "int64", "int64")
-    assert not is_accepted(versions, saving, "paid calls", "0", "5", "5")
+@pytest.mark.parametrize(
+    ("run", "label", "old", "applies_to_all"),
+    [
+        (UPGRADED_RUN, CALLS, "0", True),
+        (UPGRADED_RUN, "line 4, error", None, True),
+        (UPGRADED_RUN, ITEMS, "[1]", False),
+        (FIRST_RUN, CALLS, "0", False),
+    ],
+)
+def test_releases_before_the_last_are_only_compared_by_paid_calls(run, label, old, applies_to_all):
+    difference = Difference(0, run, label, old, "5")
+    assert is_promised(parse_version(LAST_RELEASE), difference)
+    assert is_promised((0, 4, 0), difference) == applies_to_all
 
 
 def test_failure_report_shows_program_and_reproduction_command():

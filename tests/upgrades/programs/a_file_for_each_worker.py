@@ -1,6 +1,5 @@
 """The quick rows of a small file reach one worker, so the file of its set-up has them all.
 
-Works since 0.5.0.
 Depends on real time: a stall of 0.1 s makes a row look slow, and other workers then get rows.
 """
 

@@ -1,4 +1,4 @@
-"""With a slot for each concurrent call, calls share no globals. Works since 0.6.0."""
+"""With a slot for each concurrent call, calls share no globals."""
 
 import os
 

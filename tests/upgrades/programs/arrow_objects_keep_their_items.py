@@ -1,4 +1,4 @@
-"""Iterables with Arrow's stream interface give their own items. Works since 0.6.0."""
+"""Iterables with Arrow's stream interface give their own items."""
 
 import pyarrow as pa
 

@@ -1,7 +1,4 @@
-"""With ``separate_items=True``, only the bad pairs of a join are skipped.
-
-Works since 0.7.0.
-"""
+"""With ``separate_items=True``, only the bad pairs of a join are skipped."""
 
 from pathlib import Path
 

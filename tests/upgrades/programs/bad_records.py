@@ -1,7 +1,4 @@
-"""A bad record is listed, its call gives no items, and good records stay.
-
-Works since 0.4.0.
-"""
+"""A bad record is listed, its call gives no items, and good records stay."""
 
 from map_reduce import Options, ServerInterface, counter, reducers
 from map_reduce.errors import BadRecordsError

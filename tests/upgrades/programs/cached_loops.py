@@ -1,7 +1,4 @@
-"""Loops with a cache pay once for each item, also across an upgrade.
-
-Works since 0.5.0.
-"""
+"""Loops with a cache pay once for each item, also across an upgrade."""
 
 import random
 from pathlib import Path

@@ -1,7 +1,4 @@
-"""Each action sees a large input and a large captured value as they are then.
-
-Works since 0.5.0.
-"""
+"""Each action sees a large input and a large captured value as they are then."""
 
 from map_reduce import ServerInterface
 

@@ -1,4 +1,4 @@
-"""An error keeps its type, its cause and its first line, and runs no repr. Works since 0.6.0."""
+"""An error keeps its type, its cause and its first line, and runs no repr."""
 
 import traceback
 from pathlib import Path

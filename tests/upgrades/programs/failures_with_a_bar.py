@@ -1,4 +1,4 @@
-"""Skips and retries calls while a progress bar is shown. Works since 0.5.0."""
+"""Skips and retries calls while a progress bar is shown."""
 
 import contextlib
 import io

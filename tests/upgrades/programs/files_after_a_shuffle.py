@@ -1,7 +1,4 @@
-"""A sort and a distinct save the same files, byte for byte.
-
-Works since 0.6.0.
-"""
+"""A sort and a distinct save the same files, byte for byte."""
 
 import zlib
 

@@ -1,7 +1,4 @@
-"""Folders and patterns give the same files, also beside a save that was interrupted.
-
-Works since 0.6.0.
-"""
+"""Folders and patterns give the same files, also beside a save that was interrupted."""
 
 import tempfile
 from pathlib import Path

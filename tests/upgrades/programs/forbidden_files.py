@@ -1,4 +1,4 @@
-"""Files that a web server forbids are skipped, and the others are read. Works since 0.5.0."""
+"""Files that a web server forbids are skipped, and the others are read."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,4 +1,4 @@
-"""In IPython, futures and their errors have their usual types and attributes. Works since 0.6.0."""
+"""In IPython, futures and their errors have their usual types and attributes."""
 
 import builtins
 import pickle

@@ -1,4 +1,4 @@
-"""Saves into a folder that a killed save has left. Works since 0.5.0."""
+"""Saves into a folder that a killed save has left."""
 
 import os
 from pathlib import Path

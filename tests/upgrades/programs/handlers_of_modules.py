@@ -1,7 +1,4 @@
-"""The log handlers of a module get each record once, with the settings that the script gave them.
-
-Works since 0.6.0.
-"""
+"""The log handlers of a module get each record once, with the settings that the script gave them."""
 
 import importlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workers have the submodules and plugins that only the script imports, and a slow import does not
 count against the timeout.
-
-Works since 0.7.0.
 """
 
 import importlib

@@ -1,7 +1,4 @@
-"""Joins with unmatched rows, and the reducers that random programs do not use.
-
-Works since 0.5.0.
-"""
+"""Joins with unmatched rows, and the reducers that random programs do not use."""
 
 from map_reduce import ServerInterface, reducers
 

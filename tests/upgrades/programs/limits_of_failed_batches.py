@@ -1,4 +1,4 @@
-"""A limit that allows all items of a failed batch is enough. Works since 0.5.0."""
+"""A limit that allows all items of a failed batch is enough."""
 
 import warnings
 

@@ -1,7 +1,4 @@
-"""The script's handler gets each log record of a function once, with its fields and its error.
-
-Works since 0.6.0.
-"""
+"""The script's handler gets each log record of a function once, with its fields and its error."""
 
 import contextvars
 import logging

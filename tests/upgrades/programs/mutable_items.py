@@ -1,7 +1,4 @@
-"""A function gets an iterator's item as it was when it was yielded.
-
-Works since 0.5.0.
-"""
+"""A function gets an iterator's item as it was when it was yielded."""
 
 import dataclasses
 import itertools

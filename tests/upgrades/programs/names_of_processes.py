@@ -1,7 +1,4 @@
-"""A module is imported as in a main process, and a function's own processes count from 1.
-
-Works since 0.5.0.
-"""
+"""A module is imported as in a main process, and a function's own processes count from 1."""
 
 import importlib
 import multiprocessing

@@ -1,4 +1,4 @@
-"""An executor's results have the right classes, whenever they are read. Works since 0.6.0."""
+"""An executor's results have the right classes, whenever they are read."""
 
 import enum
 import gc

@@ -1,7 +1,4 @@
-"""Cached loops accept any path as an item, and pay once for it, also across an upgrade.
-
-Works since 0.8.0.
-"""
+"""Cached loops accept any path as an item, and pay once for it, also across an upgrade."""
 
 import os
 from pathlib import Path

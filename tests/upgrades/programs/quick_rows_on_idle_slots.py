@@ -1,7 +1,4 @@
-"""Quick rows that take long together keep their order, their sum of floats and their saved bytes.
-
-Works since 0.5.0.
-"""
+"""Quick rows that take long together keep their order, their sum of floats and their saved bytes."""
 
 import zlib
 from pathlib import Path

@@ -1,7 +1,4 @@
-"""A call is tried as often as ``retry`` says, and no more often than it needs.
-
-Works since 0.4.0.
-"""
+"""A call is tried as often as ``retry`` says, and no more often than it needs."""
 
 from pathlib import Path
 

@@ -1,7 +1,4 @@
-"""show() behaves like print(): it can be patched, and it does not flush the stream.
-
-Works since 0.8.0.
-"""
+"""show() behaves like print(): it can be patched, and it does not flush the stream."""
 
 from contextlib import redirect_stdout
 from types import SimpleNamespace

@@ -1,7 +1,4 @@
-"""A bad record is called once, and an item that a loop has withdrawn is not called.
-
-Works since 0.6.0.
-"""
+"""A bad record is called once, and an item that a loop has withdrawn is not called."""
 
 from pathlib import Path
 

@@ -1,7 +1,4 @@
-"""A slow step gets full frames of a small table, and its results are saved as one file.
-
-Works since 0.5.0.
-"""
+"""A slow step gets full frames of a small table, and its results are saved as one file."""
 
 import pyarrow as pa
 from pyarrow import parquet

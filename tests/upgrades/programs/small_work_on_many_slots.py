@@ -1,4 +1,4 @@
-"""Results that could show where tasks end: orders and rounded sums. Works since 0.6.0."""
+"""Results that could show where tasks end: orders and rounded sums."""
 
 from map_reduce import ServerInterface, reducers
 

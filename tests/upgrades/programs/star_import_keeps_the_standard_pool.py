@@ -1,4 +1,4 @@
-"""``import *`` does not replace the ``Pool`` of ``multiprocessing``. Works since 0.4.0."""
+"""``import *`` does not replace the ``Pool`` of ``multiprocessing``."""
 
 from multiprocessing import Pool
 

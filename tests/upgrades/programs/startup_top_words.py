@@ -1,7 +1,4 @@
-"""The example ``top_words.py`` of 0.8.0, which uses ``startup``, with its own sample.
-
-Works since 0.6.0.
-"""
+"""The example ``top_words.py`` of 0.8.0, which uses ``startup``, with its own sample."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Workers see what the script has changed in its modules, and in its environment.
-
-Works since 0.4.0.
-"""
+"""Workers see what the script has changed in its modules, and in its environment."""
 
 import importlib
 import os

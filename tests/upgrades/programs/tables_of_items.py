@@ -1,7 +1,4 @@
-"""The types of a table depend on all its rows, whichever tasks have made them.
-
-Works since 0.6.0.
-"""
+"""The types of a table depend on all its rows, whichever tasks have made them."""
 
 import zlib
 from datetime import date

@@ -1,4 +1,4 @@
-"""A batch function whose item fails in a later step is tried again. Works since 0.5.0."""
+"""A batch function whose item fails in a later step is tried again."""
 
 from pathlib import Path
 
