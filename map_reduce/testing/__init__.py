@@ -3,7 +3,7 @@
 See docs/guides/test-your-program.md.
 
 This package runs in the test's process. To read the source, start with ``sequential_run.py``,
-``simulated_run.py`` or ``chaos.py``.
+``simulated_run.py`` or ``cluster.py``.
 """
 
 from __future__ import annotations

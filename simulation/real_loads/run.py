@@ -17,9 +17,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from map_reduce.testing.chaos_records import SETTINGS
 from map_reduce.testing.cluster import ChaosCluster
 from simulation.real_loads import script
+from simulation.real_rings.records import SETTINGS
 
 NODES = 3
 ROWS = 60_000

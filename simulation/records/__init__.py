@@ -10,6 +10,6 @@ this order::
     explore.py   a model checker for every interleaving of a few proposers and replicas
     mutants.py   variants that each omit one rule, to prove that the judge detects bugs
 
-``map_reduce/testing/linearizability.py`` checks the histories. See
+``simulation/linearizability.py`` checks the histories. See
 ``python -m simulation.records --help`` for how to run seeds.
 """

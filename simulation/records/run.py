@@ -13,8 +13,8 @@ from map_reduce.dht.records.paxos import ChangeOutcome, RecordProcedure
 from map_reduce.dht.records.record import Record
 from map_reduce.errors import ClusterError, Refused, Undecided
 from map_reduce.messages.records import RecordState
-from map_reduce.testing.linearizability import NEVER, Operation, find_violation
 from map_reduce.testing.virtual_cluster.world import ACTED, SECOND_US, VirtualProcess, silenced_log
+from simulation.linearizability import NEVER, Operation, find_violation
 from simulation.network import inject_fault
 from simulation.records.mutants import UNMUTATED, RecordMutant
 from simulation.records.plan import SPAN_US, RecordAct, RecordPlan

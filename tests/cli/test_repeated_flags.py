@@ -6,7 +6,7 @@ import pytest
 
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.parser import build_parser
-from map_reduce.testing import __main__ as chaos_command
+from simulation.real_rings import __main__ as chaos_command
 
 OF_RUN = (
     *("map", "reduce", "combine", "mapper", "combiner", "reducer", "encoding", "begin", "top"),

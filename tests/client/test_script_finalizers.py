@@ -8,7 +8,7 @@ import pytest
 from waiting import WAIT_S
 
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

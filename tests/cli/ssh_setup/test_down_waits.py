@@ -7,7 +7,7 @@ from map_reduce.cli.ssh_setup import membership
 from map_reduce.cli.ssh_setup.hosts import SshHost
 from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

@@ -20,7 +20,7 @@ from map_reduce.errors import (
     WorkerDiedError,
 )
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 PARTS = range(1000)
 

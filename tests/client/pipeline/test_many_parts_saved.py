@@ -13,7 +13,7 @@ from map_reduce.client.pipeline.planning import task_division
 from map_reduce.errors import InputUnreadableError, MapError
 from map_reduce.scheduling.jobs import part_runs
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 PARTS = range(1001)
 FEW_PARTS = range(30)

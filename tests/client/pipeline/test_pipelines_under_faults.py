@@ -16,7 +16,7 @@ from map_reduce import counter, reducers
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import JobCancelledError, JobLostError
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

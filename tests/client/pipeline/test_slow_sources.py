@@ -11,7 +11,7 @@ from waiting import eventually, take_time
 from map_reduce import Options, ServerInterface, Source, origin, per_worker
 from map_reduce.errors import WorkerBrokenError
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

@@ -13,7 +13,7 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import NoNodeError
 from map_reduce.execution.pipeline import staging
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

@@ -24,7 +24,7 @@ from write_log import is_first_time
 from map_reduce import Options, ServerInterface, per_worker
 from map_reduce.errors import FunctionError, WorkerBrokenError
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

@@ -15,7 +15,7 @@ from write_log import WriteLog, fail_at_first, flatten, is_first_time, reject
 from map_reduce import Options, ServerInterface, per_worker
 from map_reduce.errors import MapReduceWarning, WorkerBrokenError
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

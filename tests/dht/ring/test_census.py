@@ -8,7 +8,7 @@ from map_reduce.dht.ring.census import census
 from map_reduce.dht.ring.invariants import compare_with_ideal, find_violations
 from map_reduce.dht.transport.peers import perform
 from map_reduce.messages.identifiers import Address
-from map_reduce.testing.chaos_bootstrap import is_expected_partition
+from simulation.real_rings.bootstrap import is_expected_partition
 from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(12)

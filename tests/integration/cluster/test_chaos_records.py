@@ -7,7 +7,7 @@ from map_reduce.dht.records.record import Birth
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS, run_record_chaos_test
+from simulation.real_rings.records import SETTINGS, run_record_chaos_test
 
 pytestmark = pytest.mark.long
 

@@ -19,8 +19,8 @@ from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos import check_lookups, run_ring_chaos_test
-from map_reduce.testing.chaos_bootstrap import run_seed_failure_test
+from simulation.real_rings.blocks import check_lookups, run_ring_chaos_test
+from simulation.real_rings.bootstrap import run_seed_failure_test
 
 pytestmark = pytest.mark.long
 

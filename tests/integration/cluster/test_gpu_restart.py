@@ -9,7 +9,7 @@ from map_reduce import Options, ServerInterface
 from map_reduce.client.loops import windows
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from waiting import eventually, take_time
 
 from map_reduce import counter
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS
+from simulation.real_rings.records import SETTINGS
 
 pytestmark = pytest.mark.long
 

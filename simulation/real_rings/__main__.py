@@ -1,4 +1,4 @@
-"""``python -m map_reduce.testing``: runs fault injection tests on a ring of real processes."""
+"""``python -m simulation.real_rings``: runs fault injection tests on a ring of real processes."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import sys
 from collections.abc import Sequence
 
 from map_reduce.errors import MapReduceError
-from map_reduce.testing.chaos import run_ring_chaos_test
-from map_reduce.testing.chaos_bootstrap import run_seed_failure_test
-from map_reduce.testing.chaos_records import SETTINGS, run_record_chaos_test
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.util.arguments import StoreOnce
+from simulation.real_rings.blocks import run_ring_chaos_test
+from simulation.real_rings.bootstrap import run_seed_failure_test
+from simulation.real_rings.records import SETTINGS, run_record_chaos_test
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command, and return its exit status."""
     parser = argparse.ArgumentParser(
-        prog="python -m map_reduce.testing",
+        prog="python -m simulation.real_rings",
         description="Start a ring of node processes on loopback, kill, pause, stop and restart "
         "them at random while blocks are stored, and check the ring, the blocks and lookups.",
     )

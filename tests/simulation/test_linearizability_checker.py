@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.testing.linearizability import NEVER, Operation, apply_operation, find_violation
+from simulation.linearizability import NEVER, Operation, apply_operation, find_violation
 
 
 def op(kind, *arguments, at, result=None):

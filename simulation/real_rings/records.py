@@ -28,9 +28,9 @@ from map_reduce.dht.records.record import Birth, Record
 from map_reduce.errors import ClusterError, NoNodeError, Undecided, Unreachable
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.session.cluster import Session
-from map_reduce.testing.chaos import UNAVAILABLE_NODES_MAX
 from map_reduce.testing.cluster import ChaosCluster
-from map_reduce.testing.linearizability import NEVER, Operation, find_violation
+from simulation.linearizability import NEVER, Operation, find_violation
+from simulation.real_rings.blocks import UNAVAILABLE_NODES_MAX
 
 SETTINGS = {
     "MR_DHT_REPLICATION_SIZE": "3",
