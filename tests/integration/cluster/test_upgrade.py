@@ -219,19 +219,22 @@ os._exit(0)  # without releasing the jobs
 """
 
 AFTER_UPGRADE = f"""{PAID_STEP}
+from map_reduce.client.dashboard.sources import ClusterSource
 from map_reduce.errors import JobError
 
 unpickled = set()
 sys.addaudithook(lambda event, args: event == "pickle.find_class" and unpickled.add(args[0]))
 finished, dataset, unfinished = map(server.attach, sys.argv[2:])
-seen = dict(finished=finished.result(60), explained=str(finished.explain()))
+seen = dict()
 try:
-    unfinished.result(60)
+    unfinished.wait(60)
 except JobError as error:
     seen["error"] = f"{{type(error).__name__}}: {{error}}"
-seen["phases"] = [
-    {{job.id: job.phase for job in server.jobs()}}[job.id] for job in (finished, unfinished)
-]
+dashboard = ClusterSource(server._session, "")
+seen["pages"] = [repr(dashboard.get_data("job/" + job.id)) for job in (finished, unfinished)]
+seen["explained"] = str(finished.explain())
+seen["finished"] = finished.result(60)
+seen["history"] = {{job.id: job.phase for job in server.history()}}
 seen["unpickled"] = sorted(name for name in unpickled if name.startswith("map_reduce"))
 seen["dataset"] = server.read(dataset).collect()
 seen["again"] = squares(20).collect()
@@ -264,12 +267,14 @@ def ring_of_three(versions: Versions, release: str | None) -> Iterator[str]:
 
 
 @pytest.mark.timeout(300)
-@for_releases_since("0.3.0")
+@for_releases_since("0.4.0")  # A dataset of 0.3.0 does not list its blocks.
 def test_upgrade_keeps_stored_data_and_fails_unfinished_job(tmp_path: Path, release: str) -> None:
     versions = Versions(tmp_path)
     calls = versions.home / "calls.log"
     with ring_of_three(versions, release) as address:
         ids = versions.script(release, BEFORE_UPGRADE, address).split()
+    # Two calls can have been logged without having returned, apart from the blocked one.
+    interrupted = {"15", *calls.read_text().split()[-2:]}
     calls.write_text("")
     (versions.home / "open").touch()
     with ring_of_three(versions, None) as address:
@@ -283,11 +288,13 @@ def test_upgrade_keeps_stored_data_and_fails_unfinished_job(tmp_path: Path, rele
     assert "map(ask)" in shown[0]
     assert seen["dataset"] == ["tea", "milk"]
     assert seen["unpickled"] == [], "the classes of plans must be free to move"
-    assert seen["phases"] == ["done", "failed"]
+    assert [seen["history"][job] for job in (ids[0], ids[2])] == ["done", "failed"]
+    assert "map(ask)" in seen["pages"][0]
+    assert "Submit it again" in seen["pages"][1]
     assert re.match(r"JobError: .*another version of map-reduce.* Submit it again", seen["error"])
     assert "Submit it again" in shown[1]
     assert seen["again"] == [number**2 for number in range(20)]
-    assert calls.read_text().split() == ["15"]
+    assert {"15"} <= set(calls.read_text().split()) <= interrupted
 
 
 LATER = "9.9.9"
