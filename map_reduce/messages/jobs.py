@@ -152,6 +152,8 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
         input_ends: for a job with a seed, the index after the last split of each input.
         uploaded_bytes: as in ``Figures``.
         work_key: equal for cached jobs that do the same work (``client/jobs/duplicate_jobs.py``).
+        protocol: the submitting client's protocol number, or 0 if it has recorded none. Only nodes
+            with the same number run the job.
     """
 
     job_id: str
@@ -176,6 +178,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     input_ends: tuple[Count, ...] = ()
     uploaded_bytes: int = 0
     work_key: str = ""
+    protocol: int = 0
 
 
 class SubmitJob(ClientRequest, frozen=True):
@@ -210,7 +213,7 @@ class GetJob(ClientRequest, frozen=True):
         position: if set, also return the parts that are ready after this position. New parts count
             as an update, and so does a master of another epoch, whose list of parts starts over.
         idle_warning: the warning about idle slots that the script has just printed, for the
-            dashboard. It is a field instead of a request, so that older nodes ignore it.
+            dashboard.
     """
 
     job_id: str
@@ -245,8 +248,7 @@ class ReleaseJob(ClientRequest, frozen=True):
 class MarkFetched(ClientRequest, frozen=True):
     """Report that a client has fetched or saved all results, so that they can expire sooner.
 
-    Nodes of version 0.7 reject this request; they retain all results only as long as fetched ones
-    anyway. Response: Done or NoJob.
+    Response: Done or NoJob.
     """
 
     job_id: str

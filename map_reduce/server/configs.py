@@ -40,10 +40,6 @@ ENVIRONMENT_PREFIX = "MR_"
 Config = TypeVar("Config", bound="_Settings")
 
 
-class DefaultSeconds(float):
-    """The type of the default ``result_ttl_s`` in 0.8.0. Such a value still means "unset"."""
-
-
 def _setting(
     default: Any,
     variable: str,
@@ -205,13 +201,10 @@ class ClusterConfig(_Settings):
         return {setting.name: getattr(self, setting.name) for setting in fields(self)}
 
     def differs_from(self, theirs: Mapping[str, object], where: str) -> str:
-        """Describe the first setting that differs from ``theirs``. Return "" if all match.
-
-        Settings that an older version does not have are assumed to have their default values.
-        """
+        """Describe the first setting that differs from ``theirs``. Return "" if all match."""
         for setting in fields(self):
             here = getattr(self, setting.name)
-            there = theirs.get(setting.name, setting.default)
+            there = theirs.get(setting.name)
             if here != there:
                 return (
                     f"{setting.name} is {here!r} here and {there!r} {where}; set "

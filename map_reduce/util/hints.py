@@ -85,7 +85,8 @@ UPGRADE_CLIENT = "run pip install . in a clone of the nodes' version"
 _UPGRADE_WITH_DOWNTIME: dict[ClusterOrigin, str] = {
     **_UPGRADE,
     "up": "run `map-reduce down`, and then `map-reduce up`",
-    "manual": "stop all nodes, install this version on them or in their image, and start them",
+    "manual": "let the jobs finish that the nodes' own `map-reduce jobs` lists. Then stop all "
+    "nodes, install this version on them or in their image, and start them",
 }
 
 _FULL_DISK_MARK = " more must be free"
@@ -98,10 +99,7 @@ def current_cluster_origin() -> ClusterOrigin:
 
 
 def parse_origin(text: str, default: ClusterOrigin) -> ClusterOrigin:
-    """Return the cluster origin named by ``text``, or ``default`` if the name is not recognised.
-
-    Nodes of other versions can send an empty or unknown name.
-    """
+    """Return the cluster origin named by ``text``, or ``default`` if the name is not recognised."""
     return next((origin for origin in get_args(ClusterOrigin) if origin == text), default)
 
 

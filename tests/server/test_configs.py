@@ -30,7 +30,6 @@ def test_default_result_ttl_is_distinguishable_from_same_explicit_value():
     explicit = NodeConfig.from_environment({"MR_RESULT_TTL": "3600"})
     assert default.result_ttl_s == explicit.result_ttl_s == 3600.0
     assert choose_retention(default).is_default
-    assert choose_retention(NodeConfig(result_ttl_s=configs.DefaultSeconds(3600))).is_default
     assert not choose_retention(explicit).is_default
     assert not choose_retention(NodeConfig(result_ttl_s=3600.0)).is_default
 
@@ -93,9 +92,8 @@ def test_cluster_settings_include_every_config_field():
     }
 
 
-def test_setting_unknown_to_older_ring_is_assumed_to_have_default_value():
+def test_differing_cluster_setting_is_named_with_its_variable():
     theirs = ClusterConfig().settings()
-    del theirs["backups"]
     assert ClusterConfig().differs_from(theirs, "there") == ""
     says = "backups is 0 here and 1 there; set MR_BACKUPS to the same value on all nodes"
     assert ClusterConfig(backups=0).differs_from(theirs, "there") == says

@@ -66,6 +66,7 @@ from map_reduce.client.reporting.titles import make_title
 from map_reduce.counters import PerTask
 from map_reduce.dht.records.record import Birth
 from map_reduce.dht.ring.placement import CHOICES, BlockPlacement
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.errors import (
     ClusterError,
     InputError,
@@ -113,7 +114,7 @@ if TYPE_CHECKING:
     from map_reduce.job import Options
     from map_reduce.messages.cache import ItemCachePlan
 
-log = logging.getLogger("map_reduce.client.submission")
+log = logging.getLogger(__name__)
 
 
 NONCE_BYTES = 16
@@ -610,6 +611,7 @@ class _Submission:
             input_ends=() if plan or self._job.options.seed is None else split_input.ends,
             uploaded_bytes=self.pending.uploaded_bytes,
             work_key=self._work_key,
+            protocol=PROTOCOL_NUMBER,
         )
         evictions = None
         if cache is not None:
