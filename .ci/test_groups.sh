@@ -60,7 +60,7 @@ take_test_groups() {
 run_test_group() {
     local log=$WORK/group-$$.log status=0
     printf '\n--- %s\n' "$(sed 's/ --ignore=.*//' <<<"$*")" >"$log"
-    scripts/test --ci -q -n 0 --durations 10 --trace-names "$@" >>"$log" 2>&1 || status=1
+    scripts/test --ci -q -n 0 --durations 10 "$@" >>"$log" 2>&1 || status=1
     cat "$log"
     return $status
 }

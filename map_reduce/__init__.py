@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from map_reduce import _legacy
+from map_reduce import _unpickling
 from map_reduce._version import VERSION as __version__
 
 if TYPE_CHECKING:
@@ -82,25 +82,25 @@ _PUBLIC = [*__all__, "Pool"]
 """All public names. ``import *`` omits ``Pool``, which would shadow ``multiprocessing.Pool``."""
 
 _NAMES_BY_MODULE = {
-    "calls": ("Retry",),
-    "client.jobs.handle": ("JobHandle",),
-    "client.pool": ("Pool",),
-    "client.server_interface": ("ServerInterface",),
-    "counters": ("counter", "origin"),
-    "job": ("Cache", "Job", "Options", "Skip"),
-    "pickling.skipped_records": ("SkippedRecord",),
-    "client.pipeline.pipeline": ("Pipeline",),
-    "client.pipeline.handle": ("PipelineHandle",),
-    "source": ("Source",),
-    "sql.source": ("Sql",),
-    "workers.per_worker": ("per_worker",),
+    "map_reduce.calls": ("Retry",),
+    "map_reduce.client.jobs.handle": ("JobHandle",),
+    "map_reduce.client.pool": ("Pool",),
+    "map_reduce.client.server_interface": ("ServerInterface",),
+    "map_reduce.counters": ("counter", "origin"),
+    "map_reduce.job": ("Cache", "Job", "Options", "Skip"),
+    "map_reduce.pickling.skipped_records": ("SkippedRecord",),
+    "map_reduce.client.pipeline.pipeline": ("Pipeline",),
+    "map_reduce.client.pipeline.handle": ("PipelineHandle",),
+    "map_reduce.source": ("Source",),
+    "map_reduce.sql.source": ("Sql",),
+    "map_reduce.workers.per_worker": ("per_worker",),
 }
 """The public names that each module defines. All others come from :mod:`map_reduce.files`."""
 
 _MODULES = {"maps": "maps", "reducers": "reducers", "certs": "dht.transport.certificates"}
 """Attributes that refer to submodules. ``certs`` is a former name that programs still import."""
 
-_legacy.install_finder()
+_unpickling.install_finder()
 
 
 def __getattr__(name: str) -> Any:
@@ -111,8 +111,8 @@ def __getattr__(name: str) -> Any:
 
     if name in _MODULES:
         return importlib.import_module(f"map_reduce.{_MODULES[name]}")
-    home = next((home for home, names in _NAMES_BY_MODULE.items() if name in names), "files")
-    return getattr(importlib.import_module(f"map_reduce.{home}"), name)
+    homes = (home for home, names in _NAMES_BY_MODULE.items() if name in names)
+    return getattr(importlib.import_module(next(homes, "map_reduce.files")), name)
 
 
 def __dir__() -> list[str]:

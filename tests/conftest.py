@@ -33,7 +33,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import costs
-import name_tracing
 import psutil
 import pytest
 import real_time
@@ -290,11 +289,9 @@ _FILES_WITH_SESSION_FIXTURES = pytest.StashKey[set[Path]]()
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(costs, "costs")
-    name_tracing.pytest_addoption(parser)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    name_tracing.pytest_configure(config)
     config.pluginmanager.register(real_time, real_time.NAME)
     config.pluginmanager.register(sampled_cases, "sampled_cases")
     config.pluginmanager.register(systems, "systems")

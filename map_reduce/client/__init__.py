@@ -16,7 +16,3 @@ Start with ``server_interface.py``. Each part imports only from the rows below i
     reporting/                      progress bars, warnings and errors
     progress.py                     the progress of a job
 """
-
-from map_reduce._legacy import serve_former_names
-
-serve_former_names(__name__)

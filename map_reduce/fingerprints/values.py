@@ -19,6 +19,7 @@ import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
+from map_reduce.fingerprints.own_names import spell_module
 from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain, digest_short
 from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
 from map_reduce.pickling import markers, objects
@@ -189,11 +190,14 @@ class ValueDigester:
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         """Return the values that represent a function, class or module in a digest."""
+        if issubclass(type(value), types.ModuleType):
+            return (spell_module(value.__name__),)
+        name = value.__qualname__
+        module = spell_module(str(value.__module__), name)
         if type(value) is types.FunctionType:
-            return value.__module__, value.__qualname__, value.__code__
-        if issubclass(type(value), type):
-            return str(value.__module__), value.__qualname__
-        return (value.__name__,)
+            # A function that exec() has created can have None as its module.
+            return value.__module__ and module, name, value.__code__
+        return module, name
 
     def identify(self, value: Any, place: FirstSeen | None) -> str:
         """Return a string that distinguishes a possible marker from others with equal contents."""
@@ -345,7 +349,8 @@ class ValueDigester:
             self.record_name(module, reduced)
             attributes = getattr(value, "__dict__", {})
             is_own = is_user_class(kind) or "__wrapped__" in attributes
-            return kind, module, reduced, without_docstring(attributes) if is_own else None
+            state = without_docstring(attributes) if is_own else None
+            return kind, spell_module(module, reduced), reduced, state
         if not is_by_name(reduced):
             self.record_copy(value)
         make, arguments, state, items, pairs, fill = (*reduced, None, None, None, None)[:6]

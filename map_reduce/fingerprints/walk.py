@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce._legacy import original_name_of
+from map_reduce.fingerprints.own_names import spell_module
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
 from map_reduce.fingerprints.values import FirstSeen, ValueDigester, without_docstring
@@ -244,11 +244,11 @@ class Walk(ValueDigester):
                 self._add_all_globals(vars(value))
             else:
                 self.packages.add(value.__name__)
-            return (original_name_of(value.__name__),)
+            return (spell_module(value.__name__),)
         module = str(value.__module__)
         if is_installed(value):
             self.record_name(module, value.__name__)
-            return original_name_of(module), value.__qualname__
+            return spell_module(module, value.__qualname__), value.__qualname__
         is_own = module in MAIN_NAMES or is_user_module(sys.modules.get(module))
         if is_own or type(value) is types.FunctionType:
             self._record_module(module)
@@ -433,7 +433,7 @@ class ContentWalk(Walk):
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         if issubclass(type(value), type):
-            return (_qualified_name(original_name_of(str(value.__module__)), value.__qualname__),)
+            return (_qualified_name(str(value.__module__), value.__qualname__),)
         return super().describe_definition(value)
 
 
@@ -462,9 +462,9 @@ class NameWalk(Walk):
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         if issubclass(type(value), types.ModuleType):
-            return (original_name_of(value.__name__),)
+            return (spell_module(value.__name__),)
         module = str(value.__module__)
-        name = _qualified_name(original_name_of(module), value.__qualname__)
+        name = _qualified_name(module, value.__qualname__)
         if type(value) is types.FunctionType and not is_installed(value):
             part = self._make_name(name)
             self._todo.append((part, lambda: self._describe_function(value)))
@@ -541,7 +541,7 @@ def _describe_struct(kind: Any) -> Iterator[Any]:
 
 
 def _qualified_name(module: str, name: str) -> str:
-    return name if module in MAIN_NAMES else f"{module}.{name}"
+    return name if module in MAIN_NAMES else f"{spell_module(module, name)}.{name}"
 
 
 def _get_module_namespace(module: str) -> dict[str, Any]:

@@ -18,7 +18,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from map_reduce._legacy import serve_former_names
 from map_reduce.client.inputs.discovery.listing import local_path
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.server_interface import ServerInterface
@@ -438,6 +437,3 @@ def _job_options(
     names = ("mapper_raw", "mapper_cmd", "mapper_pre_filter", "reducer_cmd", "reducer_pre_filter")
     is_long = sets_up or plan.keyless or any(step[name] is not None for name in names)
     return Options(timeout_s=WHOLE_TASK_S_MAX if is_long else None)
-
-
-serve_former_names(__name__)

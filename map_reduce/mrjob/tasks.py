@@ -22,7 +22,6 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce._legacy import serve_former_names
 from map_reduce.counters import PerTask, TaskFunction, origin
 from map_reduce.mrjob.compat import jobconf_from_env, jobconf_to_env
 from map_reduce.mrjob.program import Program
@@ -360,6 +359,3 @@ def pair_key(pair: BytesPair) -> bytes:
 def concatenate_bundles(position: InputPosition, bundles: Iterable[list[bytes]]) -> list[bytes]:
     """Concatenate bundles of lines. This is the reduce function of a step without a reducer."""
     return [*chain.from_iterable(bundles)]
-
-
-serve_former_names(__name__)

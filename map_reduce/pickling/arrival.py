@@ -26,7 +26,6 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce._legacy import serve_former_names
 from map_reduce.pickling import buffers, changes, process_settings, rebuild, working_folder
 from map_reduce.pickling.changes import ModuleChanges
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
@@ -292,6 +291,3 @@ def _assemble_lines(pieces: Sequence[tuple[int, str]]) -> list[str]:
         lines += ["\n"] * (last - len(lines))
         lines[first - 1 : last] = fragment
     return lines
-
-
-serve_former_names(__name__)

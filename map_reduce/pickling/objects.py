@@ -29,7 +29,7 @@ from functools import lru_cache
 from typing import Any
 
 from map_reduce import errors
-from map_reduce._legacy import serve_former_names
+from map_reduce._unpickling import serve_former_names
 from map_reduce.pickling.introspection import get_static_attribute, unwrap
 from map_reduce.pickling.ownership import is_user_class, is_user_module
 

@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce._legacy import serve_former_names
+from map_reduce._unpickling import serve_former_names
 from map_reduce.pickling import aliases, classes, cloudpickle_internals, ownership
 from map_reduce.pickling.process_state import PROCESS, Replacement
 

@@ -12,7 +12,7 @@ import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, BinaryIO
 
-from map_reduce._legacy import serve_former_names
+from map_reduce._unpickling import serve_former_names
 from map_reduce.errors import BadKeyError, UserCodeError
 from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.util.gc_pause import gc_paused

@@ -144,7 +144,6 @@ def test_values_of_a_fold_keep_their_constants(lexer):
     assert settings is not lexer.DEFAULTS
 
 
-# Runs that trace names omit this test, because the sort keys of these sets contain our bytecode.
 @pytest.mark.slow
 def test_large_family_with_sets_is_fingerprinted_in_reasonable_time(lexer):
     tokens = [getattr(lexer.KEYWORD, f"Kind{number}") for number in range(80)]

@@ -54,7 +54,8 @@ def for_releases_since(first: str) -> pytest.MarkDecorator:
 def check_out(version: str, folder: Path) -> Path:
     """Extract the package at a release or commit, and return its folder. Do not modify it.
 
-    The checkout is inside ``folder``, unless the environment specifies a shared folder.
+    The checkout is inside ``folder``, unless the environment specifies a shared folder. A
+    ``version`` that is an absolute path names a folder that already contains the package.
     """
     commit = COMMITS.get(version, version)
     code = Path(os.environ.get(SHARED_FOLDER_VARIABLE, folder), commit)

@@ -1,4 +1,4 @@
-"""Reads the table of stored names, and compares it with the code and with a trace.
+"""Reads the table of stored names, and compares it with the code.
 
 The header of ``tests/project/stored_names.txt`` explains the table.
 """
@@ -10,34 +10,38 @@ import enum
 import functools
 import importlib
 import inspect
+import pickle
+import re
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec.inspect
-from name_tracer import BYTECODE, KEY, PICKLE
 
 TABLE = Path(__file__).resolve().parents[1] / "project" / "stored_names.txt"
+PACKAGE = Path(__file__).resolve().parents[2] / "map_reduce"
 
-FORMAT = "format"
+KEY = "key"
+PICKLE = "pickle"
 PUBLIC = "public"
-FREE = "free"
-MARKS = (KEY, PICKLE, FORMAT, PUBLIC, FREE)
+FORMAT = "format"
+MARKS = (KEY, PICKLE, PUBLIC, FORMAT)
 
 _PREFIX = "map_reduce."
 _ATTRIBUTE_DEFAULTS = (bool, int, str, type(None), functools.cached_property)
 
 
 class Row(NamedTuple):
-    """A row of the table. ``name`` has the form ``module:qualified.name``."""
+    """A row of the table. ``name`` is a qualified name, after ``module:`` if pickles contain it."""
 
     name: str
     marks: frozenset[str]
     members: tuple[str, ...]
 
     def __str__(self) -> str:
-        marks = ",".join(mark for mark in (*MARKS, BYTECODE) if mark in self.marks)
+        marks = ",".join(mark for mark in MARKS if mark in self.marks)
         return " ".join((self.name, marks, *self.members))
 
     @property
@@ -54,82 +58,42 @@ def read_table() -> list[Row]:
     return rows
 
 
-def read_trace(log: Path) -> dict[str, Row]:
-    """Return the names that ``name_tracer.py`` has logged, with their marks and attributes."""
-    rows: dict[str, Row] = {}
-    for line in sorted(set(log.read_text(encoding="utf-8").splitlines())):
-        kind, module, qualname, attributes = line.split("\t")[:4]
-        # Lambdas and inner functions are pickled by value, so their names do not matter.
-        if kind == PICKLE and "<" in qualname:
-            continue
-        name = f"{module.removeprefix(_PREFIX)}:{qualname}"
-        row = rows.get(name, Row(name, frozenset(), ()))
-        members = dict.fromkeys((*row.members, *attributes.split()))
-        rows[name] = Row(name, row.marks | {kind}, tuple(members))
-    return rows
+@functools.cache
+def index_definitions() -> dict[str, list[str]]:
+    """Return the modules that define each top-level function or class of the package."""
+    modules = defaultdict(list)
+    for path in sorted(PACKAGE.rglob("*.py")):
+        module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+        for name in re.findall(r"\n(?:class|def|async def) (\w+)", path.read_text("utf-8")):
+            modules[name].append(module.removesuffix(".__init__"))
+    return dict(modules)
 
 
-def resolve(name: str) -> Any:
-    """Look up a name as pickle does."""
-    module, _, qualname = name.partition(":")
-    return functools.reduce(getattr, qualname.split("."), importlib.import_module(_PREFIX + module))
+def unpickle_name(name: str) -> Any:
+    """Load a pickle that consists of a reference to ``module:qualified.name``."""
+    lines = (_PREFIX + name).replace(":", "\n") + "\n"
+    return pickle.loads(pickle.PROTO + b"\x04" + pickle.GLOBAL + lines.encode() + pickle.STOP)
 
 
-def name_of(definition: Any) -> str:
-    return f"{definition.__module__.removeprefix(_PREFIX)}:{definition.__qualname__}"
+def find_definitions(row: Row) -> list[Any]:
+    """Return the definitions that a row can describe. Several modules can define the same name."""
+    if ":" in row.name:
+        return [unpickle_name(row.name)]
+    path = row.name.split(".")
+    modules = map(importlib.import_module, index_definitions().get(path[0], ()))
+    return [functools.reduce(getattr, path, module) for module in modules]
 
 
-def describe(row: Row) -> Row:
-    """Return the row with its members recomputed from the current code."""
-    from map_reduce._legacy import original_name_of
-
-    definition = resolve(row.name)
+def describe(row: Row, definition: Any) -> Row:
+    """Return the row with its members recomputed from a definition."""
     members = []
-    if not row.marks.isdisjoint((KEY, PUBLIC)):
-        # Cache keys use __module__ and __qualname__, so an alias does not preserve a key.
-        name_in_keys = f"{original_name_of(definition.__module__)}:{definition.__qualname__}"
-        if name_in_keys != _PREFIX + row.name:
-            members.append("as=" + name_in_keys.removeprefix(_PREFIX))
-    if KEY in row.marks and name_of(definition) != row.name:
-        members.append("moved=" + name_of(definition))
     if not isinstance(definition, type):
-        if row.has_stored_instances:
-            members += [name for name in row.members if name in _list_parameters(definition)]
-    elif row.has_stored_instances and name_of(definition) == row.name:
+        members += [name for name in row.members if name in _list_parameters(definition)]
+    elif row.has_stored_instances:
         members += _list_fields(definition)
         if FORMAT in row.marks:
             members += _describe_encoding(definition)
     return row._replace(members=tuple(members))
-
-
-def list_unlisted(trace: dict[str, Row]) -> list[str]:
-    """Return a proposed row for each observation that the table does not cover."""
-    table = {row.name: row for row in read_table()}
-    proposals = []
-    for name, seen in trace.items():
-        listed = table.get(name, Row(name, frozenset(), ()))
-        if FREE in listed.marks:
-            continue
-        if BYTECODE in seen.marks or "<" in name:
-            proposals.append(f"{name}: its bytecode is in a key; use a module-level function")
-            continue
-        try:
-            definition = resolve(name)
-        except (ImportError, AttributeError):
-            # Tests of error messages load pickles with names that do not exist.
-            continue
-        if PUBLIC in listed.marks and not seen.members:
-            continue
-        members = [member for member in seen.members if not member.startswith("__")]
-        if isinstance(definition, type) and not _stores_attributes(definition):
-            members = []
-        missing = tuple(member for member in members if member not in listed.members)
-        if missing or not seen.marks <= listed.marks:
-            row = describe(Row(name, listed.marks | seen.marks, listed.members + missing))
-            unknown = [member for member in missing if member not in row.members]
-            note = f"  (declare these attributes in the class: {unknown})" if unknown else ""
-            proposals.append(f"{row}{note}")
-    return proposals
 
 
 def list_nested_types(cls: type) -> set[type]:

@@ -17,10 +17,6 @@ If a job selects columns by name, ``inference/`` first turns bare paths into a t
 - ``sampling/`` takes samples for cost estimates and for sorting.
 """
 
-from map_reduce._legacy import serve_former_names
 from map_reduce.client.inputs.dataset import Dataset
 
 __all__ = ["Dataset"]
-
-
-serve_former_names(__name__)

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from typing import Any
 
-from map_reduce._legacy import serve_former_names
 from map_reduce.counters import counter, counting
 from map_reduce.execution.diagnostics.error_causes import is_rejected_result
 from map_reduce.execution.diagnostics.worker_health import HEALTH
@@ -201,6 +200,3 @@ def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Ite
     if type(placed.item) is not FromFailedBatch:
         return [placed]
     return _expand(function, seeder, placed._replace(item=[*placed.item]))
-
-
-serve_former_names(__name__)

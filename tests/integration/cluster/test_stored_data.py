@@ -1,7 +1,7 @@
 """The cache, the data folder and the history of a release serve this code.
 
 The release's own code writes them. If a test here fails, users would lose paid results or jobs in
-an upgrade: see ``_legacy.py`` and ``docs/internals/cache.md``, and do not change the test.
+an upgrade: see "Stored names" in ``CONTRIBUTING.md``, and do not change the test.
 """
 
 from __future__ import annotations
@@ -13,10 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from name_tracer import KEY
-from name_tracing import is_tracing, separate_log
 from releases import LAST_RELEASE, Versions, for_releases_since, releases_since
-from stored_names import PUBLIC, read_table, read_trace
+from renamed_package import copy_with_renamed_modules
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -270,7 +268,7 @@ def steps_since_0_9_0():
 def steps_since_0_10_0():
     from map_reduce import Source, Sql
     from map_reduce.errors import WorkerBrokenError
-    from map_reduce.util.sealed_text import SealedText
+    [SealedText] = find_private("SealedText")
 
     def checked(item):
         if item is None:
@@ -312,17 +310,42 @@ def refer_to(value):
     """Return a function whose fingerprint has this value."""
     return lambda number: called(number if value is None else -number)
 
+def find_private(*names):
+    """Return private definitions of the library, whose modules differ between releases."""
+    package = os.path.dirname(sys.modules["map_reduce"].__file__)
+    found = {}
+    for path in glob.glob(f"{glob.escape(package)}/**/*.py", recursive=True):
+        with open(path, encoding="utf-8") as file:
+            for name in re.findall(rf"\\n(?:class|def) ({'|'.join(names)})\\b", file.read()):
+                module = "map_reduce" + path[len(package) : -3].replace(os.sep, ".")
+                found[name] = getattr(importlib.import_module(module), name)
+    return [found[name] for name in names]
+
+def find_public():
+    """Return the public modules, and those of their definitions that the first run has seen."""
+    paths = "", ".errors", ".maps", ".reducers", ".testing", ".mrjob", ".mrjob.protocol"
+    modules = [importlib.import_module(f"map_reduce{path}") for path in paths]
+    if not os.path.exists("public.json"):
+        with open("public.json", "w") as file:
+            json.dump([getattr(one, "__all__", list_classes(one)) for one in modules], file)
+    with open("public.json") as file:
+        listed = zip(modules, json.load(file))
+    found = [getattr(module, name) for module, names in listed for name in names]
+    return [*modules, *filter(callable, found)]
+
+def list_classes(module):
+    classes = (value for value in vars(module).values() if isinstance(value, type))
+    return [c.__name__ for c in classes if c.__module__ == module.__name__ and c.__name__[0] != "_"]
+
 def wrappers():
     """Reach the library's functions and classes that no other case has in its keys."""
-    import pickle
+    import contextvars, pickle, weakref
     import pandas
     from map_reduce.counters import Origin
-    from map_reduce.execution.step_failures import StepLabel
-    from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
-    from map_reduce.readers.frames import DataFrameRows
-    from map_reduce.execution.pipeline.narrow_rows import DropColumns
-    from map_reduce.pickling.rebuild import fill_with_attributes
-    from map_reduce.util.user_warnings import warn
+
+    StepLabel, Broadcast, BroadcastDict = find_private("StepLabel", "Broadcast", "BroadcastDict")
+    DataFrameRows, DropColumns = find_private("DataFrameRows", "DropColumns")
+    fill_with_attributes, warn = find_private("fill_with_attributes", "warn")
 
     def paid(items):
         return sorted(items.map(called).collect(), key=repr)
@@ -383,9 +406,14 @@ def wrappers():
     yield "helpers", numbers.map(refer_to(helpers)).collect()
     yield "rows of a frame", numbers.map(refer_to(DataFrameRows.of(frame))).collect()
     yield "generator", numbers.map(lambda number: GENERATOR and called(number)).collect()
-    public = [name.split(":") for name in open("public names.txt").read().split()]
-    definitions = [getattr(importlib.import_module(module), name) for module, name in public]
-    yield "public names", numbers.map(refer_to(definitions)).collect()
+    public = refer_to(find_public())
+    yield "public names", numbers.map(public).collect()
+    yield "public names, calls", numbers.map(public, retry=1).collect()
+    variable = contextvars.ContextVar("variable")
+    rebuilt = refer_to((variable, weakref.ref(Rater), weakref.WeakKeyDictionary(), settings))
+    yield "rebuilt objects, calls", numbers.map(rebuilt, retry=1).collect()
+    stored = server.read(server.dataset(frame), options=CACHE)
+    yield "dataset, calls", stored.map(called, retry=1).collect()
 
 def ask_pairs(cities, countries):
     return [*map(ask, cities, countries)]
@@ -670,20 +698,6 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
-NEWER_NAMES = {"map_reduce.errors.WorkerBrokenError", "map_reduce.source.Source"}
-"""Public names that some releases lack. Each has its own case in the steps of its release."""
-
-
-def list_public_names() -> list[str]:
-    """Return the public functions and classes under the names that they have in keys."""
-    names = []
-    for row in read_table():
-        if PUBLIC in row.marks and f"map_reduce.{row.name.replace(':', '.')}" not in NEWER_NAMES:
-            moved = [member[3:] for member in row.members if member.startswith("as=")]
-            names.append("map_reduce." + (moved[0] if moved else row.name))
-    return names
-
-
 @pytest.fixture
 def versions(tmp_path: Path) -> Versions:
     versions = Versions(tmp_path)
@@ -691,14 +705,12 @@ def versions(tmp_path: Path) -> Versions:
         (versions.home / name).parent.mkdir(parents=True, exist_ok=True)
         (versions.home / name).write_text(text)
     (versions.home / "packed.gz").write_bytes(gzip.compress(b"a\nb\n"))
-    (versions.home / "public names.txt").write_text("\n".join(list_public_names()))
     shutil.make_archive(str(versions.home / "days"), "zip", versions.home / "days")
     return versions
 
 
 @for_releases_since("0.3.0")
 def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, release: str) -> None:
-    log = versions.folder / "names.log"
     parts = [release, "wrappers"] if release in releases_since("0.7.0") else [release]
 
     def run_cases(version: str | None) -> list[list[Any]]:
@@ -706,18 +718,29 @@ def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, rele
         return [json.loads(line) for output in outputs for line in output.splitlines()]
 
     then = run_cases(release)
-    with separate_log(log):
-        now = run_cases(None)
+    now = run_cases(None)
     assert [name for name, _, _, entries in then if not entries] == []
     assert sum(calls for _, _, calls, _ in then) > 50
     assert [case[:2] for case in now] == [case[:2] for case in then]
     assert [name for name, _, calls, _ in now if calls] == []
     # Ready-made functions show their work by new entries. Stages of calls add some in each run.
     assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
-    if release == LAST_RELEASE and is_tracing():
-        covered = {name for name, row in read_trace(log).items() if KEY in row.marks}
-        in_keys = {row.name for row in read_table() if row.marks & {KEY, PUBLIC}}
-        assert sorted(in_keys - covered) == [], "CACHED_RUNS needs a case for these names in keys"
+
+
+@pytest.mark.slow
+def test_renaming_every_private_module_changes_no_cache_key(versions: Versions) -> None:
+    """The cached pickles name the former modules, so this also tests ``former_names.py``."""
+    renamed = copy_with_renamed_modules(moved := versions.folder / "moved")
+    assert {"map_reduce.job", "map_reduce.execution", "map_reduce.reducers.ready_made"} <= renamed
+    for part in LAST_RELEASE, "wrappers":
+        before, after = (
+            [*map(json.loads, versions.script(code, CACHED_RUNS, part).splitlines())]
+            for code in (None, str(moved))
+        )
+        assert [name for name, _, _, entries in before if not entries] == []
+        assert [case[:2] for case in after] == [case[:2] for case in before]
+        assert [name for name, _, calls, _ in after if calls] == []
+        assert [name for name, _, _, new in after if new and not name.endswith("calls")] == []
 
 
 def test_pipeline_reuses_stages_cached_by_old_release(versions: Versions) -> None:

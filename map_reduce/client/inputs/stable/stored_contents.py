@@ -1,9 +1,8 @@
 """Describes the contents of splits that are stored in the DHT: datasets and job results.
 
-Only splits of plain values are described. A job's results are identified by their values, because
-their bytes depend on the plan that produced them: rows can be stored in packed form, and equal
-strings can be one object or several. Datasets are identified by their bytes, as results were up to
-release 0.5.0.
+Only splits of plain values are described. They are identified by their values, because their bytes
+depend on the code that produced them: rows can be stored in packed form, equal strings can be one
+object or several, and a pickle contains the names of this library's modules.
 """
 
 from __future__ import annotations
@@ -32,10 +31,11 @@ _VALUE_TYPES = {
     "decimal": {"Decimal"},
     "fractions": {"Fraction"},
     "uuid": {"UUID"},
-    "map_reduce.execution.pipeline.packing": {"unpack_items"},
-    "map_reduce.readers.frames": {"rows_of"},
 }
 """The globals that a pickle of plain values may refer to, by module."""
+
+_ROW_LOADERS = ("unpack_items", "rows_of")
+"""This library's functions that load plain rows. Stored pickles can name their former modules."""
 
 
 def describe_stored_splits(source: RingInput) -> Iterator[SplitContent | None]:
@@ -77,7 +77,8 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
         return None
     of_bytes = digest_values(reading, split.first_index, hash_bytes(data))
     if not isinstance(split, PartItems):
-        return SplitContent(of_bytes)
+        items = fingerprint_items([item for chunk in chunks for item in chunk])
+        return SplitContent(digest_values(reading, split.first_index, items.digest))
     keys = fingerprint_items([key for some, _ in chunks for key in some])
     values = fingerprint_items([value for _, some in chunks for value in some])
     digest = digest_values(reading, split.first_index, keys.digest, values.digest)
@@ -98,6 +99,7 @@ def _unpickle_plain_values(pickles: bytes) -> list[Any] | None:
 
 class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        if name not in _VALUE_TYPES.get(module, ()):
+        is_own = module.startswith("map_reduce.")
+        if name not in (_ROW_LOADERS if is_own else _VALUE_TYPES.get(module, ())):
             raise pickle.UnpicklingError(f"{module}.{name} is not the type of a plain value")
         return super().find_class(module, name)

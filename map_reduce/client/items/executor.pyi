@@ -1,1 +1,0 @@
-from map_reduce.client.executors.executor import *  # noqa: F403

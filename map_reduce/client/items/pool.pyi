@@ -1,1 +1,0 @@
-from map_reduce.client.executors.pool import *  # noqa: F403
