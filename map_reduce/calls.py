@@ -1,7 +1,4 @@
-"""Concurrency limits, rate limits and retries for user functions (``docs/reference/calls.md``).
-
-Pickled jobs refer to these classes by name, so the classes must stay in this module.
-"""
+"""Concurrency limits, rate limits and retries for user functions (``docs/reference/calls.md``)."""
 
 from __future__ import annotations
 

@@ -34,8 +34,6 @@ task, or pipe the task's lines to a command, which a per-record function cannot 
 
 The scheduler decides how records and keys are divided into tasks. A result that depends on this
 division can therefore differ from the result of a sequential run.
-
-Pickled jobs refer to these functions and classes by name, so they must stay in this module.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ because recomputing a result is better than returning a stale one.
 ``legacy_items.py``      items in the form in which earlier releases forwarded them
 ``generated_classes.py`` items whose classes are generated at run time
 ``names.py``             the identity of functions that have an explicit cache version
+``own_names.py``         the spelling of this library's definitions, independent of their modules
 ``tokens.py``            stable names for the tokens of classes, markers and modules
 ``sources.py``           the syntax trees of the user's modules
 ``packages.py``          the versions of installed packages

@@ -74,7 +74,7 @@ _NAMES_BY_SPELLING = {
     "execution.places": "InputPlaces",
     "execution.seeding": "HarmlessSeeder SeededReduce Seeder",
     "execution.shuffle.disk_list": "DiskListValues DiskValues",
-    "execution.steps": "BorderLabel StepLabel",
+    "execution.steps": "StepLabel",
     "files": (
         "Csv Excel Files JsonArray JsonLines Parquet TableOfAnyKind TextRecords WholeFiles "
         "_RedactedPaths"

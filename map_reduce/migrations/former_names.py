@@ -15,6 +15,7 @@ _PREFIX = "map_reduce."
 
 MODULES = {
     "calls": "map_reduce.calls",
+    "client.dataset": "map_reduce.client.inputs.dataset",
     "client.executors.executor": "map_reduce.client.executors.executor",
     "client.executors.pool": "map_reduce.client.executors.pool",
     "client.handle": "map_reduce.client.jobs.handle",
@@ -40,6 +41,7 @@ MODULES = {
     "execution.pipeline.packing": "map_reduce.execution.pipeline.packing",
     "execution.pipeline.receipts": "map_reduce.execution.pipeline.receipts",
     "execution.pipeline.side_columns": "map_reduce.execution.pipeline.side_columns",
+    "execution.pipeline.side_inputs": "map_reduce.execution.pipeline.side_inputs",
     "execution.pipeline.sorting": "map_reduce.execution.pipeline.sorting",
     "execution.placed": "map_reduce.execution.placed",
     "execution.shuffle.disk_list": "map_reduce.execution.shuffle.disk_list",
@@ -66,7 +68,11 @@ MODULES = {
     "pickling.shared_views": "map_reduce.pickling.shared_views",
     "pickling.skipped_records": "map_reduce.pickling.skipped_records",
     "pickling.unsent": "map_reduce.pickling.unsent",
+    "pipeline.collection": "map_reduce.client.pipeline.pipeline",
+    "pipeline.handle": "map_reduce.client.pipeline.handle",
+    "pipeline.tasks.side_inputs": "map_reduce.execution.pipeline.side_inputs",
     "readers.frames": "map_reduce.readers.frames",
+    "readers.lines": "map_reduce.readers.text.lines",
     "readers.placeholders": "map_reduce.readers.placeholders",
     "readers.text.lines": "map_reduce.readers.text.lines",
     "reducers.adding": "map_reduce.reducers.ready_made",

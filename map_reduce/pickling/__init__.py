@@ -25,8 +25,8 @@ pickler                    definitions in ``__main__``          definitions in o
 ``shipping/bundle.py``     by value                             by name, and recorded
 ========================== ==================================== ==================================
 
-``ownership.py`` decides which modules are user code. ``map_reduce/_legacy.py`` keeps the pickles of
-earlier releases loadable. ``arrays.py`` and ``buffers.py`` let a node's workers share large arrays.
+``ownership.py`` decides which modules are user code. ``migrations/former_names.py`` keeps stored
+pickles loadable. ``arrays.py`` and ``buffers.py`` let a node's workers share large arrays.
 ``memmaps.py``, ``memmap_references.py``, ``managers.py`` and ``script_files.py`` handle the
 resources that workers share with the script. ``django_settings.py`` and ``numba_functions.py``
 support those two packages. ``cloudpickle_internals.py`` wraps cloudpickle's private API.

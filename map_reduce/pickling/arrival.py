@@ -36,10 +36,7 @@ from map_reduce.util import environment
 
 
 class CodeBundle(NamedTuple):
-    """The modules, state and settings that a worker needs to load and run a job's functions.
-
-    Stored pickles depend on the order of the fields.
-    """
+    """The modules, state and settings that a worker needs to load and run a job's functions."""
 
     main: Mapping[str, Any]
     """Attributes of the script's ``__main__``."""

@@ -1,7 +1,7 @@
 """Defines the functions that recreate the user's objects during unpickling.
 
 Stored pickles contain the names and arguments of these functions. Their signatures must therefore
-stay compatible, and a renamed function needs an entry in ``_legacy.py``.
+stay compatible, and a renamed function needs an entry in ``migrations/former_names.py``.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ One value describes how a file is read: :class:`~map_reduce.messages.TextFormat`
 - ``kinds.py`` chooses the :class:`~map_reduce.readers.record_kind.RecordKind` that parses records:
   one from ``text/``, ``csv/``, ``json/``, ``excel/`` or, for Parquet and Arrow, ``tables/``.
 - ``columns/`` reads only the cells that ``maps.fields`` needs.
-- ``frames.py`` and ``placeholders.py`` have names that stored pickles use, so they must not move.
+- ``frames.py`` and ``placeholders.py`` read data frames, and represent their unusual cells.
 
 All other code uses these modules, and knows nothing about encodings.
 """

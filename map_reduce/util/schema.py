@@ -5,7 +5,7 @@ It can be wrong, because a function can modify a row in place and files can diff
 A schema therefore never changes a value or hides a column. A type is applied only if the values fit
 it, and the names are used only for a result without rows.
 
-Pickled plans refer to these classes, so their names and field order must not change.
+Cache keys contain these classes, so their names and field order must not change.
 """
 
 from __future__ import annotations

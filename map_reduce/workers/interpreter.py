@@ -51,7 +51,7 @@ _BOOT = (
     f"import os, sys; sys.path[:] = os.environ.pop({_PATH_VARIABLE!r}).split('\\n'); "
     f"os.environ.update({{name[{len(_HIDDEN)}:]: os.environ.pop(name) "
     f"for name in [*os.environ] if name.startswith({_HIDDEN!r})}}); "
-    "from map_reduce.workers.child.{module} import main; main()"
+    "from {module} import main; main()"
 )
 
 
@@ -93,7 +93,7 @@ def worker_environment(
 
 
 def boot_arguments(module: str) -> list[str]:
-    """Return the Python arguments that run ``main()`` of a module in ``child/``."""
+    """Return the Python arguments that run ``main()`` of a module, given its dotted path."""
     return [*_interpreter_flags(), "-c", _BOOT.replace("{module}", module)]
 
 
@@ -180,7 +180,7 @@ class PrestartedInterpreter:
             undo.callback(os.close, ours)
             ends = child_end.fileno(), lifeline
             self.process = start_in_session(
-                boot_arguments("forkserver"),
+                boot_arguments("map_reduce.workers.child.forkserver"),
                 ends,
                 self.errors,
                 boot_environment(environment),

@@ -30,12 +30,12 @@ def test_flags_are_inherited_except_for_reporting_options(monkeypatch):
         ({}, {"dev": True}, ["-X", "dev", *(f"-Wignore::{name}Warning" for name in categories)]),
     ]:
         set_flags(monkeypatch, options, **flags)
-        *actual, code = interpreter.boot_arguments("worker")
+        *actual, code = interpreter.boot_arguments("map_reduce.workers.child.worker")
         assert actual == [*expected, "-c"]
         assert "child.worker import main" in code
     builtins.quit = None
     set_flags(monkeypatch, no_site=1)
-    assert "-S" not in interpreter.boot_arguments("worker")
+    assert "-S" not in interpreter.boot_arguments("map_reduce.workers.child.worker")
 
 
 def test_ignored_python_variables_are_hidden_except_for_hash_seed(monkeypatch):

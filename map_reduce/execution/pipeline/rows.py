@@ -1,6 +1,6 @@
 """Row functions for ``select``, ``assign``, ``drop``, ``rename``, ``aggregate`` and mixed sorts.
 
-Their fields declare which columns they read and produce. Pickled plans refer to these classes, so
+Their fields declare which columns they read and produce. Cache keys contain these classes, so
 the class names and the order of their fields must not change.
 """
 

@@ -43,7 +43,8 @@ class InterpreterProcess:
         # environment anyway.
         if packages:
             environment = {**os.environ, **environment}
-        arguments = [*boot_arguments("worker"), " ".join(packages), *launch.arguments()]
+        boot = boot_arguments("map_reduce.workers.child.worker")
+        arguments = [*boot, " ".join(packages), *launch.arguments()]
         self._child = ChildProcess(
             arguments, connection, lifeline, errors, boot_environment(environment), launch.as_user()
         )

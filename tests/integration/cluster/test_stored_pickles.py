@@ -1,4 +1,4 @@
-"""Pickles, histories and data folders that earlier versions have written with their own code."""
+"""Pickles in data folders, histories and caches that each release has written with its own code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import openpyxl
 import pytest
-from releases import Versions
+from releases import Versions, releases_since
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -24,128 +24,99 @@ def taxed(cents):
     return cents + RATES["tax"]
 """
 
-WRITE_PICKLES = """
-import enum, pickle, sys
+VALUES = """
+import collections, dataclasses, enum, functools, os, sys, time, typing
 import helper
-from map_reduce import Job, counter, reducers
-from map_reduce.client.shipping import pickle_functions, pickle_items
+from map_reduce import Files, JobHandle, Options, Skip, counter, reducers
+from map_reduce.client.server_interface import ServerInterface
+
+LOG = os.path.abspath("calls.log")
+
+class Refusal(Exception):
+    def __init__(self, text, code):
+        super().__init__(f"no number: {text}")
+        self.code = code
 
 class Colour(enum.Enum):
     RED = 1
 
-class Tagged(str):
-    def __new__(cls, text, tag=None):
-        return super().__new__(cls, text)
-
-helper.RATES["tax"] = 2
-seen = counter("seen")
-
-def map(key, value):
-    seen.add()
-    yield Colour.RED.name + Tagged("!"), helper.taxed(value)
-
-functions = [pickle_functions(Job(map, reduce)) for reduce in (reducers.sum, reducers.top(1))]
-items = pickle_items([helper.Price(5), Colour.RED])
-sys.stdout.write(pickle.dumps((functions, items)).hex())
-"""
-
-READ_PICKLES = """
-import pickle, sys
-from map_reduce.pickling import PROCESS
-
-PROCESS.is_worker = True
-functions, items = pickle.loads(bytes.fromhex(sys.argv[1]))
-price, colour = pickle.loads(items)
-print(price.cents, colour.name)
-for data in functions:
-    map, reduce, *_ = pickle.loads(data)
-    print(list(map(0, 1)), reduce("key", [1, 2]))
-"""
-
-RUN_JOBS = """
-import os, sys, time
-from map_reduce import reducers
-from map_reduce.client.server_interface import ServerInterface
-
-class Refusal(Exception):
-    pass
-
 class Word(str):
     pass
 
-def refuse(number, line):
-    try:
-        return [(line, int(line))]
-    except ValueError as error:
-        raise Refusal(f"no number: {line}") from error
+Point = collections.namedtuple("Point", "x y")
+Unit = typing.TypeVar("Unit")
 
-def words(number, line):
-    return [(word, Word(word)) for word in line.split()]
+@dataclasses.dataclass
+class Order(typing.Generic[Unit]):
+    count: int
 
-with ServerInterface(*sys.argv[1:], quiet=True) as server:
-    failed = server.startup(["1", "two"], refuse, reducers.sum)
-    print(failed.id)
-    if sys.argv[1] == "embedded":
-        try:
-            failed.result()
-        except Refusal:
-            pass
-    else:  # asking for the result would release the job
-        while not any(job.id == failed.id and job.phase == "failed" for job in server.jobs()):
-            time.sleep(0.05)
-    finished = server.startup(["b a", "b"], words, reducers.top(1))
-    finished.wait()
-    print(finished.id)
-    if sys.argv[1] != "embedded":
-        sys.stdout.flush()
-        os._exit(0)  # without releasing the jobs
+    def get_library_objects(self):
+        return JobHandle, Files, reducers.sum
+
+def make_values(item):
+    with open(LOG, "a") as log:
+        print(item, file=log)
+    return {
+        "classes": [Colour.RED, Word("a"), Point(1, 2), Order(3), helper.Price(5)],
+        "functions": [lambda number: number + item, helper.taxed, functools.partial(max, 4)],
+        "error": KeyError("tax"),
+        "library": [Options(on_bad_record=Skip(1)), reducers.top(1), counter("seen")],
+    }
 """
 
-READ_JOBS = """
+DESCRIBE = """
+def describe(values):
+    colour, word, point, order, price = values["classes"]
+    print(colour.name, type(word).__name__, point, order, price.cents)
+    handle, files, total = order.get_library_objects()
+    print(handle.__name__, files.__name__, total("key", [1, 2]))
+    print([function(2) for function in values["functions"]], repr(values["error"]))
+    options, top, seen = values["library"]
+    print(options.on_bad_record.up_to, top("key", [1, 2]), seen.name)
+"""
+
+DESCRIPTION = [
+    "RED Word Point(x=1, y=2) Order(count=3) 5",
+    "JobHandle Files 3",
+    "[3, 3, 4] KeyError('tax')",
+    "1 [2] seen",
+]
+
+RUN_JOBS = f"""{VALUES}
+def refuse(number, line):
+    raise Refusal(line, 7)
+
+def wait_for(job, phase):  # asking for the result would release the job
+    while not any(other.id == job.id and other.phase == phase for other in server.jobs()):
+        time.sleep(0.05)
+    print(job.id, flush=True)
+
+server = ServerInterface(sys.argv[1], quiet=True)
+wait_for(failed := server.startup(["two"], refuse, reducers.sum), "failed")
+finished = server.startup([1], lambda _, item: [(0, make_values(item))], reducers.top(1))
+wait_for(finished, "done")
+os._exit(0)  # without releasing the jobs
+"""
+
+READ_JOBS = f"""{DESCRIBE}
 import sys
-from map_reduce.client.server_interface import ServerInterface
+from map_reduce import ServerInterface
 from map_reduce.errors import MapError
 
 server = ServerInterface(sys.argv[1], quiet=True)
 try:
     server.attach(sys.argv[2]).result()
 except MapError as error:
-    print(type(error.__cause__).__name__, error.__cause__)
-results = server.attach(sys.argv[3]).result()
-print(sorted((key, type(top[0]).__name__) for key, top in results.items()))
+    print(type(error.__cause__).__name__, error.__cause__, error.__cause__.code)
+describe(server.attach(sys.argv[3]).result()[0][0])
 """
 
-MRJOB_PROGRAM = """
-from map_reduce.mrjob import MRJob
+PAID_CALLS = f"""{VALUES}{DESCRIBE}
+from map_reduce import Cache
 
-class Program(MRJob):
-    FILES = ["helper.py"]
-
-    def mapper(self, _, line):
-        yield line, 1
-
-    def reducer(self, line, ones):
-        yield line, sum(ones)
-
-if __name__ == "__main__":
-    from map_reduce.client import submission
-
-    def print_pickle(job, pickle_functions=submission.pickle_functions, **_):
-        print(pickle_functions(job).hex())
-        raise SystemExit
-
-    submission.pickle_functions = print_pickle
-    Program(["--no-conf", "-q", "-r", "inline", "--setup", "true", "helper.py"]).execute()
-"""
-
-READ_MRJOB = """
-import pathlib, pickle, sys
-from map_reduce.pickling import PROCESS
-
-PROCESS.is_worker = True
-map, reduce, *_ = pickle.loads(bytes.fromhex(sys.argv[1]))
-reduce.prepare(pathlib.Path.cwd())
-print(reduce.begin()[0](b'"a"', [b"1", b"2"]), pathlib.Path("helper.py").exists())
+with ServerInterface("embedded", quiet=True, slots=1) as server:
+    items = server.read([1], options=Options(cache=Cache(version="1")))
+    describe(*items.map(make_values, retry=1).collect())
 """
 
 CACHED_RUNS = """
@@ -179,41 +150,22 @@ def versions(tmp_path: Path) -> Versions:
     return Versions(tmp_path)
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-def test_old_pickled_functions_and_items_still_work(versions: Versions, release: str) -> None:
-    (versions.home / "helper.py").write_text(HELPER)
-    pickles = versions.script(release, WRITE_PICKLES)
-    (versions.home / "helper.py").unlink()
-    assert versions.script(None, READ_PICKLES, pickles).splitlines() == [
-        "5 RED",
-        "[('RED!', 3)] 3",
-        "[('RED!', 3)] [2]",
-    ]
-
-
-def test_old_pickled_mrjob_functions_still_work(versions: Versions) -> None:
-    (versions.home / "helper.py").write_text(HELPER)
-    functions = versions.script("0.2.0", MRJOB_PROGRAM)
-    assert versions.script(None, READ_MRJOB, functions) == r"""[b'"a"\t3'] True"""
-
-
-def test_failed_job_in_old_history_is_shown_and_replayed(versions: Versions) -> None:
-    failed, _ = versions.script("0.2.0", RUN_JOBS, "embedded").split()
-    assert "no number: two" in versions.run(None, "-m", "map_reduce", "show", failed)
-    replayed = versions.run(None, "-m", "map_reduce", "replay", failed, status=1)
-    assert "in refuse" in replayed
-    assert "Refusal: no number: two" in replayed
-
-
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("release", releases_since("0.1.0"))
 def test_exception_and_results_load_from_old_data_folder(versions: Versions, release: str) -> None:
-    with versions.node(release) as address:
+    (versions.home / "helper.py").write_text(HELPER)
+    with versions.node(release, "--slots", "1") as address:
         jobs = versions.script(release, RUN_JOBS, address).split()
-    with versions.node(None) as address:
-        assert versions.script(None, READ_JOBS, address, *jobs).splitlines() == [
-            "Refusal no number: two",
-            "[('a', 'Word'), ('b', 'Word')]",
-        ]
+    with versions.node(None, "--slots", "1") as address:
+        lines = versions.script(None, READ_JOBS, address, *jobs).splitlines()
+    assert lines == ["Refusal no number: two 7", *DESCRIPTION]
+
+
+@pytest.mark.parametrize("release", releases_since("0.3.0"))
+def test_paid_results_load_from_old_cache(versions: Versions, release: str) -> None:
+    (versions.home / "helper.py").write_text(HELPER)
+    for version in release, None:
+        assert versions.script(version, PAID_CALLS).splitlines() == DESCRIPTION
+        assert (versions.home / "calls.log").read_text() == "1\n"
 
 
 def test_upgrade_recomputes_only_results_from_archives_and_workbooks(versions: Versions) -> None:
