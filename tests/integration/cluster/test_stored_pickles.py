@@ -33,9 +33,7 @@ from map_reduce.client.server_interface import ServerInterface
 LOG = os.path.abspath("calls.log")
 
 class Refusal(Exception):
-    def __init__(self, text, code):
-        super().__init__(f"no number: {text}")
-        self.code = code
+    code = 7
 
 class Colour(enum.Enum):
     RED = 1
@@ -84,7 +82,7 @@ DESCRIPTION = [
 
 RUN_JOBS = f"""{VALUES}
 def refuse(number, line):
-    raise Refusal(line, 7)
+    raise Refusal(f"no number: {{line}}")
 
 def wait_for(job, phase):  # asking for the result would release the job
     while not any(other.id == job.id and other.phase == phase for other in server.jobs()):
