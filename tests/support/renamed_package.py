@@ -12,6 +12,12 @@ from map_reduce.fingerprints.own_names import _PUBLIC_MODULES
 
 _SUFFIX = "_moved"
 
+# Otherwise, an editable installation would supply the original modules under their former names.
+_HIDE_INSTALLATION = """
+import sys
+sys.meta_path[:] = [one for one in sys.meta_path if "__editable__" not in repr(one)]
+"""
+
 _DOTTED_PATH = re.compile(r"\bmap_reduce(?:\.\w+)+")
 _FROM_IMPORT = re.compile(r"\bfrom (map_reduce[\w.]*) import (\([^)]*\)|[\w, ]+)")
 
@@ -35,6 +41,8 @@ def copy_with_renamed_modules(folder: Path) -> set[str]:
     }
     for file in files:
         file.write_text(_rewrite(_read(file), renamed), "utf-8")
+    with open(package / "__init__.py", "a", encoding="utf-8") as top:
+        top.write(_HIDE_INSTALLATION)
     # Rename each package after its contents.
     for name in sorted(renamed, reverse=True):
         modules[name].rename(modules[name].with_stem(modules[name].stem + _SUFFIX))
