@@ -251,7 +251,7 @@ def pickle_chunks(
 
 def _restore_and_pickle(batch: Sequence[Any], first_index: int, keyed: bool) -> bytes:
     # Snapshots can only exist if their module is loaded. A job over a list never imports it.
-    if f"{__package__}.snapshots" in sys.modules:
+    if "map_reduce.client.inputs.items.snapshots" in sys.modules:
         from map_reduce.client.inputs.items.snapshots import restore
 
         batch = restore(batch)
