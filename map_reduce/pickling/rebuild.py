@@ -1,7 +1,7 @@
 """Defines the functions that recreate the user's objects during unpickling.
 
 Stored pickles contain the names and arguments of these functions. Their signatures must therefore
-stay compatible, and a renamed function needs an entry in ``_legacy.py``.
+stay compatible, and a renamed function needs an entry in ``migrations/former_names.py``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce._legacy import serve_former_names
+from map_reduce._unpickling import serve_former_names
 from map_reduce.pickling import aliases, classes, cloudpickle_internals, ownership
 from map_reduce.pickling.process_state import PROCESS, Replacement
 
