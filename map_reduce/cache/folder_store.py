@@ -2,8 +2,8 @@
 
     entries-1/keys/KEY/NAME   an entry; the mtime of the folder KEY is the time of its last use
     entries-1/keys/KEY.i/     the key's automatic results, with their own time of last use
-    entries-1/new/            entries that are being written
-    entries-1/joined-outputs  an empty marker (``legacy_layout.py``)
+    entries-1/new-EPOCH/      entries that are being written; the epoch 0 uses new/
+    entries-1/checked         the state of those folders when no entry was found to be outdated
 
 The number in ``entries-1`` is the version of this format.
 """
@@ -34,7 +34,6 @@ from map_reduce.cache.folder_eviction import (
     suppress_missing,
     usable_bytes,
 )
-from map_reduce.cache.legacy_layout import FOLDER_MARKER
 from map_reduce.cache.store import (
     CacheListing,
     EntryOwner,
@@ -50,6 +49,7 @@ from map_reduce.dht.blocks.disk_space import DiskSpace, measure
 from map_reduce.errors import ConfigError
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.messages.entry_names import holds_automatic_results, is_use_record
+from map_reduce.messages.epoch import WORK_EPOCH, is_earlier_key, is_outdated
 from map_reduce.system.files import (
     DELETABLE,
     delete_file,
@@ -98,7 +98,7 @@ class FolderStore:
         self._root = folder
         self._folder = Path(to_extended_folder_path(folder), f"entries-{FORMAT_VERSION}")
         self._keys = self._folder / "keys"
-        self._new = self._folder / "new"
+        self._new = self._folder / f"new-{WORK_EPOCH}"
         self._limit_bytes = limit_mb << 20
         self._space = FolderSpace(self._folder, self._keys, self._limit_bytes, measure)
         self._sync = DelayedSync()
@@ -299,6 +299,32 @@ class FolderStore:
     def count_result_evictions(self) -> int:
         return self._space.count_result_evictions()
 
+    def has_outdated(self) -> bool:
+        # Each write changes the folder for its epoch's new entries. So the keys need a scan only if
+        # another epoch has written since the last scan.
+        checked = self._folder / "checked"
+        try:
+            self._check_private()
+            others = sorted({*self._folder.glob("new*")} - {self._new})
+            state = ascii([(path.name, path.stat().st_mtime_ns) for path in others]).encode()
+            with suppress_missing():
+                if not others or checked.read_bytes() == state:
+                    return False
+            if any(self._iter_outdated()):
+                return True
+            with open(checked, "wb", opener=open_descriptor) as file:
+                file.write(state)
+        except OSError as error:
+            log.debug("cannot check the cache for outdated entries: %s", error)
+        return False
+
+    def _iter_outdated(self) -> Iterator[Path]:
+        """Yield the file of each outdated entry. Raises OSError."""
+        for folder in filter(is_earlier_key, os.listdir(self._keys)):
+            with suppress_missing():
+                names = os.listdir(self._keys / folder)
+                yield from (self._keys / folder / one for one in names if is_outdated(folder, one))
+
     def list_full_disks(self) -> list[str]:
         try:
             return [] if self._space.fits_on_disk() else [str(self._root)]
@@ -311,10 +337,6 @@ class FolderStore:
         if not (self._new.is_dir() and self._keys.is_dir()):
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
             _check_private(self._root)
-            if not self._keys.is_dir():
-                self._folder.mkdir(mode=0o700, exist_ok=True)
-                _check_private(self._folder)
-                (self._folder / FOLDER_MARKER).touch(mode=0o600)
             for folder in (self._folder, self._keys, self._new):
                 folder.mkdir(mode=0o700, exist_ok=True)
                 self._sync.add(folder.parent)
@@ -325,7 +347,7 @@ class FolderStore:
 
     def _delete_leftovers(self) -> None:
         """Delete the unfinished entries that killed processes have left behind."""
-        for path in self._new.iterdir():
+        for path in self._folder.glob("new*/*"):
             with suppress(OSError):
                 if time.time() - path.stat().st_mtime > ABANDONED_AFTER_S:
                     discard_file(path)
@@ -370,10 +392,15 @@ class FolderStore:
                 return
             for key, name, usage in self._labelled_entries():
                 if usage.label == short_label(label):
-                    delete_file(Path(key.path, name))
-                    # The folder is kept if it contains other entries.
-                    with suppress(OSError):
-                        os.rmdir(key.path)
+                    _delete_entry(Path(key.path, name))
+            self._space.recompute_size()
+
+    def clear_outdated(self) -> None:
+        """Delete the entries of earlier epochs. Raises ConfigError if that fails."""
+        with self._wrap_os_errors("clear"):
+            self._check_private()
+            for path in self._iter_outdated():
+                _delete_entry(path)
             self._space.recompute_size()
 
     def _labelled_entries(self) -> Iterator[tuple[StoredKey, str, JobUsage]]:
@@ -385,7 +412,10 @@ class FolderStore:
                     with open(os.path.join(key.path, name), "rb", opener=DELETABLE) as file:
                         label = read_label(file)
                     entries = 0 if is_use_record(name) else 1
-                    yield key, name, JobUsage(label, entries, disk_bytes, key.used_at_s)
+                    usage = JobUsage(label, entries, disk_bytes, key.used_at_s)
+                    if is_outdated(os.path.basename(key.path), name):
+                        usage = usage._replace(outdated_entries=entries, outdated_bytes=disk_bytes)
+                    yield key, name, usage
 
     @contextmanager
     def _wrap_os_errors(self, verb: str) -> Iterator[None]:
@@ -397,6 +427,13 @@ class FolderStore:
             raise ConfigError(
                 f"cannot {verb} the cache in {self._root}: {error.strerror}"
             ) from error
+
+
+def _delete_entry(path: Path) -> None:
+    delete_file(path)
+    # The folder is kept if it contains other entries.
+    with suppress(OSError):
+        path.parent.rmdir()
 
 
 def _folder_name(key: str, name: str) -> str:

@@ -21,6 +21,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.entry_names import entry_kind, is_use_record
+from map_reduce.messages.epoch import is_outdated
 
 DISK_BLOCK_BYTES = 4096
 
@@ -31,13 +32,19 @@ class _Group:
     entries: int = 0
     result_files: int = 0
     automatic_files: int = 0
+    outdated_entries: int = 0
+    outdated_bytes: int = 0
     size_bytes: int = 0
     used_at_s: float = 0.0
     label: str = ""
 
-    def count_entry(self, name: str, sign: int) -> None:
-        kind = entry_kind(name)
-        self.entries += sign * (not is_use_record(name))
+    def count_entry(self, ref: BlockRef, entry: names.CacheEntryName, sign: int) -> None:
+        kind = entry_kind(entry.name)
+        entries = sign * (not is_use_record(entry.name))
+        self.entries += entries
+        if is_outdated(entry.key, entry.name):
+            self.outdated_entries += entries
+            self.outdated_bytes += sign * disk_bytes(ref)
         self.result_files += sign * (kind == "answers")
         self.automatic_files += sign * (kind == "automatic")
 
@@ -62,6 +69,7 @@ class CacheIndex:
         self._refs: dict[str, BlockRef] = {}
         self._keys: dict[str, dict[str, names.CacheEntryName]] = {}
         self._groups: dict[str, _Group] = {}
+        self._outdated: dict[str, BlockRef] = {}
         self._size_bytes = 0
         self.uses = 0
         """Number of lookups that found at least one entry."""
@@ -98,6 +106,8 @@ class CacheIndex:
                     group.used_at_s,
                     group.result_files,
                     group.automatic_files,
+                    group.outdated_entries,
+                    group.outdated_bytes,
                 )
                 for id, group in self._groups.items()
             ]
@@ -111,6 +121,11 @@ class CacheIndex:
                 for pair in entries_by_block.items()
             )
             return [(self._refs[block], entry) for block, entry in blocks]
+
+    def list_outdated(self, skip: int, count: int) -> tuple[BlockRef, ...]:
+        """Return up to ``count`` blocks with entries of earlier epochs."""
+        with self._lock_and_refresh():
+            return tuple(islice(self._outdated.values(), skip, skip + count))
 
     def size_bytes(self) -> int:
         """Return the disk space that the cache blocks occupy on this node."""
@@ -142,7 +157,9 @@ class CacheIndex:
         self._count(group, ref, +1)
         if entry := names.parse_cache_entry(ref.name):
             self._keys.setdefault(entry.key, {})[ref.name] = entry
-            group.count_entry(entry.name, +1)
+            group.count_entry(ref, entry, +1)
+            if is_outdated(entry.key, entry.name):
+                self._outdated[ref.name] = ref
             group.used_at_s = max(group.used_at_s, entry.stored_at_us / 1e6)
         else:
             group.label = self._read_label(ref.name)
@@ -153,7 +170,8 @@ class CacheIndex:
         del self._refs[ref.name]
         self._count(group, ref, -1)
         if entry := names.parse_cache_entry(ref.name):
-            group.count_entry(entry.name, -1)
+            group.count_entry(ref, entry, -1)
+            self._outdated.pop(ref.name, None)
             del self._keys[entry.key][ref.name]
             if not self._keys[entry.key]:
                 del self._keys[entry.key]

@@ -20,6 +20,7 @@ from map_reduce.messages import (
     Done,
     FindCached,
     FindJournals,
+    FindOutdated,
     GetCacheState,
     ListCacheGroups,
     Message,
@@ -62,6 +63,11 @@ class CacheRequests:
         replies = self._fetch_pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
         return (ref for pages in replies.values() for page in pages for ref in page.rows)
 
+    def find_outdated(self) -> set[str]:
+        """Return the names of the blocks with entries of earlier epochs."""
+        replies = self._fetch_pages(self._members(), FindOutdated, CachedBlocks)
+        return {ref.name for pages in replies.values() for page in pages for ref in page.rows}
+
     def groups(self) -> dict[Member, list[CacheGroups]]:
         """Return the cache groups of each member that responds."""
         return self._fetch_pages(self._members(), ListCacheGroups, CacheGroups)
@@ -77,9 +83,9 @@ class CacheRequests:
             DeleteCacheGroups(tuple(ids[start : start + CACHE_GROUPS_MAX])) for start in starts
         )
 
-    def delete_entries(self, blocks: Sequence[str], result_evictions: int = 0) -> None:
-        """Delete the blocks of individual entries on all members that respond."""
-        self._broadcast(
+    def delete_entries(self, blocks: Sequence[str], result_evictions: int = 0) -> list[Member]:
+        """Delete the blocks of single entries, and return the members that did not confirm that."""
+        return self._broadcast(
             DeleteCached(tuple(blocks[start : start + CACHE_KEYS_MAX]), result_evictions)
             for start in range(0, len(blocks), CACHE_KEYS_MAX)
         )

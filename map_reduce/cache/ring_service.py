@@ -29,6 +29,7 @@ from map_reduce.messages import (
     EndedJob,
     FindCached,
     FindJournals,
+    FindOutdated,
     GetCacheState,
     ListCacheGroups,
     Message,
@@ -86,6 +87,7 @@ class CacheService:
         return {
             FindCached: lambda message: self._index.find(message, time.time()),
             FindJournals: self._find_journals,
+            FindOutdated: self._find_outdated,
             ListCacheGroups: self._list_groups,
             DeleteCacheGroups: self._delete_groups,
             DeleteCached: self._delete_entries,
@@ -111,11 +113,18 @@ class CacheService:
             failure = last.reason
             age_s = time.monotonic() - last.at_s
         is_disk_short = bool(self._shortage())
-        return CacheState(self._limit_mb, self._result_evictions, is_disk_short, failure, age_s)
+        has_outdated = bool(self._index.list_outdated(0, 1))
+        return CacheState(
+            self._limit_mb, self._result_evictions, is_disk_short, failure, age_s, has_outdated
+        )
 
     def _find_journals(self, message: FindJournals) -> CachedBlocks:
         rest = list_blocks(self._store, message.prefix)[message.skip :]
         return CachedBlocks(tuple(rest[:CACHE_ROWS_MAX]), len(rest) > CACHE_ROWS_MAX)
+
+    def _find_outdated(self, message: FindOutdated) -> CachedBlocks:
+        rest = self._index.list_outdated(message.skip, CACHE_ROWS_MAX + 1)
+        return CachedBlocks(rest[:CACHE_ROWS_MAX], len(rest) > CACHE_ROWS_MAX)
 
     def _list_groups(self, message: ListCacheGroups) -> CacheGroups:
         rest = self._index.groups()[message.skip :]

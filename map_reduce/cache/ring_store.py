@@ -19,7 +19,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from map_reduce.cache.legacy_layout import GROUP_MARKER
 from map_reduce.cache.ring_ranges import BlockRanges, read_block_ranges
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import (
@@ -52,6 +51,9 @@ OPEN_GROUPS_MAX = 256
 
 USE_RECORDS_MAX = 4096
 """Number of keys for which a writer remembers the group of the latest use record."""
+
+CLEARING_ROUNDS_MAX = 8
+"""Maximum number of times that outdated entries are listed and deleted."""
 
 PAUSE_S = 2.0
 """How long to stop storing new entries after a write has failed.
@@ -202,6 +204,9 @@ class RingStore:
         self._result_evictions = max(counts, default=self._result_evictions)
         return self._result_evictions
 
+    def has_outdated(self) -> bool:
+        return any(state.has_outdated for state in self._request_states().values())
+
     def list_full_disks(self) -> list[str]:
         states = self._request_states().items()
         full = sorted(str(member.address) for member, state in states if state.is_disk_short)
@@ -301,7 +306,7 @@ class RingStore:
             if group is not None and group.size_bytes + size_bytes <= self._group_bytes_max:
                 group.size_bytes += size_bytes
                 return group
-        group = _OpenGroup(names.cache_group(GROUP_MARKER + os.urandom(32)), size_bytes)
+        group = _OpenGroup(names.cache_group(os.urandom(32)), size_bytes)
         self._writer.put(names.cache_label(group.id), short_label(owner.label).encode())
         with self._lock:
             self._groups[owner.job_id, kind] = group
@@ -317,7 +322,12 @@ class RingStore:
         groups, limits_mb = self._collect_usage()
         copies = min(self._replicas, len(limits_mb))
         jobs = [
-            job._replace(entries=-(-job.entries // copies), size_bytes=job.size_bytes // copies)
+            job._replace(
+                entries=-(-job.entries // copies),
+                size_bytes=job.size_bytes // copies,
+                outdated_entries=-(-job.outdated_entries // copies),
+                outdated_bytes=job.outdated_bytes // copies,
+            )
             for job in sum_by_label(part for _, part in groups)
             if job.entries
         ]
@@ -327,11 +337,22 @@ class RingStore:
         """Delete the entries of the jobs with this label, or all entries. Raises ClusterError."""
         groups, _ = self._collect_usage()
         ids = {id for id, part in groups if label is None or part.label == short_label(label)}
-        if silent := self._requests.delete(sorted(ids)):
-            raise Unreachable(
-                f"the cache was not cleared on {', '.join(map(str, silent))}, which did not "
-                "respond; run the command again when `map-reduce ring` finds no problem"
-            )
+        _check_cleared(self._requests.delete(sorted(ids)))
+
+    def clear_outdated(self) -> None:
+        """Delete the entries of earlier epochs. Raises ClusterError.
+
+        They are deleted one by one, because a group can also hold paid results that only an absent
+        node has. Nodes do not remember such deletions, so a concurrent repair can restore a few.
+        """
+        for _ in range(CLEARING_ROUNDS_MAX):
+            if not (blocks := self._requests.find_outdated()):
+                return
+            _check_cleared(self._requests.delete_entries(sorted(blocks)))
+        raise ClusterError(
+            "the nodes keep storing outdated entries; run the command again when no script of an "
+            "earlier release is running"
+        )
 
     def _collect_usage(self) -> tuple[list[tuple[str, JobUsage]], list[int]]:
         """Return the usage of each group on each node, and each node's size limit in MiB."""
@@ -343,8 +364,24 @@ class RingStore:
         usages = [
             (
                 part.id,
-                JobUsage(labels.get(part.id, ""), part.entries, part.size_bytes, part.used_at_s),
+                JobUsage(
+                    labels.get(part.id, ""),
+                    part.entries,
+                    part.size_bytes,
+                    part.used_at_s,
+                    part.outdated_entries,
+                    part.outdated_bytes,
+                ),
             )
             for part in parts
         ]
         return usages, [pages[0].limit_mb for pages in replies]
+
+
+def _check_cleared(silent: Sequence[Member]) -> None:
+    """Raise Unreachable if any member has not confirmed a deletion."""
+    if silent:
+        raise Unreachable(
+            f"the cache was not cleared on {', '.join(map(str, silent))}, which did not "
+            "respond; run the command again when `map-reduce ring` finds no problem"
+        )

@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.messages.entry_names import is_use_record
+from map_reduce.messages.epoch import is_outdated
 
 LABEL_BYTES_MAX = 112
 
@@ -118,17 +119,25 @@ class CacheStore(Protocol):
     def count_result_evictions(self) -> int:
         """Return a counter that increases whenever any process evicts paid call results."""
 
+    def has_outdated(self) -> bool:
+        """Return whether any entry is from an earlier epoch. This is quick if none is."""
+
     def list_full_disks(self) -> list[str]:
         """Return the folder or the nodes whose disks are too full for :meth:`put` to succeed."""
 
 
 class JobUsage(NamedTuple):
-    """The cache usage of all jobs with one label. ``used_at_s`` is a Unix timestamp."""
+    """The cache usage of all jobs with one label. ``used_at_s`` is a Unix timestamp.
+
+    The totals include the outdated entries.
+    """
 
     label: str
     entries: int
     size_bytes: int
     used_at_s: float
+    outdated_entries: int = 0
+    outdated_bytes: int = 0
 
 
 class CacheListing(NamedTuple):
@@ -140,7 +149,7 @@ class CacheListing(NamedTuple):
 
 
 class ManagedStore(CacheStore, Protocol):
-    """A cache store that users can list and clear. These two methods raise an error on failure."""
+    """A cache store that users can list and clear. These methods raise an error on failure."""
 
     def listing(self) -> CacheListing:
         """Return the cache's usage by job."""
@@ -148,16 +157,26 @@ class ManagedStore(CacheStore, Protocol):
     def clear(self, label: str | None = None) -> None:
         """Delete the entries of the jobs with this label, or all entries."""
 
+    def clear_outdated(self) -> None:
+        """Delete the entries of earlier epochs, which never include paid results or notes."""
+
 
 def find_results(
     store: CacheStore, keys: Iterable[str], *, is_automatic: bool = False
 ) -> dict[str, list[CacheEntry]]:
-    """Like :meth:`CacheStore.find`, but omit use records, which can exist without any result."""
+    """Like :meth:`CacheStore.find`, but omit use records, which can exist without any result.
+
+    Outdated entries are omitted too. Notes can still refer to their keys.
+    """
     return {
         key: results
         for key, entries in store.find(keys, is_automatic=is_automatic).items()
-        if (results := [entry for entry in entries if not is_use_record(entry.name)])
+        if (results := [entry for entry in entries if _is_result(entry)])
     }
+
+
+def _is_result(entry: CacheEntry) -> bool:
+    return not (is_use_record(entry.name) or is_outdated(entry.key, entry.name))
 
 
 def is_key(text: str) -> bool:
@@ -179,11 +198,13 @@ def sum_by_label(parts: Iterable[JobUsage]) -> list[JobUsage]:
     """Sum the usage for each label, and return the totals with the most recently used first."""
     sums: dict[str, JobUsage] = {}
     for part in parts:
-        label, entries, size_bytes, used_at_s = sums.get(part.label, (part.label, 0, 0, 0.0))
-        sums[label] = JobUsage(
-            label,
-            entries + part.entries,
-            size_bytes + part.size_bytes,
-            max(used_at_s, part.used_at_s),
+        known = sums.get(part.label, JobUsage(part.label, 0, 0, 0.0))
+        sums[part.label] = JobUsage(
+            part.label,
+            known.entries + part.entries,
+            known.size_bytes + part.size_bytes,
+            max(known.used_at_s, part.used_at_s),
+            known.outdated_entries + part.outdated_entries,
+            known.outdated_bytes + part.outdated_bytes,
         )
     return sorted(sums.values(), key=lambda job: -job.used_at_s)

@@ -29,7 +29,9 @@ def list_cache(options: argparse.Namespace) -> int:
 
 
 def clear_cache(options: argparse.Namespace) -> int:
-    """Run ``map-reduce cache clear``, which deletes all entries or those of one job name."""
+    """Run ``map-reduce cache clear``, which deletes all entries or only some of them."""
+    if options.outdated:
+        return _clear_outdated(options)
     with _open_cache(options) as cache:
         listing = cache.listing()
         jobs = listing.jobs
@@ -44,6 +46,17 @@ def clear_cache(options: argparse.Namespace) -> int:
         cache.clear(options.name)
     size = format_size(sum(job.size_bytes for job in jobs))
     print(f"deleted {size} from the cache in {listing.place}")
+    return 0
+
+
+def _clear_outdated(options: argparse.Namespace) -> int:
+    if options.name is not None:
+        raise ConfigError("--outdated applies to all jobs; use either a name or --outdated")
+    with _open_cache(options) as cache:
+        listing = cache.listing()
+        cache.clear_outdated()
+    size = format_size(sum(job.outdated_bytes for job in listing.jobs))
+    print(f"deleted {size} of outdated entries from the cache in {listing.place}")
     return 0
 
 
@@ -68,13 +81,27 @@ def _format_listing(listing: CacheListing) -> str:
     summary = f"{total} of {format_size(listing.limit_bytes)} used in {listing.place}"
     if not listing.jobs:
         return f"the cache is empty: {summary}"
-    rows = [("job", "entries", "size", "last used")]
+    outdated_bytes = sum(job.outdated_bytes for job in listing.jobs)
+    rows = [("job", "entries", "size", "outdated", "last used")]
     rows += (
-        (printable(label) or "?", f"{entries:,}", format_size(size), format_timestamp(used_at_s))
-        for label, entries, size, used_at_s in listing.jobs
+        (
+            printable(job.label) or "?",
+            f"{job.entries:,}",
+            format_size(job.size_bytes),
+            f"{job.outdated_entries:,}",
+            format_timestamp(job.used_at_s),
+        )
+        for job in listing.jobs
     )
     width = max(len(row[0]) for row in rows)
-    lines = [
-        f"{job:<{width}}  {entries:>9}  {size:>8}  {used}" for job, entries, size, used in rows
-    ]
-    return "\n".join([*lines, summary])
+    lines = []
+    for job, entries, size, outdated, used in rows:
+        column = f"{outdated:>9}  " if outdated_bytes else ""
+        lines.append(f"{job:<{width}}  {entries:>9}  {size:>8}  {column}{used}")
+    lines.append(summary)
+    if outdated_bytes:
+        lines.append(
+            f"{format_size(outdated_bytes)} is outdated: an earlier release has stored it, and it "
+            "is never reused. To delete it, add `clear --outdated` to this command"
+        )
+    return "\n".join(lines)

@@ -98,8 +98,6 @@ class Inline:
         tree: the syntax tree of the expression, or of the lambda's body.
         parameters: the names of the function's parameters. Empty for an expression over a record.
         names: the expression's free variables.
-        corrected_in: the latest release that fixed the result of this expression, or "". It is part
-            of the pickle, so that the cache does not reuse the outputs of earlier releases.
     """
 
     def __init__(self, text: str, flag: str, parameters: tuple[str, ...], notation: Notation):
@@ -108,7 +106,6 @@ class Inline:
         whole = self.tree = self._converted = _parse(text, flag)
         self.names = _free_names(whole)
         self.parameters = given = parameters
-        self.corrected_in = ""
         if isinstance(whole, ast.Lambda):
             self.tree = whole.body
             given = ()
@@ -120,10 +117,7 @@ class Inline:
             )
         else:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))
-            numbers = _NumericFieldConverter()
-            self._converted = numbers.visit(_parse(text, flag))
-            if numbers.converts_indirect_fields:
-                self.corrected_in = "0.4.0"
+            self._converted = _NumericFieldConverter().visit(_parse(text, flag))
             body = ast.unparse(_MatchColumnNames().visit(_add_text_checks(self._converted, flag)))
             containers = {"f", "row"}.difference(_names_used_as_cells(whole))
             values = ", ".join(RECORD_NAMES[name] for name in given)
@@ -154,8 +148,6 @@ class Inline:
             ) from None
 
     def __reduce__(self) -> Any:
-        if self.corrected_in:
-            return Inline, self._arguments, {"corrected_in": self.corrected_in}
         return Inline, self._arguments
 
     def __repr__(self) -> str:
@@ -300,9 +292,6 @@ class _NumericFieldConverter(ast.NodeTransformer):
     string.
     """
 
-    converts_indirect_fields = False
-    """Whether a conversion was added for an indirect field access, such as ``row.get("n")``."""
-
     def visit_Compare(self, node: ast.Compare) -> ast.AST:
         self.generic_visit(node)
         operands = [node.left, *node.comparators]
@@ -328,7 +317,6 @@ class _NumericFieldConverter(ast.NodeTransformer):
     def _convert(self, node: ast.expr, function: str = "num") -> ast.expr:
         if not _is_field(node):
             return node
-        self.converts_indirect_fields |= not isinstance(node, ast.Subscript)
         return ast.Call(ast.Name(function, ast.Load()), [node], [])
 
 

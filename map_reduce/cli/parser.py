@@ -103,6 +103,12 @@ def _add_cache(commands: Any) -> None:
         metavar="NAME",
         help="delete only the entries of jobs with this name",
     )
+    clear.add_argument(
+        "--outdated",
+        action="store_true",
+        default=False,
+        help="delete only the entries that this release cannot reuse; keeps all paid results",
+    )
     clear.set_defaults(command=lazy_command("cache", "clear_cache"))
     for command in (cache, clear):
         add_cluster_flags(command)

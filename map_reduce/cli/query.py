@@ -184,11 +184,6 @@ class Query:
             limits: ``concurrency``, ``rate`` and ``retry``. They apply to ``--map`` if it is given,
                 and otherwise to ``--where``.
         """
-        if any(limit is not None for limit in limits.values()):
-            for paid in [self._map] if self._map else self._filters:
-                if isinstance(paid, Inline):
-                    # Keep the cache key unchanged, so that results of paid calls remain usable.
-                    paid.corrected_in = ""
         for function in self._filters:
             records = records.filter(function, **({} if self._map else limits))
         items = (

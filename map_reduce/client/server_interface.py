@@ -901,6 +901,10 @@ def _raise_closed() -> NoReturn:
 
 
 def _choose_submit(job: job_api.Job) -> launch.Submit:
+    if job.call_policy is None and job.options.cache:
+        from map_reduce.client.pipeline.cached_jobs import submit_with_cache
+
+        return submit_with_cache
     if job.call_policy is None:
         from map_reduce.client.jobs.submission import submit
 

@@ -27,12 +27,9 @@ from map_reduce.readers.frames import DataFrameRows
 from map_reduce.util.environment import Secrets, known_secrets
 
 WORK_VERSION = "0.2.0.dev0"
-"""The version that represents this library's code in cache keys. It is independent of releases.
+"""A constant that represents this library in the fingerprints of code, since release 0.3.0.
 
-Change it only if the same functions produce different output for the same input, and mention that
-in the changelog. All users then lose everything that they have cached without a
-``Cache(version=…)``, including the results of paid calls. The current value is the one that release
-0.3.0 stored.
+Never change it, because the keys of paid results contain it. ``WORK_EPOCH`` invalidates other work.
 """
 
 NAMED_PARTS_MAX = 3
@@ -40,8 +37,6 @@ NAMED_PARTS_MAX = 3
 ITEMS_PART = "the items"
 
 _VALUES_PART = "the declared values"
-
-_CONSTANTS_PART = "the identity of constants"
 
 _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
 """Name prefixes of the general fingerprint parts.
@@ -59,10 +54,6 @@ class Fingerprint(NamedTuple):
         ignored: the comparable parts that an explicit cache version replaces.
         name: identifies the functions if they have an explicit cache version.
         is_taken_over: whether the user has replaced ``digest`` with the digest of another name.
-        released: the digests in releases 0.5.0 and 0.4.0, if either differs from ``digest``.
-        has_constants: whether the code or data contains an installed package's constant, which
-            releases up to 0.10.0 copied. This does not affect ``digest``. It is false if the code
-            has a version, because edits must not change its keys.
         namespaces: the names of the parts for globals that hold several settings.
     """
 
@@ -72,14 +63,7 @@ class Fingerprint(NamedTuple):
     ignored: Mapping[str, bytes] = {}
     name: Name | None = None
     is_taken_over: bool = False
-    released: tuple[bytes, ...] = ()
-    has_constants: bool = False
     namespaces: frozenset[str] = frozenset()
-
-    @property
-    def digests(self) -> tuple[bytes, ...]:
-        """The digest in the current release, followed by those in 0.6.0, 0.5.0 and 0.4.0."""
-        return self.digest, self.digest, *(self.released or (self.digest, self.digest))
 
 
 def fingerprint_code(
@@ -139,7 +123,6 @@ def _assemble(parts: Mapping[str, bytes], walk: Walk) -> Fingerprint:
         combine_parts(parts),
         parts,
         walk.list_tokens(),
-        has_constants=walk.has_constants,
         namespaces=frozenset(walk.namespace_parts),
     )
 
@@ -170,18 +153,6 @@ def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Finger
     walk.add_part(ITEMS_PART, items if isinstance(items, DataFrameRows) else list(items))
     parts = complete_parts(walk) if with_code else walk.finish()
     return _assemble(parts, walk)
-
-
-def mark_constants(code: Fingerprint) -> Fingerprint:
-    """Return a code fingerprint that does not match results computed with copies of constants.
-
-    Releases up to 0.10.0 copied the constants of installed packages, so that ``is`` was false. This
-    function is not for the keys of call results, which never change.
-    """
-    if not code.has_constants:
-        return code
-    parts = {**code.parts, _CONSTANTS_PART: digest_literal(_CONSTANTS_PART)}
-    return code._replace(digest=digest_literal((_CONSTANTS_PART, code.digest)), parts=parts)
 
 
 def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> str:

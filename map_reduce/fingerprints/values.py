@@ -25,7 +25,7 @@ from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
-from map_reduce.pickling.pickler import Pickler, is_by_name, is_writable_memmap
+from map_reduce.pickling.pickler import Pickler, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.system import signals
@@ -205,9 +205,6 @@ class ValueDigester:
     def record_name(self, module: str, name: str) -> None:
         """Handle an object that is digested by its module and name."""
 
-    def record_copy(self, value: Any) -> None:
-        """Handle an object that is digested by its pickled state."""
-
     def sort(self, members: Iterable[Any]) -> list[Any]:
         """Return the members of a set in an order that does not depend on their hashes."""
         levels = self._set_levels - 1
@@ -346,8 +343,6 @@ class ValueDigester:
             attributes = getattr(value, "__dict__", {})
             is_own = is_user_class(kind) or "__wrapped__" in attributes
             return kind, module, reduced, without_docstring(attributes) if is_own else None
-        if not is_by_name(reduced):
-            self.record_copy(value)
         make, arguments, state, items, pairs, fill = (*reduced, None, None, None, None)[:6]
         if issubclass(kind, Broadcast) and make is load_broadcast:
             # Omit the id of the job that produced the broadcast.

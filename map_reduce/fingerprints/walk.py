@@ -24,7 +24,6 @@ from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.identifiers import DIGEST_BYTES
 from map_reduce.pickling import markers
-from map_reduce.pickling.installed_constants import find_family
 from map_reduce.pickling.introspection import (
     dispatch_implementations,
     get_annotations,
@@ -104,8 +103,6 @@ class Walk(ValueDigester):
         """Markers in the input items that are not bound to any global variable."""
         self.has_generated_classes = False
         """Whether the walk has seen a class generated at run time (``generated_classes.py``)."""
-        self.has_constants = False
-        """Whether the walk has seen a constant of ``pickling/installed_constants.py``."""
         self.namespace_parts: set[str] = set()
         """Names of the parts for globals that hold several settings, such as parsed arguments."""
         self._is_input = is_input
@@ -216,10 +213,6 @@ class Walk(ValueDigester):
         self.words.add(name)
         if not is_user_module(sys.modules.get(module)):
             self.packages.add(module)
-
-    def record_copy(self, value: Any) -> None:
-        if not self.has_constants:
-            self.has_constants = bool(find_family(value, with_unhashable=not self._is_input))
 
     def identify(self, value: Any, place: FirstSeen | None) -> str:
         if not self._is_input:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 else:
     MODULES = {
         *("base", "blocks", "cache", "cache_blocks", "call_cache", "entry_names", "history"),
-        "identifiers",
+        *("epoch", "identifiers"),
         *("call_streams", "calls", "jobs", "local_files", "loops", "names", "nodes", "orders"),
         *("records", "requests", "ring"),
         *("splits", "stages", "tally", "timeline", "timeouts", "work"),

@@ -9,6 +9,7 @@ import msgspec
 
 from map_reduce.messages.base import Count
 from map_reduce.messages.base import ObjectTokens as ObjectTokens
+from map_reduce.messages.epoch import to_work_key
 from map_reduce.messages.identifiers import Member, digest_of
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.stages import StageProgress
@@ -119,7 +120,6 @@ class StoredStage(msgspec.Struct, frozen=True, array_like=True):
         has_sample: whether a sample of the stage's keys is stored.
         records, input_bytes: the amount of input that the stage read from sources.
         batched_items: as in ``StageEnd``.
-        release: the version that has stored the stage, or "" for 0.10.0 and earlier.
     """
 
     edition: CacheKey
@@ -132,7 +132,6 @@ class StoredStage(msgspec.Struct, frozen=True, array_like=True):
     input_bytes: Count
     tokens: ObjectTokens
     batched_items: Count = 0
-    release: str = ""
 
 
 class CachedStage(msgspec.Struct, frozen=True, array_like=True):
@@ -242,9 +241,14 @@ class ItemCachePlan(msgspec.Struct, frozen=True, array_like=True):
     @property
     def notes_key(self) -> str:
         """The key of the notes that say which results the run is already using."""
-        return derive_key("results in use", self.run)
+        return derive_work_key("results in use", self.run)
 
 
 def derive_key(*parts: str | bytes | int) -> str:
-    """Return the cache key for the work that these values describe."""
+    """Return a digest of these values, in the form of a cache key that has no epoch."""
     return digest_of(msgspec.msgpack.encode(parts)).hex()
+
+
+def derive_work_key(*parts: str | bytes | int) -> str:
+    """Return the cache key for the work that these values describe, in the current epoch."""
+    return to_work_key(derive_key(*parts))

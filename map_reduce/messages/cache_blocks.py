@@ -40,6 +40,12 @@ class FindJournals(NodeRequest, frozen=True):
     skip: Count = 0
 
 
+class FindOutdated(ClientRequest, frozen=True):
+    """List a node's entries of earlier epochs. Response: CachedBlocks."""
+
+    skip: Count = 0
+
+
 class CachedBlocks(Response, frozen=True):
     rows: tuple[BlockRef, ...]
     more: bool
@@ -59,6 +65,7 @@ class CacheGroup(msgspec.Struct, frozen=True, array_like=True):
         used_at_s: the Unix time of the last use.
         result_files: the number of entries that contain paid call results.
         automatic_files: the number of entries that contain automatic results.
+        outdated_entries, outdated_bytes: the number and the size of the entries of earlier epochs.
     """
 
     id: str
@@ -68,6 +75,8 @@ class CacheGroup(msgspec.Struct, frozen=True, array_like=True):
     used_at_s: float
     result_files: Count = 0
     automatic_files: Count = 0
+    outdated_entries: Count = 0
+    outdated_bytes: Count = 0
 
 
 class CacheGroups(Response, frozen=True):
@@ -135,6 +144,7 @@ class CacheState(Response, frozen=True):
         failure: why the node cannot use the shared folder, or else the error of its last failed
             write.
         failure_age_s: the time since that write, or 0 for a problem with the shared folder.
+        has_outdated: whether the node stores any entry of an earlier epoch.
     """
 
     limit_mb: Count
@@ -142,3 +152,4 @@ class CacheState(Response, frozen=True):
     is_disk_short: bool = False
     failure: str = ""
     failure_age_s: float = 0.0
+    has_outdated: bool = False

@@ -12,6 +12,8 @@ from __future__ import annotations
 import re
 from typing import Literal, NamedTuple
 
+from map_reduce.messages.epoch import AUTOMATIC_MARK
+
 SUMMED = "sums"
 """Placeholder for the combiner's digest in the name of a pre-summed map output.
 
@@ -19,7 +21,9 @@ Map tasks sum integer values without a combiner if the reduce function is a plai
 """
 
 _NAME = re.compile(r"(\d+)-(\d+|end)\.(\d+)(?:\.(sums|[0-9a-f]{8,}))?(\.s)?(?:\.at-([0-9a-f]*))?")
-_RESULT_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3|\.i)?")
+_RESULT_FILE = re.compile(
+    rf"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{{16}})(\.v3|{re.escape(AUTOMATIC_MARK)})?"
+)
 _JOURNAL = re.compile(r"\d+-\d+-[0-9a-f]+")
 _MEMBER = re.compile(r"[0-9a-f]{32,}")
 
@@ -97,7 +101,8 @@ class ResultFileName(NamedTuple):
         unique: 16 hexadecimal digits, which can start with ``NEW_RESULTS_MARK``.
         is_of_0_3: whether some of the results were stored by version 0.3.
         is_automatic: whether ``Cache(per_item=True)`` stored the results. The other results, those
-            of steps with call limits, are called *paid*. Earlier releases ignore automatic files.
+            of steps with call limits, are called *paid*. Automatic files of other epochs do not
+            count as files of call results.
     """
 
     stored_at_us: int
@@ -108,7 +113,7 @@ class ResultFileName(NamedTuple):
     is_automatic: bool = False
 
     def __str__(self) -> str:
-        mark = ".i" if self.is_automatic else ".v3" if self.is_of_0_3 else ""
+        mark = AUTOMATIC_MARK if self.is_automatic else ".v3" if self.is_of_0_3 else ""
         return f"a{self.stored_at_us:x}.{self.rows}.{self.index_bytes}.{self.unique}{mark}"
 
     @classmethod
@@ -118,7 +123,12 @@ class ResultFileName(NamedTuple):
             return None
         stored_at, rows, index_bytes, unique, mark = match.groups()
         return cls(
-            int(stored_at, 16), int(rows), int(index_bytes), unique, mark == ".v3", mark == ".i"
+            int(stored_at, 16),
+            int(rows),
+            int(index_bytes),
+            unique,
+            mark == ".v3",
+            mark == AUTOMATIC_MARK,
         )
 
 
@@ -129,7 +139,7 @@ def holds_call_results(name: str) -> bool:
 
 def holds_automatic_results(name: str) -> bool:
     """Return whether an entry is a file of results that ``Cache(per_item=True)`` has stored."""
-    return name.endswith(".i") and bool(_RESULT_FILE.fullmatch(name))
+    return name.endswith(AUTOMATIC_MARK) and bool(_RESULT_FILE.fullmatch(name))
 
 
 def is_use_record(name: str) -> bool:

@@ -149,6 +149,9 @@ class LazyCache:
     def count_result_evictions(self) -> int:
         return self._get_store().count_result_evictions()
 
+    def has_outdated(self) -> bool:
+        return self._get_store().has_outdated()
+
     def list_full_disks(self) -> list[str]:
         return self._get_store().list_full_disks()
 

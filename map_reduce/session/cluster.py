@@ -48,7 +48,6 @@ from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.system import reject_on_windows, require_module
-from map_reduce.util.user_folders import cache_folder
 
 # Importing these modules at run time would double what a cluster's client has to import.
 if TYPE_CHECKING:
@@ -316,24 +315,6 @@ class Session:
         requests = CacheRequests(self.peers, self.recent_members)
         self._closers.callback(requests.close)
         return requests
-
-    @cached_property
-    def has_legacy_cache(self) -> bool:
-        """Whether the user or the cluster has a cache from a release up to 0.9.0.
-
-        The user's cache counts on a cluster too, because a local run can read the saved files.
-        """
-        # Imported lazily, because only saves and stored results need this.
-        from map_reduce.cache.legacy_layout import is_legacy_folder, is_legacy_group
-
-        if is_legacy_folder(cache_folder()):
-            return True
-        if self.cluster.shared_cache_folder:
-            return is_legacy_folder(Path(self.cluster.shared_cache_folder))
-        if self.is_embedded:
-            return False
-        pages = (page for pages in self.cache_requests.groups().values() for page in pages)
-        return any(is_legacy_group(group.id) for page in pages for group in page.rows)
 
     def _open_client_stores(self) -> tuple[RingBlocks, Records]:
         # These are imported lazily, because a loop on an embedded node needs none of them.

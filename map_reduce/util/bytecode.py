@@ -195,15 +195,12 @@ def has_arithmetic(code: types.CodeType) -> bool:
     return any(name.startswith(("BINARY_", "INPLACE_")) and name not in indexing for name in names)
 
 
-def find_equality_tests(code: types.CodeType) -> Iterator[str]:
-    """Yield "is" or "==" for each such test or its negation, unless it ends with a literal."""
-    for operand, step in itertools.pairwise(_decode(code)):
-        if operand.opname in _CONSTANT_LOADS:
-            continue
-        if step.opname == "IS_OP":
-            yield "is"
-        elif step.opname == "COMPARE_OP" and step.argval in ("==", "!="):
-            yield "=="
+def has_identity_test(code: types.CodeType) -> bool:
+    """Return whether code has a test with ``is`` or ``is not`` that does not end with a literal."""
+    return any(
+        step.opname == "IS_OP" and operand.opname not in _CONSTANT_LOADS
+        for operand, step in itertools.pairwise(_decode(code))
+    )
 
 
 def find_consumers(code: types.CodeType, argument: str) -> set[str]:

@@ -78,52 +78,6 @@ def find_facts(iterator: Any) -> GeneratorFacts:
     return GeneratorFacts(*map(any, zip(*_iter_facts(iterator), strict=True)))
 
 
-def can_add_to_yielded_item(code: CodeType) -> bool:
-    """Return whether a generator assigns or adds to an item that it has already yielded.
-
-    This is narrower than ``can_change``. Other calls do not count, and neither do the changes of a
-    buffer that every ``yield`` repeats.
-    """
-    steps = [*decode(code)]
-    pauses = [at for at, step in enumerate(steps) if step.opname == "YIELD_VALUE"]
-    yielded = {name for at in pauses for name in _find_members(steps, at)}
-    # This finds ``lines`` in ``entry = {"lines": lines}``, and ``current`` in ``current = entry``.
-    connected = _find_connected(steps, yielded, {})
-    successors = _list_successors(code, steps)
-    for at in _iter_additions(steps):
-        for name in _find_targets(steps, at) & connected:
-            reached = _find_reached(steps, successors, pauses, name)
-            if at in reached and not reached.issuperset(pauses):
-                return True
-    return False
-
-
-def can_change_borrowed_object(code: CodeType) -> bool:
-    """Return whether any code assigns or adds to an object that it has not created itself.
-
-    Such an object is an argument other than ``self``, the item of a loop, or a lookup's result.
-    """
-    steps = [*decode(code)]
-    assigned = {name for step in steps for name in list_variables(step, "STORE")}
-    borrowed = {*code.co_varnames[: code.co_argcount]} - assigned - {"self"}
-    borrowed |= {name for name in assigned if not _are_always_new(steps, {name})}
-    return any(_find_targets(steps, at) & borrowed for at in _iter_additions(steps))
-
-
-def _iter_additions(steps: list[dis.Instruction]) -> Iterator[int]:
-    """Yield the end of each assignment to an entry or attribute, and of calls like ``append``."""
-    for at in range(1, len(steps)):
-        if not _is_effect(steps, at) or is_in_place(steps[at]):
-            continue
-        # The end of a ``with`` block is a call whose statement seems to include the whole block.
-        is_exit = steps[at].opname == "POP_TOP" and any(
-            one.opname.startswith(("BEFORE_WITH", "SETUP_WITH", "STORE_"))
-            for one in list_statement(steps, at)
-        )
-        if not is_exit and _can_only_add(steps, at):
-            yield at
-
-
 def _iter_facts(iterator: Any) -> Iterator[GeneratorFacts]:
     found = [iterator]
     # This is a breadth-first search, so the list grows during the loop.

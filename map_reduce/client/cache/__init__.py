@@ -12,8 +12,8 @@ code that maps it.
 - ``summary.py`` reports what is reused, and ``last_run.py`` what has changed since the last run.
 - ``changed_input.py`` determines whether results by item would have saved work.
 - ``code_warnings.py`` warns about code that prevents reuse, and changes that a version hides.
-- ``old_results.py`` warns about reused results of earlier releases, for the steps that
-  ``suspect_steps.py`` recognizes.
+- ``outdated_work.py`` stops a run that would repeat the costly work of an earlier epoch, and
+  ``old_calls.py`` one that would reuse wrong paid results.
 - ``moved_files.py`` finds the entries of whole files under their former paths.
 - ``item_steps.py`` chooses the functions that are cached by item, and ``outdated_splits.py`` the
   entries that such a run must ignore.

@@ -125,14 +125,7 @@ def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode
         key = derive_key(key, name.digest)
     note = load_run_metadata(store, key, _Note)
     if note is not None and find_results(store, note.keys, is_automatic=code.is_automatic):
-        # Release 0.4.0 included the values of secrets in its notes, so convert such parts.
-        recorded = {
-            label: parts.get(label, digest) if digest == exact.get(label) else digest
-            for label, digest in note.parts.items()
-        }
-        if recorded != note.parts:
-            save_run_metadata(store, owner, key, MADE_BY_NOTE, _Note(recorded, note.keys))
-        return describe_change(recorded, parts)
+        return describe_change(note.parts, parts)
     keys = set(sample_keys(code.keys))
     # Write the note only if this run can store new results. That requires an unused key, except for
     # managed calls, which also add results to existing keys.

@@ -12,7 +12,6 @@ from map_reduce.execution.user_code.functions import (
     sums_values,
 )
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
-from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.job import Cache
 from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import SUMMED
@@ -70,11 +69,10 @@ def describe_combining(
         {"combine": combiner}, Cache(version=cache.version), is_inline=is_inline
     )
     # Drop the name, because a combiner's fingerprint only tags entries and has no keys of its own.
-    fingerprint = mark_constants(fingerprint)._replace(name=None)
+    fingerprint = fingerprint._replace(name=None)
     tag = fingerprint.digest[:TAG_BYTES].hex()
     tags: tuple[str, ...] = (tag,)
     if combiner is reducers.sum:
         # As a reducer it stores exact partial sums, and as a user's combiner rounded numbers.
-        # Releases up to 0.10.0 used one tag for both, and their entries are still accepted.
-        tags = derive_key(tag, "exact" if is_builtin else "rounded")[: len(tag)], tag
+        tags = (derive_key(tag, "exact" if is_builtin else "rounded")[: len(tag)],)
     return CombinerSettings((*tags, "", *sums) if is_builtin else tags, fingerprint)

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from itertools import product
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON
 from map_reduce.client.cache.combiners import CombinerSettings
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.fingerprints import Fingerprint
-from map_reduce.messages import CachedRange, CacheEntry, Split, derive_key
+from map_reduce.messages import CachedRange, CacheEntry, Split, derive_key, derive_work_key
 from map_reduce.messages.entry_names import OutputName
+from map_reduce.messages.epoch import WORK_EPOCH
 
 ENTRY_FORMAT = 1
-"""Version of the cache entry format. Increment it if entries or the key partitioning change."""
+"""A constant in all cache keys. Paid results depend on it, so change ``WORK_EPOCH`` instead."""
+
+EPOCH_PART = "the release of map-reduce"
 
 JOIN_PART = "the other side of the join"
 """Name of the fingerprint part for the broadcasts that a feed is joined with."""
@@ -51,29 +53,33 @@ class CachedFeed(NamedTuple):
     salt: str = ""
 
     def derive_keys(self, digests: Iterable[bytes]) -> list[str]:
-        """Return the cache keys for a split's digests. The current fingerprint's keys come
-        first."""
-        pairs = product(dict.fromkeys(self.fingerprint.digests), dict.fromkeys(digests))
-        return [derive_key(ENTRY_FORMAT, PYTHON, code, content) for code, content in pairs]
+        """Return the cache keys for a split's digests."""
+        code = self.fingerprint.digest
+        return [derive_work_key(ENTRY_FORMAT, PYTHON, code, one) for one in dict.fromkeys(digests)]
 
     def list_keys(self) -> list[list[str]]:
-        """Return each split's cache keys: the current key, then the keys of earlier releases.
+        """Return each split's cache keys: its own, then those of its file's former paths.
 
         A split that cannot be cached gets an empty list.
         """
         keys = [self.derive_keys(content.digests) if content else [] for content in self.contents]
         if self.salt:
-            return [[derive_key(salt, number) for salt in own] for number, own in enumerate(keys)]
+            return [
+                [derive_work_key(salt, number) for salt in own] for number, own in enumerate(keys)
+            ]
         return keys
 
 
 def add_fingerprint_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
     """Return a copy of the fingerprint with an extra part, called ``name``, for ``value``."""
-    digest, *released = (
-        bytes.fromhex(derive_key(own, value)) for own in (fingerprint.digest, *fingerprint.released)
-    )
+    digest = bytes.fromhex(derive_key(fingerprint.digest, value))
     parts = {**fingerprint.parts, name: bytes.fromhex(derive_key(value))}
-    return fingerprint._replace(digest=digest, parts=parts, released=tuple(released))
+    return fingerprint._replace(digest=digest, parts=parts)
+
+
+def with_epoch(code: Fingerprint) -> Fingerprint:
+    """Add the epoch to a feed's fingerprint, so that a report can name an upgrade as the change."""
+    return add_fingerprint_part(code, EPOCH_PART, str(WORK_EPOCH))
 
 
 def choose_ranges(

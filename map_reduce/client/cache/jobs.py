@@ -9,16 +9,14 @@ import msgspec
 
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
-from map_reduce.client.cache.corrections import correct_job
 from map_reduce.client.cache.edited_files import FileWatch, list_chunk_uses
-from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
+from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part, with_epoch
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.seeding import describe_job_seed_paths
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.inputs.stable.contents import get_format_key_fields
 from map_reduce.fingerprints import fingerprint_code
-from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import digest_of
@@ -37,7 +35,7 @@ def look_up_job(
     cache = job.options.caching
     assert cache is not None
     functions = {"map": job.map, **({"sort": True} if job.sort else {})}
-    code = mark_constants(fingerprint_code(functions, cache, is_inline=lookup.is_inline))
+    code = fingerprint_code(functions, cache, is_inline=lookup.is_inline)
     exact = CachedFeed(
         stage=0,
         input=0,
@@ -52,7 +50,7 @@ def look_up_job(
 
     def describe() -> CachedFeed:
         named = lookup.names.apply(exact.fingerprint)
-        feed = exact._replace(fingerprint=correct_job(named, job.map, sources))
+        feed = exact._replace(fingerprint=with_epoch(named))
         return (
             feed if job.options.seed is None else _with_seed(feed, job, sources, split_input.ends)
         )

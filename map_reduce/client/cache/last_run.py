@@ -40,11 +40,9 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         parts: the parts of the feed's fingerprint.
         files: the digests of each file's splits. Other data counts as a single file without a name.
-        keys: a sample of the keys of the results. Empty if release 0.5.0 or earlier wrote the
-            record.
+        keys: a sample of the keys of the results.
         is_passed_over: whether a later run has already warned that it does not use these results.
-        digest: the digest of the feed's fingerprint. Empty if release 0.10.0 or earlier wrote the
-            record.
+        digest: the digest of the feed's fingerprint.
     """
 
     parts: dict[str, bytes]
@@ -92,7 +90,7 @@ def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFee
         return
     names = (parts if has_limits else last.parts).keys() - {_READING_PART}
     is_same_function = all(parts.get(name) == last.parts.get(name) for name in names)
-    if is_same_function and (not last.keys or find_results(store, last.keys)):
+    if is_same_function and find_results(store, last.keys):
         had = "no" if has_limits else "such"
         remedy = "remove them" if has_limits else "restore them, or pass Cache(per_item=True)"
         warn(

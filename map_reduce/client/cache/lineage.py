@@ -14,13 +14,19 @@ from typing import NamedTuple
 
 from map_reduce._version import PYTHON
 from map_reduce.cache.stages import StageStore
-from map_reduce.client.cache.corrections import can_have_matched_nan
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.plan_fingerprints import StageCode
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Skip
-from map_reduce.messages import CachedStage, Split, StageInput, StoredStage, derive_key
+from map_reduce.messages import (
+    CachedStage,
+    Split,
+    StageInput,
+    StoredStage,
+    derive_key,
+    derive_work_key,
+)
 
 _UNKNOWN = "0" * 32
 """Placeholder key for a stage that a later run cannot identify."""
@@ -76,7 +82,7 @@ class Lineage:
             self.stages[number] = CachedStage(
                 number,
                 key,
-                editions.get(key, os.urandom(16).hex()) if stored is None else stored.edition,
+                editions.get(key, _make_edition()) if stored is None else stored.edition,
                 self._skip_signature(number),
                 self._keeps_output(number),
                 tuple(stamp for content in contents for stamp in content.stamps),
@@ -126,40 +132,21 @@ class Lineage:
         return [content for read in reads for content in self._sources[read.source].contents]
 
     def _find(self, number: int, store: StageStore) -> tuple[str, StoredStage | None]:
-        """Return a stage's key and any cached manifest, also trying earlier releases' keys."""
+        """Return a stage's key and any cached manifest."""
         if (call := self._planned[number].call) and call.stand_in:
             # A stage that returns default values must not be cached, or a later run would take them
             # for real call results.
             return _UNKNOWN, None
-        code = self._codes[number]
-        fingerprints = code.output, *(feed.fingerprint for feed in code.feeds)
-        released = [one.released for one in fingerprints]
-        released += (content.released for content in filter(None, self._contents(number)))
-        versions = len(code.output.digests) if any(released) else 1
-        keys = [*dict.fromkeys(self._key(number, version) for version in range(versions))]
-        if keys[0] == _UNKNOWN:
-            return _UNKNOWN, None
-        is_corrected = can_have_matched_nan(self._planned[number].output, self._pipeline)
-        for key in keys:
-            stored = store.find(key)
-            # A join that was broadcast has skipped its shuffle, so its result is correct.
-            if stored is not None and (not is_corrected or stored.summary.phase == "skipped"):
-                return key, stored
-        if not is_corrected:
-            return keys[0], None
-        key = derive_key(keys[0], "keys with NaN")
-        return key, store.find(key)
+        key = self._key(number)
+        return key, None if key == _UNKNOWN else store.find(key)
 
-    def _key(self, number: int, version: int) -> str:
-        """Return a stage's cache key. ``version`` is an index into each ``digests`` tuple."""
+    def _key(self, number: int) -> str:
+        """Return a stage's cache key."""
         code = self._codes[number]
-        parts: list[str | bytes | int] = [
-            code.output.digests[version],
-            self._may_be_broadcast(number),
-        ]
+        parts: list[str | bytes | int] = [code.output.digest, self._may_be_broadcast(number)]
         for feed, feed_code in zip(self._planned[number].feeds, code.feeds, strict=True):
             read = feed.input
-            parts.append(feed_code.fingerprint.digests[version])
+            parts.append(feed_code.fingerprint.digest)
             for earlier in (read.stage, read.unless_broadcast, *read.broadcasts, *read.too_large):
                 if earlier and self.stages[earlier].key == _UNKNOWN:
                     return _UNKNOWN
@@ -167,11 +154,11 @@ class Lineage:
             for content in () if read.stage else self._sources[read.source].contents:
                 if content is None:
                     return _UNKNOWN
-                parts += (content.digests[version], content.place)
-        key = derive_key("stage", ENTRY_FORMAT, PYTHON, *parts)
+                parts += (content.digest, content.place)
+        key = derive_work_key("stage", ENTRY_FORMAT, PYTHON, *parts)
         while any(stage.key == key for stage in self.stages.values()):
             # Identical stages in one plan need distinct keys, because each has its own edition.
-            key = derive_key(key)
+            key = derive_work_key(key)
         return key
 
     def _skip_signature(self, number: int) -> str:
@@ -203,3 +190,7 @@ class Lineage:
         ]
         shuffles = isinstance(self._planned[number].output, plan.Shuffle)
         return shuffles or len(readers) != 1 or readers[0].is_cached
+
+
+def _make_edition() -> str:
+    return derive_work_key(os.urandom(16))

@@ -23,7 +23,6 @@ from map_reduce.client.cache.feeds import (
     measure_ranges,
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
-from map_reduce.client.cache.legacy_rejections import without_rejections
 from map_reduce.client.cache.outdated_splits import EDITED_FILE, find_outdated_keys
 from map_reduce.client.cache.renamed_functions import NameResolver
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
@@ -129,7 +128,7 @@ class CacheLookup:
         assert options.caching is not None
         store = session.cache
         self.is_inline = session.inline is not None
-        self.is_embedded = session.is_embedded
+        self.session = session
         self.cache = options.caching
         self.names = NameResolver(store, options.caching)
         self.store = store
@@ -175,7 +174,7 @@ class CacheLookup:
         elif found.feed.fingerprint.namespaces.issuperset(changed) and not found.is_sweep:
             hint = NAMESPACE_HINT
             # Look for this run's input under the last run's code, since the input can differ too.
-            code = found.feed.fingerprint._replace(digest=last.digest, released=())
+            code = found.feed.fingerprint._replace(digest=last.digest)
             earlier = found.feed._replace(fingerprint=code)
             keys = sample_keys([key for own in earlier.list_keys() for key in own])
         else:
@@ -209,10 +208,6 @@ class CacheLookup:
                 )
                 for key in own_keys
             }
-            # All keys after the first come from earlier releases, whose entries can contain
-            # rejected requests.
-            for key in own_keys[1:] if content.files else ():
-                usable[key] = without_rejections(usable[key], self.store)
             key, ranges = max(usable.items(), key=lambda pair: measure_ranges(pair[1]))
             own = entries.get(key, ())
             splits.append(CachedSplit(key, content.place, ranges, content.stamps))

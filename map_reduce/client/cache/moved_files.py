@@ -63,7 +63,7 @@ def follow_moves(contents: Sequence[SplitContent | None]) -> list[SplitContent |
         found.current = paths
         if found.digest == content.digest:
             return content
-        return content._replace(digest=found.digest, released=content.digests)
+        return content._replace(digest=found.digest, former=content.digests)
 
     followed = [follow(one) if one and one.pathless else one for one in contents]
     encoded = {key: msgspec.msgpack.encode(sightings) for key, sightings in seen.items()}

@@ -14,8 +14,7 @@ from msgspec.structs import asdict, astuple, replace
 
 from map_reduce import reducers
 from map_reduce.client.cache.combiners import CombinerSettings, describe_combining
-from map_reduce.client.cache.corrections import correct_feed
-from map_reduce.client.cache.feeds import add_fingerprint_part
+from map_reduce.client.cache.feeds import add_fingerprint_part, with_epoch
 from map_reduce.client.cache.key_forms import PlanPart, get_cache_key_fields
 from map_reduce.client.cache.last_run import STEPS_PART
 from map_reduce.client.cache.lookup import CacheLookup
@@ -23,7 +22,6 @@ from map_reduce.client.inputs.kinds import AnyInput, FileInput, SourceInput
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.seeding import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
-from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache
 
@@ -64,7 +62,7 @@ def describe_stages(
         source = None if feed.input.stage else inputs[feed.input.source]
         if isinstance(source, FileInput) and (unread := source.format.rows.unread):
             code = add_fingerprint_part(code, "the choice of columns", ascii(unread))
-        return correct_feed(code, feed, output, source)
+        return with_epoch(code)
 
     codes = []
     for stage in pipeline.stages:
@@ -96,7 +94,7 @@ def has_functions(parts: Iterable[PlanPart]) -> bool:
 def list_functions(part: PlanPart) -> list[Any]:
     """Return the functions and reducers that a part of a plan calls."""
     values = get_cache_key_fields(part)[1]
-    fields = (field for value in values for field in _unwrap(value, has_types=True))
+    fields = (field for value in values for field in _unwrap(value))
     return [*filter(callable, fields)]
 
 
@@ -126,9 +124,7 @@ class Fingerprinter:
     def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
         """Return the fingerprint of a series of steps. ``end`` names their kind of output."""
         functions: list[Any] = []
-        typed: list[object] = [end]
-        # This is the form in release 0.4.0, whose data frames had no known types.
-        untyped: list[object] = [end]
+        form: list[object] = [end]
         for part in parts:
             if isinstance(part, plan.CallItems):
                 function = _without_types(part.function)
@@ -139,18 +135,13 @@ class Fingerprinter:
             name, values = get_cache_key_fields(part)
             # With a version, two lambdas can be distinguished only by their step numbers.
             number = None if self._version is None else part.label.number
-            for form, has_types in (untyped, False), (typed, True):
-                fields = [field for value in values for field in _unwrap(value, has_types)]
-                form.append((name, [... if callable(value) else value for value in fields], number))
+            fields = [field for value in values for field in _unwrap(value)]
+            form.append((name, [... if callable(value) else value for value in fields], number))
             functions += filter(callable, fields)
         identities = tuple(map(id, functions))
         if identities not in self._known:
-            self._known[identities] = mark_constants(self.fingerprint_functions(functions))
-        code, old = (
-            add_fingerprint_part(self._known[identities], STEPS_PART, ascii(form))
-            for form in (typed, untyped)
-        )
-        return code if code == old else code._replace(released=(code.digest, old.digest))
+            self._known[identities] = self.fingerprint_functions(functions)
+        return add_fingerprint_part(self._known[identities], STEPS_PART, ascii(form))
 
     def fingerprint_functions(
         self, functions: list[Any], version: str | None = None
@@ -189,15 +180,14 @@ def _without_types(function: Any) -> Any:
     return plan.OnFrames(function.function, function.format) if is_typed else function
 
 
-def _unwrap(value: Any, has_types: bool) -> tuple[Any, ...]:
+def _unwrap(value: Any) -> tuple[Any, ...]:
     """Flatten a library wrapper into its fields, or a tuple of functions into its elements.
 
     A wrapper's data has to enter the fingerprint even if a version replaces the code.
     """
     if isinstance(value, plan.PlanFunction | SeededReduce):
-        function = value if has_types else _without_types(value)
-        fields = (field for own in astuple(function) for field in _unwrap(own, has_types))
-        return type(function).__name__, *fields
+        fields = (field for own in astuple(value) for field in _unwrap(own))
+        return type(value).__name__, *fields
     if isinstance(value, tuple) and any(map(callable, value)):
         return len(value), *value
     return (value,)

@@ -9,7 +9,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
-from map_reduce.client.cache.legacy_rejections import has_rejection
 from map_reduce.execution.pipeline.side_inputs import adopt_earlier_tokens
 from map_reduce.messages import BlockRef, CachedStage, ObjectTokens
 
@@ -56,9 +55,8 @@ def restore_bad_records(
 ) -> CachedStage | None:
     """Upload a cached stage's bad records, and return the stage with a tally that refers to them.
 
-    Returns None if any bad records are missing, or are requests that a remote store rejected. It
-    also returns None if they refer to the script's classes by an earlier run's tokens, which only
-    workers can translate. Raises ClusterError.
+    Returns None if any bad records are missing, or if they refer to the script's classes by an
+    earlier run's tokens, which only workers can translate. Raises ClusterError.
     """
     stored = stage.stored
     assert stored is not None
@@ -68,7 +66,7 @@ def restore_bad_records(
     blocks = []
     for entry in entries:
         data = store.read(entry)
-        if data is None or has_rejection(data) or any(token in data for token in earlier):
+        if data is None or any(token in data for token in earlier):
             return None
         blocks.append(put(data))
     tally = replace(stored.tally, bad_blocks=tuple(blocks))

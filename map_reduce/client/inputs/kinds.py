@@ -86,8 +86,8 @@ class FileInput(msgspec.Struct, frozen=True):
     stored: Mapping[str, FileText] = MappingProxyType({})
     size_bytes: int = 0
     """Total size of the files on disk at the time they were listed."""
-    versions: Mapping[str, tuple[bytes, bytes]] = MappingProxyType({})
-    """The ``version_digests`` of each URL whose store reliably reports changes to a file."""
+    versions: Mapping[str, bytes] = MappingProxyType({})
+    """The ``version_digest`` of each URL whose store reliably reports changes to a file."""
     found_format: str = ""
     """The detected format, as a key of ``INPUT_FORMATS``, if the user passed only paths."""
     converters: Converters = MappingProxyType({})

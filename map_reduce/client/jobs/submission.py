@@ -315,7 +315,7 @@ def submit(
             return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
-            from map_reduce.client.cache import changed_input, old_results, unknown_inputs
+            from map_reduce.client.cache import changed_input, unknown_inputs
 
             use = cached_jobs.look_up_job(lookup, job, sources, split_input)
             feed = use.feeds[0].feed
@@ -323,7 +323,6 @@ def submit(
             if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input, list_keys):
                 use = lookup.look_up([feed])
             unknown_inputs.warn_about_job_input(split_input, per_item=lookup.cache.per_item)
-            old_results.warn_about_old_job(lookup, job, sources, use.feeds[0])
             cached_jobs.record_run(lookup, job, use, submission.job_id)
             # Sort in one partition, because sampling the key ranges would map some records again.
             partitions = (

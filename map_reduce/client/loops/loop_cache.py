@@ -21,7 +21,7 @@ from map_reduce.client.cache.edited_files import FileWatch, PathUse
 from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lookup import CacheLookup
-from map_reduce.client.cache.old_results import warn_about_old_calls
+from map_reduce.client.cache.old_calls import check_old_calls
 from map_reduce.client.inputs.stable.path_items import PathFinder
 from map_reduce.client.loops.feeder import Outcomes
 from map_reduce.counters import Origin
@@ -67,9 +67,9 @@ class LoopCache:
         run_id = os.urandom(32).hex()
         lookup = CacheLookup(session, job.name, job.options)
         calls = describe_loop(loop, policy.version, lookup)
+        check_old_calls(lookup, calls.key, loop.function, loop.label.text, run_id)
         self.evictions = EvictionWatch(store, session)
         lookup.record_run(lookup.look_up([]), run_id, [calls.code])
-        warn_about_old_calls(lookup, calls, loop.function, loop.label)
         calls.warn_if_results_not_reused(store, job.name)
         calls.record_run(store, job.name, run_id)
         self.evictions.check()

@@ -16,12 +16,11 @@ from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.edited_files import FileWatch
 from map_reduce.client.cache.feeds import JOIN_PART, CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
-from map_reduce.client.cache.key_forms import PlanPart
 from map_reduce.client.cache.last_run import STEPS_PART, warn_of_changed_limits
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
 from map_reduce.client.cache.moved_files import follow_moves
-from map_reduce.client.cache.old_results import PipelineReuse, warn_about_old_pipeline
+from map_reduce.client.cache.old_calls import check_old_calls
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
@@ -158,7 +157,16 @@ class PipelineCache:
         put: Callable[[bytes], BlockRef],
         put_lasting: Callable[[bytes], BlockRef],
     ) -> CachePlan:
-        """Return a job's cache plan, and store the blocks that it reuses. Raises ClusterError."""
+        """Return a job's cache plan, and store the blocks that it reuses.
+
+        Raises:
+            ConfigError: see :func:`check_old_calls`.
+            ClusterError: the cluster does not respond.
+        """
+        for number, calls in self._calls.items():
+            call = self._plan.stages[number - 1].call
+            assert call is not None
+            check_old_calls(self._lookup, calls.key, call.function, call.label.text, job_id)
         sources = _group_splits_by_source(split_input)
         tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # edition -> stage
@@ -178,10 +186,6 @@ class PipelineCache:
 
         lineage = self._choose_stages(sources, restore)
         all_feeds = [*self._look_up_all(lineage, sources)]
-        reuse = PipelineReuse(lineage.stages, [feed.found for feed in all_feeds], self._calls)
-        warn_about_old_pipeline(
-            self._lookup, self._plan, self._inputs, self._codes, reuse, self._options
-        )
         feeds = _without_reused_stages(all_feeds, lineage)
         use = JobLookupResult(tuple(feed.found for feed in feeds))
         owner = EntryOwner(job_id, self._job_name)
@@ -230,34 +234,6 @@ class PipelineCache:
             if calls.stage not in lineage.reused
         )
         return sentences or [self._describe_no_reuse()]
-
-    def measure_reuse(self, slots: int) -> tuple[dict[str, float], float]:
-        """Return how much work a run would reuse.
-
-        Raises the same exceptions as :meth:`describe_expected_reuse`.
-
-        Returns:
-            The reusable fraction of each step, by label, and the fraction of the stages that have
-            run before.
-        """
-        sources = self._split_sources(slots)
-        lineage, feeds = self._look_ahead(sources)
-        shares: dict[str, float] = {}
-        for number, stored in lineage.reused.items():
-            if stored.summary.phase == "done":
-                stage = self._plan.stages[number - 1]
-                parts: list[PlanPart] = [*stage.operations, stage.output]
-                shares |= {part.label.text: 1.0 for part in parts}
-        for found in (feed.found for feed in feeds):
-            splits = found.cached.splits
-            feed = found.feed
-            share = sum(bool(split and split.ranges) for split in splits) / max(1, len(splits))
-            for operation in self._plan.stages[feed.stage - 1].feeds[feed.input].operations:
-                shares[operation.label.text] = max(share, shares.get(operation.label.text, 0.0))
-        step_shares = {text: share for text, share in shares.items() if text.startswith("step ")}
-        # This lineage also includes the stages for which only the manifest is stored.
-        known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
-        return step_shares, len(known.reused) / max(1, len(known.stages))
 
     def _list_uncached_feeds(self, use: JobLookupResult) -> Iterator[CachedFeed]:
         """Yield the feeds that have an uncached split, then the feeds whose calls are all

@@ -58,13 +58,11 @@ def submit_in_stages(
     if job.options.caching is not None:
         from map_reduce.client.cache import call_keys as cached_calls
         from map_reduce.client.cache.jobs import open_lookup
-        from map_reduce.client.cache.old_results import warn_about_old_calls
 
         lookup = open_lookup(session, job)
         calls = cached_calls.describe_calls(CALL_STAGE, job.map, lookup)
-        warn_about_old_calls(lookup, calls, job.map)
         limits = replace(limits, cache_key=calls.key)
-        plan_cache = partial(_plan_cache, lookup, calls)
+        plan_cache = partial(_plan_cache, lookup, calls, job.map)
         code = "" if policy.calls_max == 0 else calls.key
     samples = (CALL_STAGE,) if job.sort else ()
     stages = (
@@ -99,6 +97,7 @@ def submit_in_stages(
 def _plan_cache(
     lookup: CacheLookup,
     calls: cached_calls.CachedCalls,
+    function: Any,
     split_input: SplitInput,
     job_id: str,
     *stores: object,
@@ -107,6 +106,9 @@ def _plan_cache(
 
     Only call results are cached, because the other stages do not run the user's map function.
     """
+    from map_reduce.client.cache.old_calls import check_old_calls
+
+    check_old_calls(lookup, calls.key, function, "the map function", job_id)
     lookup.record_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
     change = calls.describe_change(lookup.store, lookup.job_name)

@@ -8,7 +8,6 @@ file: it publishes the new files, and then deletes the replaced ones (``publishi
 from __future__ import annotations
 
 import math
-import shutil
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -21,7 +20,6 @@ from map_reduce.client.results.publishing import PART, Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.small_files import MergeRule, TaskFile, group_by_source
 from map_reduce.client.results.staged_files import Outlines, StagedFileHandle
-from map_reduce.client.results.unchanged_files import differ_only_in_bytes
 from map_reduce.errors import OutputError
 from map_reduce.messages import OutputPart
 from map_reduce.readers.storage.local import is_address
@@ -106,9 +104,6 @@ class FileLayoutDestination:
             self._check_extensions()
         try:
             files, replaced = self._plan_file_changes()
-            can_differ = has_fixed_chunks() and not is_merge_byte_identical(self._format)
-            if self._options.mode == "overwrite" and can_differ:
-                files = self._keep_unchanged_files(files)
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
                 path.replace(self._location.new(name))
                 self._location.complete(name, staged=self._outlines.get(path))
@@ -137,31 +132,6 @@ class FileLayoutDestination:
                 # pyarrow and the decompressors raise these errors for a corrupt file.
                 raise self._append_error(f"one of its files is damaged ({error})") from error
         return self._files, self._location.earlier
-
-    def _keep_unchanged_files(self, files: PendingFiles) -> PendingFiles:
-        """Replace new files with copies of the existing files that have the same rows."""
-        existing: defaultdict[str, list[Path]] = defaultdict(list)
-        for name, path in self._location.list_local_files():
-            if self._options.single_file or name.endswith(f".{file_extension(self._format)}"):
-                existing[_folder_prefix(name)].append(path)
-        counts = Counter(folder for folder, _ in files)
-        numbers: Counter[str] = Counter()
-        kept: PendingFiles = []
-        for folder, path in files:
-            old = existing[folder]
-            if len(old) == counts[folder]:
-                path = self._choose_version(old[numbers[folder]], path)
-            numbers[folder] += 1
-            kept.append((folder, path))
-        return kept
-
-    def _choose_version(self, old: Path, new: Path) -> Path:
-        """Return a copy of the ``old`` file if it has the rows of ``new``, or else ``new``."""
-        self._outlines.fetch(new)
-        scratch = self._location.scratch()
-        if differ_only_in_bytes(old, new, self._format, scratch, has_header=self._has_header):
-            return shutil.copyfile(old, scratch)
-        return new
 
     def _describe_files(self) -> Iterator[TaskFile]:
         is_parquet = look_up_format(self._format).kind == "parquet"

@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from map_reduce._version import VERSION
 from map_reduce.execution.cache.output_file import (
     OutputSummary,
     append_summary,
@@ -316,7 +315,6 @@ class CachedAttempt:
             tally.without_frames(),
             self._cache.tokens,
             bad_bytes,
-            release=VERSION,
         )
         append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)

@@ -40,7 +40,6 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
         tokens: the tokens by which the output's pickles refer to the script's classes and markers.
         bad_bytes: the size of the skipped records.
         border_rule: unused.
-        release: the version that has stored the entry, or "" for 0.10.0 and earlier.
     """
 
     size_bytes: int
@@ -51,7 +50,6 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
     tokens: ObjectTokens
     bad_bytes: int = 0
     border_rule: str = ""
-    release: str = ""
 
 
 def append_summary(path: Path, summary: OutputSummary) -> None:

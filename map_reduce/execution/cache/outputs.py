@@ -13,21 +13,14 @@ from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.shuffle.keys import (
-    is_plain_fingerprint,
-)
 from map_reduce.execution.shuffle.repartitioning import repartition
 from map_reduce.execution.shuffle.runs import RunFile
-from map_reduce.execution.shuffle.segments import SegmentHeader
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
 from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.work import KeptOutput
 
 HELD_BYTES_MAX = 1 << 20
 """Maximum output size to merge in memory. Creating a file would take longer than a small task."""
-
-_NUMPY_BOOL = b"\x8c\x02b1"
-"""The name of NumPy's boolean dtype, as it occurs in a pickle."""
 
 
 class PartialOutput(NamedTuple):
@@ -82,7 +75,7 @@ class SegmentMerger:
         for header, data in read_segments(piece.entry, piece.size_bytes):
             has_sums = has_sums or header.added
             self._values += header.values
-            if piece.is_current and not piece.as_ones and not _can_have_numpy_true(header, data):
+            if piece.is_current and not piece.as_ones:
                 self._buffer_segment(header.partition, data)
             else:
                 for partition, part in repartition(data, len(self._held), as_ones=piece.as_ones):
@@ -109,14 +102,6 @@ class SegmentMerger:
 
     def close(self) -> None:
         self._runs.close()
-
-
-def _can_have_numpy_true(header: SegmentHeader, data: bytes) -> bool:
-    """Return whether a segment's keys can contain ``numpy.True_``.
-
-    Releases up to 0.10.0 assigned such keys to other partitions than keys with ``True``.
-    """
-    return not is_plain_fingerprint(header.hashes) and _NUMPY_BOOL in data
 
 
 class PairMerger:

@@ -201,6 +201,13 @@ class RecordCall:
         self.printed = [(name, text.decode(errors="surrogatepass")) for name, text in row.printed]
         return True
 
+    def can_use(self, found: FoundCallResult) -> bool:
+        """Return false for a cached result that depends on an origin, if the record has none.
+
+        Releases up to 0.11.0 invented one. The call is then made, so that ``origin()`` fails.
+        """
+        return self.has_origin or not found.stored.needs_origin
+
     def set_cached_result(self, found: FoundCallResult) -> None:
         """Set the outcome to a result that was found in the cache."""
         self.result = found.result

@@ -177,7 +177,8 @@ class CallOutcomeRestorer:
         if missing:
             occurrence = _count_occurrence(search.occurrences, call.digest)
             key = CallResultKey(call.digest, call.origin_digest, occurrence)
-            if (found := next(self._look_up([CacheQuery(key, search.values)]), None)) is not None:
+            found = next(self._look_up([CacheQuery(key, search.values)]), None)
+            if found is not None and call.can_use(found):
                 whole = RecordCall(call.number, call.origin, call.item, call.digest)
                 whole.set_cached_result(found)
                 call.is_restored = call.split_result(whole)

@@ -120,27 +120,20 @@ def strong_version(info: Mapping[str, Any]) -> str:
     return ""
 
 
-def version_digests(file: StoredFile, storage: Storage) -> tuple[bytes, bytes]:
-    """Return the current and the legacy digest that identify the contents of a versioned file.
-
-    The legacy digest is the one that releases up to 0.6.0 used. The two always differ, because
-    those releases also cached the outcome if a store rejected a request.
+def version_digest(file: StoredFile, storage: Storage) -> bytes:
+    """Return the digest that identifies the contents of a versioned file.
 
     Different files can have the same ETag, so the digest covers everything that selects the file.
     It omits a redirect's query string, which is usually a signature that differs for each request.
     """
     options = _without_credentials(decode_options(storage))
     options["client_kwargs"] = _without_credentials(options.get("client_kwargs") or {})
-    return _digest_version(file, options), _digest_version(file, storage.options)
+    origin = file.address, options, file.redirect.partition("?")[0]
+    return digest_of(ascii((origin, file.version, file.size, file.encodings)).encode())
 
 
 def _without_credentials(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name not in _CREDENTIALS}
-
-
-def _digest_version(file: StoredFile, options: object) -> bytes:
-    origin = file.address, options, file.redirect.partition("?")[0]
-    return digest_of(ascii((origin, file.version, file.size, file.encodings)).encode())
 
 
 def version_checksum(info: Mapping[str, Any]) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from map_reduce.messages import CachedSplit, CacheWork, JobSpec, derive_key
+from map_reduce.messages import CachedSplit, CacheWork, JobSpec, derive_work_key
 from map_reduce.scheduling.jobs.tasks import MapTask, StageTasks
 
 
@@ -25,7 +25,9 @@ class StageCache:
         if (read := self._inputs.get(input_)) is None:
             return None
         number = task.index - self._starts[input_]
-        split = read.splits[number] if read.splits else CachedSplit(derive_key(read.salt, number))
+        split = (
+            read.splits[number] if read.splits else CachedSplit(derive_work_key(read.salt, number))
+        )
         if split is None:
             return None
         overlapping = tuple(

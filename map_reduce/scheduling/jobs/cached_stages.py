@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-from map_reduce._version import VERSION
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     OutputPart,
@@ -51,7 +50,6 @@ def to_stored_stage(
         end.progress.input_bytes_done - before.input_bytes_done,
         tokens,
         end.batched_items,
-        VERSION,
     )
 
 

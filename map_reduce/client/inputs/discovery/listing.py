@@ -298,7 +298,7 @@ class _RemoteFiles:
         self, addresses: Sequence[str], format: TextFormat, options: str, names: dict[str, str]
     ) -> None:
         self.stored: dict[str, FileText] = {}
-        self.versions: dict[str, tuple[bytes, bytes]] = {}
+        self.versions: dict[str, bytes] = {}
         self._listings: dict[str, FoundFiles] = {}
         self._format = format
         self._storage = Storage(options=options)
@@ -337,7 +337,7 @@ class _RemoteFiles:
 
         Returns its URL, whether it can only be read as a whole, and its size.
         """
-        from map_reduce.readers.storage.file_status import get_storage_options, version_digests
+        from map_reduce.readers.storage.file_status import get_storage_options, version_digest
 
         if file.error is not None:
             raise file.error
@@ -349,7 +349,7 @@ class _RemoteFiles:
             name, 0, size, 0, size, file.modified_ns, self._format, file.mark, storage
         )
         if file.version:
-            self.versions[file.address] = version_digests(file, storage)
+            self.versions[file.address] = version_digest(file, storage)
         in_ranges = file.in_ranges and not file.is_encoded(self._format)
         return file.address, file.size is None or (size > 0 and not in_ranges), size
 

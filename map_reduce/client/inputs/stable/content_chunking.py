@@ -37,19 +37,16 @@ from map_reduce.errors import InputError
 from map_reduce.messages import FileStamp, FileText, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.readers.csv.header import AMBIGUOUS_PREAMBLE, AMBIGUOUS_TITLE
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_counts import THREADS_MAX
-from map_reduce.readers.split_reader import SplitStream, open_split, read_text_streams
+from map_reduce.readers.split_reader import SplitStream, open_split
 from map_reduce.readers.storage.checksums import hash_range
 from map_reduce.readers.storage.compressed_files import has_members
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
-from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.server.configs import processors
 from map_reduce.system.files import changed_at_ns, file_identity
-from map_reduce.util.user_warnings import no_warnings
 
 FIRST_PART_BYTES = 8 << 20
 """Size of a file's first two parts. All later parts are twice as large.
@@ -66,7 +63,7 @@ COARSE_SETTLED_NS = 3_000_000_000
 THREAD_BYTES_MIN = 128 << 10
 """Minimum size of a file that is hashed in a thread. For smaller files, the handoff costs more."""
 
-_SCAN_VERSION = 7
+_SCAN_VERSION = 8
 """Version of the scan results. Increment it whenever the same file would be scanned differently."""
 
 
@@ -81,11 +78,6 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
         stamp: the file's stamp, or None for a remote file.
         changed_ns: the file's ctime if any later change is certain to update it, otherwise 0.
         is_archive: whether the file has members. For a remote file, only the name is checked.
-        title_lines: for a local CSV file with one part, the number of lines that are skipped as a
-            title although they could be rows. Releases differ in this, and the part's format does
-            not record it.
-        has_preamble: whether the title lines look like a table. Release 0.4.0 read such lines as
-            rows.
     """
 
     size_bytes: int
@@ -94,8 +86,6 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
     stamp: FileStamp | None = None
     changed_ns: int = 0
     is_archive: bool = False
-    title_lines: int = 0
-    has_preamble: bool = False
 
 
 _encode = msgspec.msgpack.encode
@@ -104,8 +94,7 @@ _encode = msgspec.msgpack.encode
 def scan_files(files: FileInput) -> list[FileScan | InputError]:
     """Return a scan of each file, or the error that prevented reading it."""
     reading = digest_of(_encode((_SCAN_VERSION, FIRST_PART_BYTES, files.format)))
-    versions = {path: digest for path, (digest, _) in files.versions.items()}
-    keys = [digest_of(reading + _encode((path, versions.get(path)))) for path in files.paths]
+    keys = [digest_of(reading + _encode((path, files.versions.get(path)))) for path in files.paths]
     known = metadata_cache.load_metadata(keys)
     scans: list[FileScan | InputError | Future[FileScan | InputError]] = []
     new: list[int] = []
@@ -168,23 +157,6 @@ def _is_old_enough_to_cache(changed_ns: int, now_ns: int) -> bool:
     return 0 < changed_ns <= now_ns - (COARSE_SETTLED_NS if is_coarse else SETTLED_NS)
 
 
-def _find_ambiguous_title(whole: FileText) -> tuple[int, bool]:
-    """Return ``title_lines`` and ``has_preamble`` for a :class:`FileScan`."""
-    if not whole.format.rows.guesses_title:
-        return 0, False
-    # Ignore read errors here, because the file's task reports them.
-    with (
-        no_warnings() as said,
-        contextlib.suppress(InputError),
-        contextlib.closing(read_text_streams(whole, DETECTION_BYTES)) as texts,
-    ):
-        for text in texts:
-            subjects = dict(said.as_tuple())
-            if AMBIGUOUS_TITLE in subjects or AMBIGUOUS_PREAMBLE in subjects:
-                return text.format.rows.title_lines, AMBIGUOUS_PREAMBLE in subjects
-    return 0, False
-
-
 def _part_sizes(size_bytes: int) -> Iterator[int]:
     """Yield the distances between the target offsets at which a file of this size is split."""
     offset = 0
@@ -238,7 +210,7 @@ class _Scanner:
                 # changed.
                 file.check_unchanged(whole)
         version = self._files.versions.get(address)
-        digests = version[:1] * len(parts) if version else ()
+        digests = (version,) * len(parts) if version else ()
         is_archive = self._kind.unpacks and is_archive_name(whole.path.partition("?")[0])
         return FileScan(whole.end, tuple(parts), digests, is_archive=is_archive)
 
@@ -255,7 +227,6 @@ class _Scanner:
             else:
                 parts, digests = self._hash_and_number(file, parts)
             is_archive = self._kind.unpacks and has_members(SplitStream(file, whole), path)
-            title = _find_ambiguous_title(whole) if len(parts) == 1 else (0, False)
             after = os.fstat(file.fileno())
         is_trusted = (
             _is_old_enough_to_cache(changed_at_ns(before), now_ns)
@@ -264,9 +235,7 @@ class _Scanner:
             and stamp == _make_file_stamp(path, after)
         )
         changed_ns = changed_at_ns(before) if is_trusted else 0
-        return FileScan(
-            whole.end, tuple(parts), tuple(digests), stamp, changed_ns, is_archive, *title
-        )
+        return FileScan(whole.end, tuple(parts), tuple(digests), stamp, changed_ns, is_archive)
 
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]

@@ -27,8 +27,7 @@ class SplitContent(NamedTuple):
         stamps: see :class:`~map_reduce.messages.cache.CachedSplit`.
         tokens: the tokens of the script's classes and markers that occur in the split's items.
         list_other_digests: returns the digests of equal items whose results can also be reused.
-        released: the split's digests in releases 0.6.0, 0.5.0 and 0.4.0, if any of them differs
-            from ``digest``. The cache also looks up entries under these digests.
+        former: the digests of the same files under other paths (``client/cache/moved_files.py``).
         paths: the file paths among the split's items.
         unknown: the parts of the items that make ``digest`` differ in every run, if there are any.
         pathless: for whole files, whose keys are their paths, a digest of the records alone.
@@ -40,20 +39,20 @@ class SplitContent(NamedTuple):
     stamps: tuple[ContentStamp, ...] = ()
     tokens: ObjectTokens = ()
     list_other_digests: Callable[[], Iterable[bytes]] = tuple
-    released: tuple[bytes, ...] = ()
+    former: tuple[bytes, ...] = ()
     paths: Sequence[PathItem] = ()
     unknown: str = ""
     pathless: bytes = b""
 
     @property
     def digests(self) -> tuple[bytes, ...]:
-        """The split's current digest, then its digests in releases 0.6.0, 0.5.0 and 0.4.0."""
-        return self.digest, *(self.released or (self.digest,) * 3)
+        """The digests under which the split can have entries."""
+        return self.digest, *self.former
 
     def with_dependencies(self, *values: object) -> SplitContent:
         """Return a copy whose digests also depend on the given plain values."""
-        released = tuple(digest_values(digest, *values) for digest in self.released)
-        return self._replace(digest=digest_values(self.digest, *values), released=released)
+        former = tuple(digest_values(digest, *values) for digest in self.former)
+        return self._replace(digest=digest_values(self.digest, *values), former=former)
 
 
 def digest_values(*values: object) -> bytes:

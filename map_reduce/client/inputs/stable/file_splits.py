@@ -52,14 +52,12 @@ UNPACKING_VERSION = 2
 class _FilePart(NamedTuple):
     """A file or file part, with the digests that identify it in the cache.
 
-    ``digest`` is as in ``SplitContent``, or empty if the part has none. ``released`` holds the
-    digests that releases 0.6.0, 0.5.0 and 0.4.0 computed for the same records. ``pathless`` is
+    ``digest`` is as in ``SplitContent``, or empty if the part has none. ``pathless`` is
     as in ``SplitContent``.
     """
 
     text: FileText
     digest: bytes
-    released: tuple[bytes, ...]
     stamp: ContentStamp | None
     pathless: bytes = b""
 
@@ -82,7 +80,7 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
                 raise scan
             unread.append(files.make_unread_file(path, scan))
             continue
-        parts += _describe_parts(scan, files.versions.get(path))
+        parts += _describe_parts(scan)
         total_bytes += scan.size_bytes
         if scan.stamp is not None:
             stamps[path] = scan.stamp
@@ -116,9 +114,9 @@ def _list_folders(path: str, format: TextFormat) -> list[str | None]:
     ]
 
 
-def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Iterator[_FilePart]:
+def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
     if not scan.digests:
-        yield from (_FilePart(text, b"", (), None) for text in scan.parts)
+        yield from (_FilePart(text, b"", None) for text in scan.parts)
         return
     for text, data in zip(scan.parts, scan.digests, strict=True):
         kind = get_record_kind(text.format)
@@ -139,14 +137,8 @@ def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Ite
                 else []
             ),
         )
-        title = [("title", scan.title_lines)] if scan.title_lines else []
         folders = _list_folders(text.path, text.format)
-        digest = digest_values("file", data, *reading, *title, *folders)
-        released = (digest,) * 3
-        if title and not scan.has_preamble:
-            released = digest, digest, digest_values("file", data, *reading, *folders)
-        elif versions:
-            released = (digest_values("file", versions[1], *reading, *folders),) * 3
+        digest = digest_values("file", data, *reading, *folders)
         stamp = None
         if scan.stamp is not None:
             start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
@@ -156,7 +148,7 @@ def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Ite
         if not kind.unit and scan.stamp is not None:
             unpacking = UNPACKING_VERSION if scan.is_archive else None
             pathless = digest_values("whole file", data, reading[0], unpacking)
-        yield _FilePart(text, digest, released, stamp, pathless)
+        yield _FilePart(text, digest, stamp, pathless)
 
 
 def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
@@ -197,13 +189,11 @@ def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
     if not group[0].digest:
         return None
     digest = digest_values(*(part.digest for part in group))
-    released = tuple(map(digest_values, *(part.released for part in group)))
     pathless = [part.pathless for part in group]
     return SplitContent(
         digest,
         location_digest(*((part.text.path, part.text.start) for part in group)),
         tuple(part.text.path for part in group),
         tuple(part.stamp for part in group if part.stamp is not None),
-        released=() if {*released} == {digest} else released,
         pathless=digest_values(*pathless) if all(pathless) else b"",
     )

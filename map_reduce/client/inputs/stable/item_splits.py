@@ -93,9 +93,7 @@ def describe_chunk(
 
 
 def _digest(chunk: InlineItems, fingerprint: Fingerprint) -> bytes:
-    # Releases up to 0.10.0 gave the functions copies of constants, so that ``is`` was false.
-    label = "items with constants" if fingerprint.has_constants else "items"
-    return digest_values(label, fingerprint.digest, chunk.first_index, chunk.keyed)
+    return digest_values("items", fingerprint.digest, chunk.first_index, chunk.keyed)
 
 
 def _list_other_digests(chunk: InlineItems) -> list[bytes]:

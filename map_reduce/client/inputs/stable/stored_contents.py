@@ -2,8 +2,7 @@
 
 Only splits of plain values are described. A job's results are identified by their values, because
 their bytes depend on the plan that produced them: rows can be stored in packed form, and equal
-strings can be one object or several. Datasets are identified by their bytes, as results were up to
-release 0.5.0.
+strings can be one object or several. Datasets are identified by their bytes.
 """
 
 from __future__ import annotations
@@ -81,7 +80,7 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
     keys = fingerprint_items([key for some, _ in chunks for key in some])
     values = fingerprint_items([value for _, some in chunks for value in some])
     digest = digest_values(reading, split.first_index, keys.digest, values.digest)
-    return SplitContent(digest, tokens=values.tokens, released=(digest, of_bytes, of_bytes))
+    return SplitContent(digest, tokens=values.tokens)
 
 
 def _unpickle_plain_values(pickles: bytes) -> list[Any] | None:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.changed_variables import warn_of_changed_variables
-from map_reduce.client.pipeline.planning.flows import find_head
 from map_reduce.client.pipeline.planning.frames import with_frame_types
 from map_reduce.client.pipeline.planning.planner import (
     CallColumns,
@@ -18,26 +17,12 @@ from map_reduce.client.pipeline.planning.planner import (
     plan_pipeline,
     with_stored_groups,
 )
-from map_reduce.client.pipeline.runner import PipelineRunner, find_unknown_source
+from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
-from map_reduce.util.user_warnings import no_warnings
 
 _BAD_RECORDS = "on_bad_record, which reports bad rows in full"
-
-
-class _PlanReuse(NamedTuple):
-    """How much of a plan's work is cached. Fields are in order of importance, for comparison.
-
-    The stable and the tuned plan can share the cache entries of their steps. The stored stages then
-    reveal which plan has run before. Only that plan is guaranteed to reproduce the output parts for
-    which later work is cached.
-    """
-
-    costly_steps: float
-    steps: float
-    share_of_stages: float
 
 
 def compile_plan(
@@ -56,9 +41,8 @@ def compile_plan(
 
     With the cache, a pipeline of cheap steps gets the same *tuned* plan as without it. A pipeline
     with a costly step (``costly_steps.py``), a cache version or ``on_bad_record`` gets the *stable*
-    plan, whose cache keys depend neither on later steps nor on the library's release. So do the
-    steps before a ``persist``, whose output determines the keys of later steps. A pipeline that
-    only computes on plain data switches to the other plan if more of that plan's work is cached.
+    plan, whose cache keys depend neither on later steps nor on the planner's tuning. So do the
+    steps before a ``persist``, whose output determines the keys of later steps.
 
     The passes run in this order:
 
@@ -105,6 +89,14 @@ def compile_plan(
     # In an iteration, these are the steps of all earlier rounds, so sort them only once.
     ordered = with_frame_types(steps.topological_order(last))
     last = ordered[-1]
+    has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
+    if runs and options.cache:
+        from map_reduce.client.cache.outdated_work import check_outdated_work
+        from map_reduce.client.pipeline.planning.costly_steps import name_costly_work
+
+        # This precedes the jobs for any limit or persist, which can make calls too.
+        name = partial(name_costly_work, ordered, is_limited=has_limit)
+        check_outdated_work(runner.session, name)
     if has_limit_or_persist(ordered):
         from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results
 
@@ -119,7 +111,6 @@ def compile_plan(
     make = partial(_run_passes, last, action, output, operations, runner, options, persists)
     if not options.cache:
         return make("")
-    has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
     if runs:
         from map_reduce.client.pipeline.planning.limited_steps import warn_about_limited_steps
 
@@ -129,33 +120,12 @@ def compile_plan(
         return make(reason)
     from map_reduce.client.pipeline.planning.costly_steps import find_costly_steps
 
-    costly, only_compute = find_costly_steps(last)
+    costly = find_costly_steps(last)
     if costly:
         reason = f"the cache, since {costly[0].name} at {costly[0].place} can be expensive"
     elif persists:
         reason = "the cache, since the steps after persist() can be expensive"
-    usual = make(reason)._replace(is_cheap=not costly)
-    reads_head = has_limit and find_head(usual.plan.stages) == 0
-    # A preview of the beginning of an input does not use the cache, so there is nothing to compare.
-    if reads_head or not only_compute:
-        return usual
-    # An earlier run may have cached its work under the other plan's keys
-    # (docs/decisions/0058-the-cache-has-two-plans.md).
-    # Suppress warnings here, because the actual run issues them.
-    with no_warnings():
-        other = make("" if reason else "the existing cache entries")
-        stable, tuned = (usual, other) if reason else (other, usual)
-        if stable.plan == tuned.plan and not any(source.unread for source in tuned.sources):
-            return usual
-        # Measuring the reuse would read the source, which could consume it.
-        if find_unknown_source(stable) is not None:
-            return stable
-        measure = partial(_measure_reuse, costly=costly, runner=runner, options=options)
-        reuse = measure(other)
-        # If there are costly steps, switch to the tuned plan only if some of them are cached under
-        # its keys. Reusing cheap steps alone is not worth it.
-        is_worthwhile = reuse.costly_steps if costly and not persists else any(reuse)
-        return other if is_worthwhile and reuse > measure(usual) else usual
+    return make(reason)._replace(is_cheap=not costly)
 
 
 def _run_passes(
@@ -257,17 +227,6 @@ def _explain_stable_options(options: Options) -> str:
         return "the versioned cache, whose entries stay valid after code changes"
     # The stage boundaries determine what a percentage of bad records refers to.
     return "" if options.skip is None else _BAD_RECORDS
-
-
-def _measure_reuse(
-    planned: PlanWithSources, costly: list[steps.Step], runner: PipelineRunner, options: Options
-) -> _PlanReuse:
-    """Measure how much of a plan's work is cached, without running it."""
-    cache = runner.open_cache(planned, options)
-    shares, stages = cache.measure_reuse(runner.session.capacity()[0])
-    names = tuple(f"{step.name} at {step.place}" for step in costly)
-    costly_reuse = sum(share for label, share in shares.items() if label.endswith(names))
-    return _PlanReuse(costly_reuse, sum(shares.values()), stages)
 
 
 def has_limit_or_persist(ordered: list[steps.Step]) -> bool:

@@ -17,16 +17,22 @@ from decimal import Decimal
 from functools import partial
 from re import Pattern
 from types import CodeType, FunctionType, MethodDescriptorType, NoneType
-from typing import Any, NamedTuple
+from typing import Any
 
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, SourceInput
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.seed_analysis import (
     SeedAnalysis,
+    get_source_data,
     list_functions,
     unwrap_library_value,
 )
+from map_reduce.execution.cache.by_item.sites import is_users
+from map_reduce.execution.pipeline import plan
+from map_reduce.job import Job
+from map_reduce.source import Source
 from map_reduce.util import bytecode
-from map_reduce.util.harmless import list_referenced_values
+from map_reduce.util.harmless import HarmlessValues, list_referenced_values
 
 VALUES_MAX = 300
 """Maximum number of values that a cheap step can refer to, including the contents of containers."""
@@ -39,20 +45,7 @@ _BUILTINS = (*_SCALARS, *_CONTAINERS, str, bytes, abs, divmod, isinstance, len, 
 """The classes and functions that a cheap step can call."""
 
 
-class CostlySteps(NamedTuple):
-    """The costly steps of a pipeline, in execution order.
-
-    Attributes:
-        only_compute: whether all steps provably only compute with plain data. Release 0.5.0
-            treated some costly steps of this kind as cheap, so their results may be cached under
-            the tuned plan's keys.
-    """
-
-    steps: list[steps.Step]
-    only_compute: bool
-
-
-def find_costly_steps(last: steps.Step) -> CostlySteps:
+def find_costly_steps(last: steps.Step) -> list[steps.Step]:
     """Return a pipeline's costly steps, including reads that can yield user-defined objects."""
     ordered = steps.topological_order(last)
     proofs = SeedAnalysis(ordered)
@@ -65,7 +58,57 @@ def find_costly_steps(last: steps.Step) -> CostlySteps:
             return bool(codes) or Pattern in classes
         return _may_contain_loop(list_functions(step))
 
-    return CostlySteps([*filter(is_costly, ordered)], len(proofs.deterministic) == len(ordered))
+    return [*filter(is_costly, ordered)]
+
+
+def name_costly_work(ordered: list[steps.Step], *, is_limited: bool) -> str:
+    """Name the first costly step that runs the user's code without call limits, or return "".
+
+    Args:
+        is_limited: whether the action needs only the first items.
+    """
+    # A preview of the beginning of an input repeats its steps in every run anyway.
+    if is_limited and all(isinstance(step, steps.ReadStep | steps.ItemStep) for step in ordered):
+        return ""
+    for step in find_costly_steps(ordered[-1]):
+        if isinstance(step, steps.ReadStep):
+            is_work = any(isinstance(get_source_data(one), Source) for one in step.sources)
+        else:
+            is_paid = isinstance(step.item_operation, plan.CallItems)
+            is_work = not is_paid and _has_user_code(list_functions(step))
+        if is_work:
+            return f"{step.name} at {step.place}"
+    return ""
+
+
+def is_costly_job(job: Job, inputs: Iterable[AnyInput]) -> bool:
+    """Return whether the cached work of ``startup`` is costly, by the rules for a step."""
+    functions = (job.map, job.combine)
+    data = []
+    for source in inputs:
+        if isinstance(source, SourceInput):
+            return True
+        if isinstance(source, FileInput):
+            data += source.converters.values()
+        else:
+            data.append(source.records if isinstance(source, ItemInput) else source)
+    if not _has_user_code(functions):
+        return False
+    harmless = HarmlessValues(unwrap_library_value, None)
+    items = harmless.find_reachable(tuple(data))
+    if items is None or items.codes or Pattern in items.classes:
+        return True
+    return harmless.find_reachable(functions) is None or _may_contain_loop(functions)
+
+
+def _has_user_code(value: Any) -> bool:
+    """Return whether a function, a key or a reducer has any part that is not built in."""
+    if type(value) is partial:
+        return _has_user_code((value.func, *value.args, *value.keywords.values()))
+    if type(value) is FunctionType:
+        return is_users(value)
+    parts = value if type(value) is tuple else unwrap_library_value(value)
+    return is_users(value) if parts is None else any(map(_has_user_code, parts))
 
 
 def _may_contain_loop(functions: Iterable[Any]) -> bool:

@@ -180,7 +180,8 @@ def unwrap_library_value(value: Any) -> Iterable[Any] | None:
     return None
 
 
-def _get_data(source: steps.SourceFacts) -> Any:
+def get_source_data(source: steps.SourceFacts) -> Any:
+    """Return what the user has passed to ``read``, with a path converted to ``Files``."""
     data = source.data if isinstance(source, PipelineSource) else _UNKNOWN
     return files.Files(data) if isinstance(data, str | os.PathLike) else data
 
@@ -195,7 +196,7 @@ def _find_types(last: Step) -> dict[Any, str]:
 
 
 def _list_source_data(ordered: list[Step]) -> list[Any]:
-    return [_get_data(source) for source in steps.list_sources(ordered)]
+    return [get_source_data(source) for source in steps.list_sources(ordered)]
 
 
 def _has_stored_types(data: Any) -> bool:
@@ -208,7 +209,7 @@ def _describe_items(source: steps.SourceFacts) -> Any:
 
     The value passes the analysis only if all of the items would.
     """
-    data = _get_data(source)
+    data = get_source_data(source)
     if type(data).__module__ != files.__name__:
         return data if type(data) in (list, tuple, range) else _UNKNOWN
     if (isinstance(data, files.Parquet) and data.batches) or _has_custom_arrow_types():
@@ -227,7 +228,7 @@ def _list_decimal_types(source: steps.SourceFacts) -> list[Any] | None:
 
     Return None if the types are unknown, or if sums of other columns might be rounded.
     """
-    data = _get_data(source)
+    data = get_source_data(source)
     if not _has_stored_types(data):
         return []
     columns = read_schema(data, with_types=True).columns

@@ -1,0 +1,38 @@
+"""Recognizes the functions whose paid results a release up to 0.10.0 can have got wrong.
+
+Those releases gave workers copies of the constants of installed packages, so a test with ``is`` was
+false. Paid results keep their keys, so only the user can decide to discard them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+from map_reduce.pickling.installed_constants import find_family
+from map_reduce.shipping.function_state import list_user_code
+from map_reduce.util.bytecode import has_identity_test, inner_code
+
+MEMBERS_MAX = 256
+"""Maximum number of a named container's members that are inspected."""
+
+
+def describe_fault(function: Any) -> str:
+    """Return why a function's old results can be wrong, or "" if no reason is known."""
+    codes, values = list_user_code(function)
+    has_test = any(has_identity_test(part) for code in codes for part in inner_code(code))
+    if has_test and any(find_family(one, with_unhashable=True) for one in _iter_objects(values)):
+        return (
+            "it can test a constant of an installed package with `is`. Up to map-reduce 0.10.0, "
+            "workers got a copy of the constant, so the test was false"
+        )
+    return ""
+
+
+def _iter_objects(values: list[Any]) -> Iterator[Any]:
+    """Yield the values, and the members of those that are containers."""
+    for value in values:
+        yield value
+        if type(value) in (dict, frozenset, list, set, tuple):
+            yield from islice(value.values() if type(value) is dict else value, MEMBERS_MAX)
