@@ -1,7 +1,6 @@
 """Proves that a function does not modify its arguments, by inspecting its code.
 
-The proof assumes that operators such as ``+`` do not modify their operands. Cache keys depend on
-the result (``client/cache/corrections.py``), so a change of the rules repeats cached work.
+The proof assumes that operators such as ``+`` do not modify their operands.
 """
 
 from __future__ import annotations

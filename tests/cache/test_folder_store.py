@@ -14,7 +14,6 @@ import pytest
 from map_reduce import ServerInterface
 from map_reduce.cache import delayed_sync, folder_eviction, folder_store
 from map_reduce.cache.folder_store import FolderStore
-from map_reduce.cache.legacy_layout import FOLDER_MARKER
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli import run
 from map_reduce.cli.entry_point import main
@@ -23,9 +22,11 @@ from map_reduce.dht.blocks.disk_space import DiskSpace
 from map_reduce.errors import ConfigError
 from map_reduce.job import Cache
 from map_reduce.messages.cache import CacheEntry, derive_key
+from map_reduce.messages.epoch import WORK_EPOCH
 from map_reduce.system.files import allocated_bytes
 from map_reduce.system.paths import to_extended_folder_path
 
+NEW = f"new-{WORK_EPOCH}"
 A, B = map(derive_key, "ab")
 
 
@@ -114,7 +115,7 @@ def test_entries_and_folders_are_synced_even_after_sync_error(folder, monkeypatc
 
 def test_stale_temporary_files_are_deleted_and_recent_files_are_kept(folder):
     put(FolderStore(folder, 1), folder, A)
-    new = folder / "entries-1/new"
+    new = folder / "entries-1" / NEW
     for name in ("killed", "running"):
         (new / name).write_bytes(b"half")
     os.utime(new / "killed", (0, 0))
@@ -260,7 +261,7 @@ def test_merged_entry_is_synced_before_its_parts_are_deleted(folder, monkeypatch
     units = (entries / "usage").stat().st_size
     (source := folder.parent / "merged").write_bytes(bytes(folder_eviction.UNIT_BYTES))
     assert store.replace(parts, "m", source)
-    assert synced == [("new", ["n"]), ("keys", ["m", "n"])]
+    assert synced == [(NEW, ["n"]), ("keys", ["m", "n"])]
     assert [*store.read_labels(store.find([A])[A]).values()] == ["first"]
     assert ((entries / "usage").stat().st_size, source.exists()) == (units + 1, False)
 
@@ -274,7 +275,6 @@ def test_new_entry_is_counted_and_scheduled_for_sync(folder, monkeypatch):
         put(store, folder, A)
         assert (entries / "usage").stat().st_size == units
     assert {path.name for path in scheduled} == {"cache", "entries-1", "keys", A, "n"}
-    assert (entries / FOLDER_MARKER).exists()
 
 
 def test_clearing_a_label_deletes_its_keys_and_corrects_the_size(folder):
@@ -401,4 +401,4 @@ def test_merge_with_a_deleted_part_changes_nothing(folder):
     (source := folder.parent / "merged").write_bytes(b"merged")
     assert not store.replace([*parts, CacheEntry(A, "deleted", 4)], "m", source)
     assert store.find([A])[A] == parts
-    assert (os.listdir(folder / "entries-1/new"), source.exists()) == ([], False)
+    assert (os.listdir(folder / "entries-1" / NEW), source.exists()) == ([], False)

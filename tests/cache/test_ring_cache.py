@@ -20,7 +20,7 @@ from map_reduce.messages import (
     Rejected,
     names,
 )
-from map_reduce.messages.cache import derive_key
+from map_reduce.messages.cache import derive_key, derive_work_key
 from map_reduce.messages.entry_names import ResultFileName
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
 
@@ -502,3 +502,25 @@ def test_unresponsive_nodes_are_awaited_only_if_there_are_no_others(ring):
     assert ring.requests.request_all(messages)({ring.me: None})
     ring.down = {*ring.members}
     assert not ring.requests.request_all(messages)({ring.me: None})
+
+
+def test_outdated_entries_are_deleted_from_a_group_that_also_has_paid_results(ring):
+    group = names.cache_group(bytes(32))
+    ring.put(names.cache_label(group), b"old")
+    for key in KEYS:
+        ring.put(names.cache_entry(group, key, "0-end.1", 1), b"work")
+    ring.put(names.cache_entry(group, KEYS[0], result_name(1), 1), b"paid")
+    current = derive_work_key("split")
+    ring.add(current, "0-end.1")
+    counts = {job.label: (job.entries, job.outdated_entries) for job in ring.store.listing().jobs}
+    assert counts == {"old": (len(KEYS) + 1, len(KEYS)), "job": (1, 0)}
+
+    ring.down.add(ring.members[1])
+    with pytest.raises(Unreachable, match="was not cleared"):
+        ring.store.clear_outdated()
+    ring.down.clear()
+    assert ring.store.has_outdated()
+    ring.store.clear_outdated()
+    assert not ring.store.has_outdated()
+    assert ring.contents() == {(KEYS[0], result_name(1)): b"paid"}
+    assert len(ring.entries([current])) == 1

@@ -1,7 +1,6 @@
 """Tests the helper functions of ``map-reduce run``, and its expressions, on plain values."""
 
 import math
-import pickle
 import random
 
 import pytest
@@ -110,8 +109,6 @@ def test_expression_reports_its_columns_and_numeric_fields():
         assert expression(text).uses_column_names
     for text in ("f[1]", "lambda r: r[0]", 'lambda n, r: n["a"]'):
         assert not expression(text).uses_column_names
-    for text, release in (("f[1] * 2", ""), ('row.get("a") * f[1]', "0.4.0")):
-        assert pickle.loads(pickle.dumps(expression(text))).corrected_in == release
 
 
 def test_reducers_and_exceptions_are_loaded_by_name():

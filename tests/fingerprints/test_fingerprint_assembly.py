@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.fingerprints import (
-    Fingerprint,
     describe_change,
     describe_unknown,
     fingerprint,
@@ -176,11 +175,6 @@ def test_digest_of_script_class_is_that_in_existing_cache_keys(sandbox):
         "bfcad1e3eafd",
         "36c78f081ec1",
     ]
-
-
-def test_digests_of_earlier_releases_default_to_current_one():
-    assert Fingerprint(b"a", {}, ()).digests == (b"a",) * 4
-    assert Fingerprint(b"a", {}, (), released=(b"b", b"c")).digests == (b"a", b"a", b"b", b"c")
 
 
 @pytest.mark.parametrize("is_inline", [False, True])

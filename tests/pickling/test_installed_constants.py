@@ -9,7 +9,6 @@ import pytest
 from map_reduce.client.inputs.items.snapshots import restore, take_snapshots
 from map_reduce.execution.pipeline.pair_functions import FoldValues
 from map_reduce.fingerprints import fingerprint_code, fingerprint_items
-from map_reduce.fingerprints.fingerprint import mark_constants
 from map_reduce.job import Cache
 from map_reduce.pickling import installed_constants
 from map_reduce.pickling.pickler import DataPickler, Pickler, dump_bytes
@@ -151,20 +150,13 @@ def test_large_family_with_sets_is_fingerprinted_in_reasonable_time(lexer):
     assert fingerprint_items(tokens[:1]).digest != fingerprint_items(tokens[1:2]).digest
 
 
-def test_constant_changes_keys_of_splits_but_not_of_calls(sandbox, lexer, monkeypatch):
+def test_constant_does_not_change_keys_of_calls(sandbox, lexer, monkeypatch):
     main = sandbox.run("""
-        from lexer import SELECT, Unit
-        OWN = Unit(0.0)
+        from lexer import SELECT
         def affected(item): return item is SELECT
-        def other(item): return item == OWN
     """)
-    affected, other = (
-        fingerprint_code({"map": one}, Cache()) for one in (main.affected, main.other)
-    )
+    affected = fingerprint_code({"map": main.affected}, Cache())
     items = fingerprint_items([lexer.SELECT])
-    assert mark_constants(affected).digest != affected.digest
-    assert mark_constants(other) == other
-    assert items.has_constants
 
     monkeypatch.setattr(installed_constants, "has_constants", lambda kind: False)
     assert fingerprint_code({"map": main.affected}, Cache()).digest == affected.digest

@@ -532,10 +532,8 @@ def test_version_digest_omits_only_credentials_and_signatures():
     )
     options = json.dumps({"headers": 1, **hidden, "client_kwargs": {"endpoint_url": 2, **hidden}})
     public = {"headers": 1, "client_kwargs": {"endpoint_url": 2}}
-    expected = [
-        digest_of(ascii((("a", one, "r"), "v", 5, ("gzip",))).encode()) for one in (public, options)
-    ]
-    assert [*file_status.version_digests(file, Storage(options=options))] == expected
+    expected = digest_of(ascii((("a", public, "r"), "v", 5, ("gzip",))).encode())
+    assert file_status.version_digest(file, Storage(options=options)) == expected
 
 
 def test_only_listed_s3_keys_are_literal():
@@ -561,11 +559,6 @@ def test_footer_is_fetched_directly_without_download_folder(files):
     file = RemoteFile(replace(SPLIT_FROM_5, format=format_of("table")))
     assert [file.read_at(96, 2), file.read_at(90, 10)] == [DATA[96:98], DATA[90:]]
     assert files.ranges == [(90, 100)]
-
-
-def test_version_digests_differ_even_without_options():
-    current, legacy = file_status.version_digests(StoredFile("a", 5, 0), Storage())
-    assert current != legacy
 
 
 def test_async_file_system_is_called_through_its_coroutines():

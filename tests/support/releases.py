@@ -140,6 +140,10 @@ class Versions:
         (self.home / "script.py").write_text(text)
         return self.run(version, "script.py", *arguments).strip()
 
+    def clear_outdated(self, *flags: str) -> str:
+        """Agree to repeat the work that a release has cached, as a user does after an upgrade."""
+        return self.run(None, "-m", "map_reduce", "cache", "clear", "--outdated", *flags)
+
     @contextmanager
     def node(self, version: str | None, *options: str, port: str = "0") -> Iterator[str]:
         """Run a node, and yield its address. All versions use the same data folder."""

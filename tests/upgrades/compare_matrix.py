@@ -1,7 +1,8 @@
 """Compares two versions on cases of the cost matrix (``benchmarks/matrix``).
 
 Cases with the same cluster and the same use of the C extension run in one process. On an embedded
-node, the newer version then repeats the cached cases on the older version's cache.
+node, the newer version then repeats the cached cases on the older version's cache. The current
+code first deletes the outdated entries, and can then repeat the calls of the first run.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from matrix_cases import Case
 from matrix_packages import PATHS, create_package
 from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, excerpts
 from releases import ROOT, read_version
+
+from map_reduce.cache.folder_store import FolderStore
 
 RUNNER = Path(__file__).with_name("run_matrix.py")
 
@@ -81,7 +84,11 @@ def run_cases(package: Path, home: Path, cases: Sequence[Case]) -> list[Outcome]
 
 
 def run_group(
-    folder: Path, packages: Sequence[Path], cases: list[Case], old_version: tuple[int, ...]
+    folder: Path,
+    packages: Sequence[Path],
+    cases: list[Case],
+    old_version: tuple[int, ...],
+    is_current: bool,
 ) -> Iterator[tuple[str, Case, Outcome, Outcome]]:
     """Yield each kind of run and case, with the outcomes of the older and the newer version."""
     cached = [case for case in cases if case.has_cache]
@@ -91,8 +98,13 @@ def run_group(
     kinds = [FIRST_RUN] * len(cases) + [SECOND_RUN] * len(cached)
     yield from zip(kinds, cases + cached, old, new, strict=True)
     if cached and cases[0].cluster != "ring":
+        expected = old[len(cases) :]
+        store = FolderStore(homes[0] / "cache/map-reduce", limit_mb=1)
+        if is_current and store.has_outdated():
+            store.clear_outdated()
+            expected = [one for case, one in zip(cases, old, strict=False) if case.has_cache]
         upgraded = run_cases(packages[1], homes[0], cached)
-        for case, before, after in zip(cached, old[len(cases) :], upgraded, strict=True):
+        for case, before, after in zip(cached, expected, upgraded, strict=True):
             # Before 0.9.0 added this step, the case is a different program with other cache keys.
             if case.operation != "fold_by_key" or old_version >= (0, 9):
                 yield UPGRADED_RUN, case, before, after
@@ -115,7 +127,9 @@ def check_matrix(
     for (cluster, is_compiled), group in groups.items():
         language = "C" if is_compiled else "pure Python"
         print(f"Running {len(group)} cases of the matrix: {cluster}, {language}.", flush=True)
-        for kind, case, before, after in run_group(folder, packages, group, old_version):
+        for kind, case, before, after in run_group(
+            folder, packages, group, old_version, new is None
+        ):
             paths.update(after.paths)
             paths["values that the release cannot save"] += before.error is not None
             paths["the release's cache"] += kind == UPGRADED_RUN and not after.calls

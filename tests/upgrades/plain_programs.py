@@ -72,6 +72,10 @@ def _run_pairs(
     if "cache" in program.read_text(encoding="utf-8"):
         resumed = _run(program, old_user, old)
         yield SECOND_RUN, resumed, _run(program, new_user, new)
+        if new is None:
+            old_user.clear_outdated()
+            resumed = _run(program, old_user, old)
+            old_user.clear_outdated()
         yield UPGRADED_RUN, resumed, _run(program, old_user, new)
 
 

@@ -2,7 +2,8 @@
 
 Each version runs all programs in one process, with an empty cache. A second process then reruns the
 programs that use a cache. Finally, the newer version runs them in the older version's folder, to
-simulate an upgrade. That run is compared with the older version's second run.
+simulate an upgrade. The current code first deletes the outdated entries, so that run is compared
+with a run of the older version after the same deletion.
 """
 
 from __future__ import annotations
@@ -65,7 +66,12 @@ class Installation:
         return self.run(self.commit, seeds, FIRST_RUN) | self.run(self.commit, seeds, SECOND_RUN)
 
     def run_and_upgrade(self, seeds: Sequence[int], new: str | None) -> tuple[Runs, Runs]:
-        return self.run_twice(seeds), self.run(new, seeds, UPGRADED_RUN)
+        old = self.run_twice(seeds)
+        if new is None:
+            self.versions.clear_outdated()
+            old |= self.run(self.commit, seeds, UPGRADED_RUN)
+            self.versions.clear_outdated()
+        return old, self.run(new, seeds, UPGRADED_RUN)
 
     def run(self, commit: str | None, seeds: Sequence[int], kind: str) -> Runs:
         """Run programs in one process. Reruns skip the programs that use no cache."""
@@ -110,7 +116,7 @@ def find_error(observations: Observations) -> str | None:
 def find_differences(old_runs: Runs, new_runs: Runs) -> Iterator[Difference]:
     """Yield the differences from the older version's output, up to that version's first error."""
     for (seed, kind), new in new_runs.items():
-        old = old_runs[seed, SECOND_RUN if kind == UPGRADED_RUN else kind]
+        old = old_runs[seed, kind if (seed, kind) in old_runs else SECOND_RUN]
         error = find_error(new)
         for label, text in old.items():
             if label == find_error(old):

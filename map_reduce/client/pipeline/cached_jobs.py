@@ -26,5 +26,7 @@ def submit_with_cache(
 
         return f"the job {job.name!r}" if is_costly_job(job, sources) else ""
 
-    check_outdated_work(session, name_costly_work)
+    # An estimate turns the cache off for its sample.
+    if job.options.cache:
+        check_outdated_work(session, name_costly_work)
     return submit(session, job, sources, slots, loads)

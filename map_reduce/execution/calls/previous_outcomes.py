@@ -119,7 +119,7 @@ class CallOutcomeRestorer:
         while searches:
             search = searches.popleft()
             for missing in search.missing:
-                if (found := next(results, None)) is not None:
+                if (found := next(results, None)) is not None and search.call.can_use(found):
                     missing.set_cached_result(found)
             if search.by_item:
                 self._complete_batch(search)

@@ -1,12 +1,9 @@
 """With a cache, cheap steps are still optimized, and expensive steps keep their cached results."""
 
 import pytest
-from msgspec.structs import replace
 
 from map_reduce import Cache, Options, Parquet, reducers
-from map_reduce.client.cache.key_forms import FORMS, get_cache_key_fields
 from map_reduce.client.pipeline.planning import reduce_fusion
-from map_reduce.execution.pipeline import plan
 from map_reduce.scheduling.jobs import stages
 
 pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
@@ -93,12 +90,6 @@ def test_adding_branch_does_not_repeat_calls_of_costly_map(sales, calls):
     assert calls.count("ask") == len(ROWS)
 
 
-def test_cheap_steps_reuse_stages_cached_by_stable_plan(sales, calls):
-    rows = sales().sort("price")
-    rows.map(calls.wrap("ask")).collect()
-    assert run(rows.select("id")) == ([{"id": row["id"]} for row in ROWS], [True, True, False])
-
-
 def test_cache_version_disables_column_pruning_of_stored_rows(sales):
     rows = sales(Options(cache=Cache(version="1"))).sort("id").select("price")
     assert "all columns, needed by the version" in rows.explain()
@@ -120,10 +111,3 @@ def test_second_job_on_sorted_handle_reuses_cached_calls(server, sales, calls):
         )
         assert job.result() == {0: 66}
     assert calls.count("ask") == len(ROWS)
-
-
-def test_new_plan_field_affects_cache_key_only_if_set(monkeypatch):
-    monkeypatch.setitem(FORMS, plan.SampleItems, "Sample fraction seed")
-    sample = plan.SampleItems(0.5, 1)
-    assert get_cache_key_fields(sample) == ("Sample", [0.5, 1])
-    assert get_cache_key_fields(replace(sample, depth=2)) == ("Sample", [0.5, 1, "depth", 2])

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from planning import ACTION, read
+from planning import ACTION, make_runner, read
 
 from map_reduce import Cache, Csv, Options
 from map_reduce.client.pipeline.planning import legacy_batches
@@ -30,30 +30,16 @@ def table(tmp_path):
     return read(Csv(tmp_path / "a.csv"))
 
 
-def compile_pipeline(pipeline, output=STORE, *, session=None, settings=(), **options):
-    """Return the plan for an empty cache. The runner has no cache unless it has a session."""
-    cache = SimpleNamespace(measure_reuse=lambda slots: ({}, 0))
-    runner = session and SimpleNamespace(session=session, open_cache=lambda *_: cache)
+def compile_pipeline(pipeline, output=STORE, *, entries=(), settings=(), **options):
+    """Return the plan for a cache with ``entries``; see :func:`make_runner`."""
     return compile_plan(
         pipeline._step,
         ACTION,
         output,
         options=Options(**options),
-        runner=runner,
+        runner=make_runner(entries),
         get_items=None,
         **dict(settings),
-    )
-
-
-def make_session(entries=()):
-    """Return a session whose cache has entries with these names, by key."""
-
-    def find(keys):
-        found = (item for item in dict(entries).items() if item[0] in keys)
-        return {key: [SimpleNamespace(name=name) for name in names] for key, names in found}
-
-    return SimpleNamespace(
-        capacity=lambda: (2, 1), check_usable=lambda: None, cache=SimpleNamespace(find=find)
     )
 
 
@@ -83,14 +69,14 @@ def test_seeded_results_of_a_shuffle_are_sorted_unless_they_are_only_counted():
 
 def test_cheap_seeded_pipeline_has_the_same_plan_with_and_without_the_cache():
     pipeline = ITEMS.map(abs).distinct()
-    cached = compile_pipeline(pipeline, COUNT, session=make_session(), seed=1, cache=True)
+    cached = compile_pipeline(pipeline, COUNT, seed=1, cache=True)
     assert cached.plan == compile_pipeline(pipeline, COUNT, seed=1).plan
     assert not has_operation(cached, plan.MapPlaced)
     stable = compile_pipeline(pipeline, COUNT, seed=1, cache=VERSIONED)
     assert has_operation(stable, plan.MapPlaced)
 
 
-def test_cache_is_not_inspected_if_the_plan_cannot_depend_on_its_entries():
+def test_unknown_source_or_version_selects_the_stable_plan():
     unknown = read([1])
     unknown._step.sources[0].size_bytes = lambda: math.inf
     assert is_stable(compile_pipeline(unknown.distinct(), cache=True))
@@ -101,7 +87,7 @@ def test_cache_is_not_inspected_if_the_plan_cannot_depend_on_its_entries():
 
 def test_stored_rows_keep_unused_columns_only_if_the_plan_is_stable_or_can_report_them(table):
     def is_pruned(pipeline, **options):
-        planned = compile_pipeline(pipeline, session=make_session(), **options)
+        planned = compile_pipeline(pipeline, **options)
         [source], [feed] = planned.sources, planned.plan.stages[0].feeds
         return source.describe_columns(feed)[0] == "1 of 2 columns: k"
 
@@ -177,7 +163,7 @@ def test_batches_are_split_by_position_only_for_functions_with_results_of_versio
     pipeline = ITEMS.map_batches(draw, 2, retry=1).map(str).map(draw, retry=1)
     pipeline = pipeline.map_batches(draw, 3, retry=1)
     old, new = f"0-1-{'a' * 12}", f"0-1-{'a' * 16}"
-    usual = compile_pipeline(pipeline, session=make_session(), cache=True).plan.stages
+    usual = compile_pipeline(pipeline, cache=True).plan.stages
     recut = [number for number, stage in enumerate(usual) if stage.rebatches]
     assert len(recut) == 2
     for entries, changed in [
@@ -190,5 +176,5 @@ def test_batches_are_split_by_position_only_for_functions_with_results_of_versio
         for number in changed:
             feed = plan.Feed(usual[number].feeds[0].input)
             expected[number] = replace(usual[number], feeds=(feed,))
-        planned = compile_pipeline(pipeline, session=make_session(entries), cache=True)
+        planned = compile_pipeline(pipeline, entries=entries, cache=True)
         assert [*planned.plan.stages] == expected

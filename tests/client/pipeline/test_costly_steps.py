@@ -82,7 +82,7 @@ def read(data):
 
 def is_costly(operation):
     step = steps.ItemStep("map", "job.py:2", (read(range(3)),), operation)
-    return find_costly_steps(step).steps == [step]
+    return find_costly_steps(step) == [step]
 
 
 @pytest.mark.parametrize("name", CHEAP)
@@ -98,9 +98,9 @@ def test_function_with_any_loop_is_costly(name):
 def test_builtin_regex_map_is_costly_but_builtin_sum_is_not():
     assert is_costly(plan.ApplyReadyMade(maps.groups("(a+) (b)")))
     total = steps.ReduceStep("reduce", "job.py:2", (read([(1, 2)]),), reducers.sum, None)
-    assert not find_costly_steps(total).steps
+    assert not find_costly_steps(total)
 
 
 @pytest.mark.parametrize("item", [PATTERN, count_down])
 def test_pipeline_is_costly_if_input_items_have_code_that_can_loop(item):
-    assert find_costly_steps(read([item])).steps
+    assert find_costly_steps(read([item]))

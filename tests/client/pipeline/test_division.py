@@ -12,7 +12,6 @@ from map_reduce.client.pipeline.planning.task_division import (
     BATCHES,
     COMBINER,
     LARGE_INPUT_BYTES_MIN,
-    LEGACY_CACHE,
     SAVED_FILES,
     STATE,
     STORED_PARTS,
@@ -34,7 +33,7 @@ def save(format, *, is_url=False, is_private=True, **options):
     return {"save": SaveTarget(format, SaveOptions(**options), is_url, is_private)}
 
 
-def decide(pipeline, action, *, uses_engine=False, is_large=False, is_legacy=False, **options):
+def decide(pipeline, action, *, uses_engine=False, is_large=False, **options):
     target = action.get("save")
     output = WriteFiles(target.format, limits=target.options.limits) if target else StoreItems()
     planned = plan_pipeline(pipeline._step, ACTION, output)._replace(**action)
@@ -43,7 +42,6 @@ def decide(pipeline, action, *, uses_engine=False, is_large=False, is_legacy=Fal
         Options(**options),
         uses_engine=uses_engine,
         is_large=is_large,
-        has_legacy_cache=lambda: is_legacy,
     )
 
 
@@ -152,7 +150,6 @@ def test_all_parts_are_joined_only_if_the_tasks_of_every_stage_can_then_be_divid
     assert decide(read([1]).sort(abs), single).joining == "all"
     for pipeline in ITEMS.join(ITEMS, abs), ITEMS.map(abs, retry=1).sort(), COMBINED.sort():
         assert decide(pipeline, single).joining == "split"
-    assert decide(ITEMS, single, is_legacy=True).find_reason() == LEGACY_CACHE
 
 
 def test_input_is_large_if_its_seekable_files_together_reach_the_limit():

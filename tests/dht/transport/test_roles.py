@@ -44,7 +44,7 @@ CLIENTS_ASK = {
     *("SendLoopOrders", "GetLoopEvents", "GetLoopData", "KeepLoopAlive", "AwaitLoopResultsCached"),
     *("UseCachedLoopData", "BuildBlocks", "KeepPartsAlive"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages", "GetRepeatedImports"),
-    *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
+    *("FindCached", "FindOutdated", "ListCacheGroups", "DeleteCacheGroups"),
     *("ReadCached", "DeleteCached", "GetCacheState"),
 }
 """The messages that clients can send, repeated here so that any addition is deliberate."""

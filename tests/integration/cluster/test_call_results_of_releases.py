@@ -22,7 +22,7 @@ def run(key, model, way):
     cache = {"take_over": os.environ["CODE"]} if "CODE" in os.environ else {}
     if way != "step":
         cache["version"] = way
-    step = {"step": {"version": "1"}, "calls": {"retry": 2}, "plain": {}}[way]
+    step = {"step": {"version": "1"}, "calls": {"retry": 2}}[way]
     items = server.read(["a"], options=Options(cache=Cache(**cache)))
     assert items.map(function, **step).collect() == [model]
 
@@ -37,7 +37,7 @@ print(len(open("calls.log").readlines()), *(warning.message for warning in said)
 
 @for_releases_since("0.3.0")
 def test_old_release_results_are_reused_and_offered_after_secret_changes(tmp_path, release):
-    ways = ["calls", "plain"] if release == "0.3.0" else ["step", "calls", "plain"]
+    ways = ["calls"] if release == "0.3.0" else ["step", "calls"]
     versions = Versions(tmp_path)
     uses = "first-key-0123 small", "first-key-0123 large", "second-key-0123 small"
     stored = [f"{use} {way}" for way in ways for use in uses]

@@ -1,6 +1,6 @@
-"""Entries are found although a release has planned their pipeline or named their input otherwise.
+"""Paid results are found although the work before them runs again after an upgrade.
 
-The release's own code fills the cache. If a test here fails, an upgrade repeats paid or slow work.
+The release's own code fills the cache. If a test here fails, an upgrade repeats paid calls.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import json, os, re, warnings
 from map_reduce import Cache, Csv, Options, Parquet, ServerInterface, reducers
 
 LOG, CACHE = os.path.abspath("calls.log"), Options(cache=True)
+PAID = Options(cache=True, retry=1)
 warnings.simplefilter("ignore")
 server = ServerInterface("embedded", quiet=True, slots=1)
 
@@ -57,37 +58,14 @@ STEPS = {
     "loop": lambda rows: rows.filter(lambda row: any(c > "1" for c in row["id"])).distinct("id"),
 }
 for case, steps in STEPS.items():
-    report(case, steps(read(case)).persist().map(paid(case)).collect())
+    report(case, steps(read(case)).persist().map(paid(case), retry=1).collect())
 for case in ("sort", "sort and select", "sort and distinct"):
     handle = STEPS[case](read(case := f"job after {case}")).start()
     ask = paid(case)
-    job = server.startup(handle, lambda _, row: [(ask(row), 1)], reducers.sum, options=CACHE)
+    job = server.startup(handle, lambda _, row: [(ask(row), 1)], reducers.sum, options=PAID)
     report(case, job.result())
 handle = read("loop after sort").sort("day").start()
-report("loop after sort", [*server.map(paid("loop"), handle, options=CACHE)])
-"""
-
-SLOW_SEARCH = """
-PATTERNS = [re.compile(f"{n}$") for n in range(5)]
-rows = read("search").assign(found=lambda row: sum(1 for p in PATTERNS if p.search(row["id"])))
-handle = rows.sort("found").select("id", "found").start()
-print(len(handle.result()), [stage.is_reused for stage in handle.progress.stages[:-1]])
-"""
-
-TITLES = """
-for case, text in {
-    "title": "Sales report\\ncity,country\\nRome,Italy\\nOslo,Norway\\n",
-    "preamble": "Device,X1,\\nPoints,2,\\nGain,2,\\n,,\\nt,a,b\\n1,2,3\\n2,3,4\\n",
-}.items():
-    with open(f"{case}.csv", "w") as file:
-        file.write(text)
-    rows, ask = server.read(Csv(f"{case}.csv"), options=CACHE), paid(case)
-    report(case, rows.map(ask).collect())
-    report(f"{case}, later stage", rows.sort(str).map(ask).collect())
-    seeded = Options(cache=True, seed=1)
-    table = Csv(f"{case}.csv")
-    job = server.startup(table, lambda _, r: [(ask(r), 1)], reducers.sum, options=seeded)
-    report(f"{case}, job", job.result())
+report("loop after sort", [*server.map(paid("loop"), handle, options=CACHE, retry=1)])
 """
 
 FRAMES = """
@@ -112,7 +90,7 @@ for case, rows in {
     "after a sort": in_frames(read("after").sort("day")),
     "before a join": in_frames(read("join")).join(days, on="day", merge=True),
 }.items():
-    report(case, rows.map(paid(case)).collect())
+    report(case, rows.map(paid(case), retry=1).collect())
 """
 
 
@@ -127,46 +105,25 @@ def run(
     versions: Versions, release: str | None, script: str
 ) -> tuple[dict[str, list[str]], set[str]]:
     """Return the items of each case, and the cases that have made calls."""
+    if release is None:
+        versions.clear_outdated()
     cases = [*map(json.loads, versions.script(release, BEGINNING + script).splitlines())]
     return {case: items for case, items, _ in cases}, {case for case, _, calls in cases if calls}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", [*releases_since("0.4.0"), None])
-def test_steps_after_stored_output_are_not_recomputed_after_upgrade(
+def test_calls_after_stored_output_are_not_repeated_after_upgrade(
     versions: Versions, release: str | None
 ) -> None:
     items, paid = run(versions, release, STORED_OUTPUTS)
     assert paid == set(items)
-    if release == "0.5.0":  # it has stored nothing for packed rows
-        paid = run(versions, "0.5.0", STORED_OUTPUTS)[1]
-        assert 0 < len(paid) < len(items) / 2
-        assert run(versions, None, STORED_OUTPUTS) == (items, paid)
     assert run(versions, None, STORED_OUTPUTS) == (items, set())
 
 
-def test_loop_reuses_cache_entries_written_by_0_5_0(
-    versions: Versions,
-) -> None:
-    assert versions.script("0.5.0", BEGINNING + SLOW_SEARCH) == "250 [False, False]"
-    assert versions.script(None, BEGINNING + SLOW_SEARCH) == "250 [True, True]"
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("release", releases_since("0.4.0"))
-def test_upgrade_recomputes_only_tables_that_are_now_parsed_differently(
-    versions: Versions, release: str
-) -> None:
-    then, paid = run(versions, release, TITLES)
-    assert paid == set(then)
-    now, paid = run(versions, None, TITLES)
-    corrected = {case for case in now if case.startswith("preamble") and release == "0.4.0"}
-    assert {case for case in now if now[case] != then[case]} == paid == corrected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", releases_since("0.4.0"))
-def test_steps_after_dataframe_batches_are_not_recomputed_after_upgrade(
+def test_calls_after_dataframe_batches_are_not_repeated_after_upgrade(
     versions: Versions, release: str
 ) -> None:
     pytest.importorskip("pandas")

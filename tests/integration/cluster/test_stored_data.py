@@ -263,7 +263,8 @@ def steps_since_0_9_0():
     for how, merge in ("inner", False), ("left", True), ("semi", False):
         joined = sales.join(cities, on="city", how=how, merge=merge, broadcast=True)
         yield f"{how} broadcast join", sorted(joined.map(called).collect(), key=repr)
-    named = sales.join(cities, on="city", merge=True, broadcast=True)
+    unlogged = server.read(Csv("sales.csv"), options=CACHE).map(dict)
+    named = unlogged.join(server.read(Csv("cities.csv")), on="city", merge=True, broadcast=True)
     asked = named.with_column("name", ask, "country").collect()
     yield "column after a broadcast join, calls", sorted(asked, key=repr)
 
@@ -697,7 +698,9 @@ def versions(tmp_path: Path) -> Versions:
 
 
 @for_releases_since("0.3.0")
-def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, release: str) -> None:
+def test_old_releases_paid_results_are_reused_without_new_calls(
+    versions: Versions, release: str
+) -> None:
     log = versions.folder / "names.log"
     parts = [release, "wrappers"] if release in releases_since("0.7.0") else [release]
 
@@ -706,41 +709,32 @@ def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, rele
         return [json.loads(line) for output in outputs for line in output.splitlines()]
 
     then = run_cases(release)
+    is_outdated = not versions.clear_outdated().startswith("deleted 0 B")
     with separate_log(log):
         now = run_cases(None)
     assert [name for name, _, _, entries in then if not entries] == []
     assert sum(calls for _, _, calls, _ in then) > 50
     assert [case[:2] for case in now] == [case[:2] for case in then]
-    assert [name for name, _, calls, _ in now if calls] == []
-    # Ready-made functions show their work by new entries. Stages of calls add some in each run.
-    assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
+    assert [name for name, _, calls, _ in now if calls and name.endswith("calls")] == []
+    if not is_outdated:
+        # Within an epoch, no work is repeated. Built-in functions show their work by new entries.
+        repeated = (name for name, _, calls, entries in now if calls or entries)
+        assert [name for name in repeated if not name.endswith("calls")] == []
     if release == LAST_RELEASE and is_tracing():
         covered = {name for name, row in read_trace(log).items() if KEY in row.marks}
         in_keys = {row.name for row in read_table() if row.marks & {KEY, PUBLIC}}
         assert sorted(in_keys - covered) == [], "CACHED_RUNS needs a case for these names in keys"
 
 
-def test_pipeline_reuses_stages_cached_by_old_release(versions: Versions) -> None:
-    script = """
-from map_reduce import Csv, Options, ServerInterface
-with ServerInterface("embedded", quiet=True, slots=1) as server:
-    sales = server.read(Csv("sales.csv"), options=Options(cache=True))
-    large = sales.filter(lambda sale: sale["amount"] != "5")
-    joined = large.join(server.read(Csv("cities.csv")), on="city", merge=True)
-    handle = joined.sort("amount").distinct("city").count_by("city").sort().map(len).start()
-    print(handle.result(), {s.is_reused for s in handle.progress.stages[:-1] if s.state == "done"})
-"""
-    assert versions.script("0.4.0", script) == "[2, 2] {False}"
-    assert versions.script(None, script) == "[2, 2] {True}"
-
-
 def test_upgrade_recomputes_buggy_results_but_does_not_repeat_paid_calls(
     versions: Versions,
 ) -> None:
-    then, now = (
-        [output.split() for output in versions.script(version, CORRECTED_RUNS).split("=====")]
-        for version in ("0.3.0", None)
-    )
+    def run(version: str | None) -> list[list[str]]:
+        return [part.split() for part in versions.script(version, CORRECTED_RUNS).split("=====")]
+
+    then = run("0.3.0")
+    versions.clear_outdated()
+    now = run(None)
     paid = ["1010", "77", "55"]
     assert then == [[], paid, paid, []]
     assert now == [["Rome"], ["20", "14", "10"], paid, []]
@@ -749,6 +743,7 @@ def test_upgrade_recomputes_buggy_results_but_does_not_repeat_paid_calls(
 def test_input_affected_by_parser_fix_is_read_again(versions: Versions) -> None:
     command = "-m", "map_reduce", "run", "trace.csv", "--where", "row", "--csv", "--cache"
     assert versions.run("0.4.0", *command).split()[1] == "Points,2,"
+    versions.clear_outdated()
     assert versions.run(None, *command).split() == ["t,a,b", "1,2,3", "2,3,4"]
 
 
@@ -799,7 +794,7 @@ def ask(text):
 with ServerInterface(sys.argv[1], quiet=True) as server:
     paid = Options(cache=Cache(version="1"))
     print(*server.map(ask, ["cat"], retry=2, options=paid))
-    print(*server.read(["dog"], options=paid).map(ask).collect())
+    print(*server.read(["dog"], options=paid).map(ask, retry=2).collect())
 """
     (shared := versions.folder / "shared").mkdir(mode=0o700)
     monkeypatch.setenv("MR_SHARED_CACHE_FOLDER", str(shared))

@@ -26,7 +26,7 @@ def warn_about_limited_steps(last: steps.Step, *, is_limited: bool, per_item: bo
     # Imported lazily, because most pipelines have no limit.
     from map_reduce.execution.cache.by_item.sites import list_sites
 
-    for step in find_costly_steps(last).steps:
+    for step in find_costly_steps(last):
         if step not in limited or step.function is None or _has_call_limits(step):
             continue
         remedy = "Limit the step's input instead"
