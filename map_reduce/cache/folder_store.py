@@ -339,6 +339,7 @@ class FolderStore:
             _check_private(self._root)
             for folder in (self._folder, self._keys, self._new):
                 folder.mkdir(mode=0o700, exist_ok=True)
+                _check_private(self._folder)
                 self._sync.add(folder.parent)
         self._check_private()
         if not self._has_swept:

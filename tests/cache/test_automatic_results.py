@@ -17,11 +17,11 @@ from map_reduce.cache.eviction_order import IN_USE_S, EvictionOrder
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner, find_results, is_entry_name
 from map_reduce.dht.blocks.disk_space import DiskSpace
-from map_reduce.messages.cache import derive_key
+from map_reduce.messages.cache import derive_work_key
 from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.entry_names import ResultFileName, entry_kind
 
-KEYS = A, B, C = [derive_key(name) for name in "abc"]
+KEYS = A, B, C = [derive_work_key(name) for name in "abc"]
 OWNER = EntryOwner("job", "job")
 NOW_S = 10_000.0
 RECORD, OUTPUT = "used-" + "0" * 16, "0-end.1"

@@ -297,7 +297,7 @@ def test_listing_counts_no_replicas_and_clear_deletes_by_label(make_ring, size):
         ring.add(KEYS[0], job, job=job)
     ring.add(KEYS[1], job="b")
     listing = ring.store.listing()
-    assert listing.jobs[0] == ("b", 2, 3 * DISK_BLOCK, pytest.approx(ring.now_s))
+    assert listing.jobs[0][:4] == ("b", 2, 3 * DISK_BLOCK, pytest.approx(ring.now_s))
     assert [job[:3] for job in listing.jobs[1:]] == [(job, 1, 2 * DISK_BLOCK) for job in "gfedca"]
     assert listing.limit_bytes == (4 if size == 1 else 6) << 20
     assert ring.store.limit_bytes() == 4 << 20

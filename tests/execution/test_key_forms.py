@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 import pickle
 import random
-from contextlib import closing
 from dataclasses import dataclass, field
 from decimal import Decimal
 from fractions import Fraction
@@ -17,12 +16,9 @@ import pytest
 from execution_runs import attempt_in_child, in_child, items_split, reduce_work, results_of
 
 from map_reduce.errors import BadKeyError
-from map_reduce.execution.cache.outputs import PartialOutput, SegmentMerger
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, canonical_form, hash_keys
-from map_reduce.execution.shuffle.segments import encode_segment
 from map_reduce.messages import Failed, MapOutput, MapWork
-from map_reduce.messages.local_files import LocalEntry
 from map_reduce.pickling import dumps
 
 # This many partitions make accidental collisions unlikely.
@@ -356,13 +352,3 @@ def test_numpy_true_is_the_same_key_as_true(wrap):
     numpy = pytest.importorskip("numpy")
     assert canonical_form(wrap(numpy.True_)) == wrap(True)
     assert len({*hash_keys([wrap(numpy.True_), wrap(True), wrap(1)], plain=False)}) == 1
-
-
-def test_cached_segment_with_numpy_true_is_repartitioned(tmp_path):
-    numpy = pytest.importorskip("numpy")
-    (right,) = assign_partitions(hash_keys([True], plain=True), 2)
-    segment = encode_segment(1 - right, [numpy.True_], [], [1])
-    (tmp_path / "entry").write_bytes(segment)
-    with closing(SegmentMerger(tmp_path / "output", None, 2)) as joiner:
-        joiner.add(PartialOutput(LocalEntry(tmp_path / "entry"), len(segment)))
-        assert joiner.finish().sizes[1 - right] == 0

@@ -51,7 +51,7 @@ def test_first_limit_reuses_automatic_results_without_warning(cached, server, mo
             lambda *parts, is_automatic: ResultFileName(*parts, is_automatic=True),
         )
         first = server.read([*"abc"], options=cached).map(ask, retry=1).collect()
-    assert all(path.name.endswith(".i") for path in list_entries(ResultFileName.parse))
+    assert all(holds_automatic_results(path.name) for path in list_entries(ResultFileName.parse))
     with pytest.warns(MapReduceWarning, match="cannot use the results"):
         server.read([*"abc"], options=cached).map(ask).collect()
     assert server.read([*"abcd"], options=cached).map(ask, retry=1).collect()[:3] == first

@@ -34,7 +34,7 @@ def fakes(monkeypatch):
         "FileWatch",
         "CallResultReader",
         "CallResultLookup",
-        "warn_about_old_calls",
+        "check_old_calls",
         "warn_of_changed_limits",
     ):
         monkeypatch.setattr(loop_cache, name, getattr(fakes, name))

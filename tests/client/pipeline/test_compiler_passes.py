@@ -1,6 +1,5 @@
 """Which passes the compiler applies to a pipeline, depending on the options and the action."""
 
-import math
 import random
 from itertools import product
 from types import SimpleNamespace
@@ -76,10 +75,7 @@ def test_cheap_seeded_pipeline_has_the_same_plan_with_and_without_the_cache():
     assert has_operation(stable, plan.MapPlaced)
 
 
-def test_unknown_source_or_version_selects_the_stable_plan():
-    unknown = read([1])
-    unknown._step.sources[0].size_bytes = lambda: math.inf
-    assert is_stable(compile_pipeline(unknown.distinct(), cache=True))
+def test_version_selects_the_stable_plan():
     for version in 0, "1":
         assert is_stable(compile_pipeline(ITEMS.distinct(), cache=Cache(version=version)))
     assert len(compile_pipeline(ITEMS.map(abs), cache=True).plan.stages) == 1

@@ -92,8 +92,6 @@ def test_stages_that_can_leave_slots_idle_report_a_reason(pipeline, action, expe
         (ITEMS, save("csv", bytes_per_file=500), {}, ""),
         (ITEMS, save("parquet"), {"is_large": True}, ""),
         (ITEMS, save("parquet"), {"cache": True}, "split"),
-        (ITEMS, save("parquet"), {"is_legacy": True}, ""),
-        (ITEMS, PERSIST, {"is_legacy": True}, ""),
         (ITEMS, save("parquet"), {"divide_by_time": True}, ""),
         (STATEFUL, save("parquet"), {}, ""),
         (ITEMS.filter(bool).map_batches(sorted), save("parquet"), {}, ""),

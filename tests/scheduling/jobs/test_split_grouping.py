@@ -6,7 +6,7 @@ from itertools import chain, pairwise
 from msgspec.structs import replace
 from scheduling_fakes import items, job
 
-from map_reduce.messages import CachedSplit, OutputPart, PartItems, PartSpan, derive_key
+from map_reduce.messages import CachedSplit, OutputPart, PartItems, PartSpan, derive_work_key
 from map_reduce.messages.cache import CachedInput, CachedRange, CacheEntry, CachePlan
 from map_reduce.messages.splits import SplitGroup
 from map_reduce.scheduling.jobs import split_coalescing
@@ -71,7 +71,7 @@ def test_attempt_gets_only_the_cache_entries_that_overlap_its_records():
         assert [each.first for each in work.split.ranges] == expected
     assert cache.work(MapTask(0, size_bytes=1), 0) is None
     assert cache.work(MapTask(2, size_bytes=1), 1) is None
-    assert cache.work(MapTask(5, size_bytes=1), 2).split.key == derive_key("s", 1)
+    assert cache.work(MapTask(5, size_bytes=1), 2).split.key == derive_work_key("s", 1)
 
 
 def test_joined_splits_are_as_large_as_all_limits_allow(monkeypatch):
