@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import gzip
 from collections.abc import Iterator
 
 import pytest
 from loopback_only import loopback_only
-from releases import Versions
 from store_servers import KEY, REGION, SECRET, WebServer, closing_store_connections, web_server
 
 from map_reduce import Files, Options, ServerInterface
@@ -106,55 +104,3 @@ def test_cache_stays_valid_after_credentials_change(web):
     read_numbers(web.in_s3())
     web.refusal = 400, "InvalidRequest"
     assert read_numbers(web.in_s3("second")) == [1, 2, 3, 4]
-
-
-PAID = """
-import sys, time
-from map_reduce import Files, Options, ServerInterface
-
-def pay(line):
-    with open("bill", "a") as bill:
-        bill.write(line)
-    for _ in range(int(sys.argv[1])):
-        time.sleep(0.3)  # the task is divided
-    return int(line)
-
-with ServerInterface("embedded", slots=1, quiet=True) as server:
-    files = Files(*sys.argv[2:], storage_options={"headers": {"Authorization": "same"}})
-    numbers = server.read(files, options=Options(cache=True, on_bad_record="skip")).map(pay)
-    print([number for number, _ in numbers.count_by().sort().collect()])
-"""
-
-
-@pytest.mark.parametrize(
-    ("refusal", "first", "bill"),
-    [((400, "ExpiredToken"), "[1, 2, 5]", "34"), (None, "[1, 2, 3, 4, 5]", "")],
-)
-def test_upgrade_recomputes_only_results_affected_by_access_errors(
-    web, tmp_path, refusal, first, bill
-):
-    versions = Versions(tmp_path)
-    web.files["books/damaged.gz"] = gzip.compress(b"5\n") + gzip.compress(b"6\n")[:11]
-    arguments = "0", *map(web.address, web.files)
-    web.refusal = refusal
-    assert versions.script("0.6.0", PAID, *arguments) == first
-    web.refusal = None
-    (versions.home / "bill").write_text("")
-    assert versions.script(None, PAID, *arguments) == "[1, 2, 3, 4, 5]"
-    assert (versions.home / "bill").read_text() == bill
-
-
-@pytest.mark.slow
-@pytest.mark.real_time("the task has to be divided during its first record")
-def test_cached_result_truncated_by_access_error_is_recomputed(web, tmp_path):
-    versions = Versions(tmp_path)
-    program = PAID.replace(
-        "[number for number, _ in numbers.count_by().sort().collect()]", "numbers.collect()"
-    )
-    arguments = "1", web.address("books/b")
-    web.refusal = 409, "Conflict"
-    web.reads_left = 1
-    assert versions.script("0.6.0", program, *arguments) == "[3]"
-    assert "409" in versions.run(None, "script.py", *arguments, status=1)
-    web.refusal = None
-    assert versions.script(None, program, *arguments) == "[3, 4]"

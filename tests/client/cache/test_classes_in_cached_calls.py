@@ -73,4 +73,5 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 def test_cached_results_of_stored_items_have_the_current_classes(tmp_path, release):
     versions = Versions(tmp_path)
     versions.script(release, SCRIPT, "100")
+    versions.clear_outdated()
     versions.script(None, SCRIPT, "0")

@@ -7,7 +7,12 @@ import pytest
 
 from map_reduce import Cache, Options, ServerInterface
 from map_reduce.errors import MapReduceWarning
-from map_reduce.messages.entry_names import USED_IDS_PREFIX, OutputName, ResultFileName
+from map_reduce.messages.entry_names import (
+    USED_IDS_PREFIX,
+    OutputName,
+    ResultFileName,
+    holds_automatic_results,
+)
 from map_reduce.util.user_folders import cache_folder
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")

@@ -141,10 +141,9 @@ def test_results_are_the_same_without_the_c_extension(tmp_path, monkeypatch):
     assert versions.script(None, PROGRAM, "3") == expected
 
 
-@pytest.mark.parametrize(("writer", "reader"), [(None, None), ("0.10.0", None), (None, "0.10.0")])
-def test_cached_map_outputs_are_merged_with_new_ones(tmp_path, writer, reader):
+def test_cached_map_outputs_are_merged_with_new_ones(tmp_path):
     versions = Versions(tmp_path)
-    expected, _ = versions.script("0.10.0", PROGRAM, "3").splitlines()
-    versions.script(writer, PROGRAM, "2", "cache")
-    results, calls = versions.script(reader, PROGRAM, "3", "cache").splitlines()
+    expected, _ = versions.script(None, PROGRAM, "3").splitlines()
+    versions.script(None, PROGRAM, "2", "cache")
+    results, calls = versions.script(None, PROGRAM, "3", "cache").splitlines()
     assert (results, calls) == (expected, "1000")

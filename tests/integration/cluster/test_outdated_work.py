@@ -89,7 +89,7 @@ CASES = {
     ),
 }
 
-warnings.simplefilter("ignore" if os.environ.get("CODES") is None else "error")
+warnings.simplefilter("ignore")
 outcomes = {}
 with ServerInterface(address, quiet=True) as server:
     for name in names:

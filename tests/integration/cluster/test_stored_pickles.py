@@ -216,7 +216,9 @@ def test_exception_and_results_load_from_old_data_folder(versions: Versions, rel
         ]
 
 
-def test_upgrade_recomputes_only_results_from_archives_and_workbooks(versions: Versions) -> None:
+def test_upgrade_repeats_paid_calls_only_for_rows_that_are_now_read_differently(
+    versions: Versions,
+) -> None:
     home, log = versions.home, versions.home / "log"
     (home / "plain.csv").write_text("city\nBern\n")
     (home / "packed.gz").write_bytes(gzip.compress(b"city\nGraz\n"))
@@ -231,7 +233,9 @@ def test_upgrade_recomputes_only_results_from_archives_and_workbooks(versions: V
     book.save(home / "a.xlsx")
     assert "['Free', 'Rome'] False" in versions.script("0.3.0", CACHED_RUNS)
 
-    first = ["call 'A\\rB'", "map 'A\\rB'", "map 'Oslo'", "map 'Rome'", "map 'Rome'"]
+    versions.clear_outdated()
+    cities = "A\rB", "Bern", "Graz", "Oslo", "Rome", "Rome"
+    first = ["call 'A\\rB'", *(f"map {city!r}" for city in cities)]
     for work in (first, []):
         log.write_text("")
         assert versions.script(None, CACHED_RUNS).splitlines() == [
