@@ -70,14 +70,13 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
     return False
 
 
-def can_change_data(work: object, *, counts_seeds: bool = True, is_strict: bool = False) -> bool:
+def can_change_data(work: object, *, is_strict: bool = False) -> bool:
     """Return whether the functions seed a generator, or can change data that their calls share.
 
     Unlike :func:`keeps_state`, this follows the data through local variables and into the arguments
     of helper functions. The answer is only a guess, so no cache key may depend on it.
 
     Args:
-        counts_seeds: whether seeding counts, although a seed for each item leaves no state.
         is_strict: whether data also counts as changed if it goes where this analysis cannot follow.
     """
     reached: list[tuple[Any, dict[int | str, Any]]] = [(work, {})]
@@ -106,7 +105,7 @@ def can_change_data(work: object, *, counts_seeds: bool = True, is_strict: bool 
         if any(_is_data(resolve(name)) for name in flow.changed):
             return True
         for call in flow.calls:
-            if counts_seeds and _seeds_shared_generator(call.function, variables):
+            if _seeds_shared_generator(call.function, variables):
                 return True
             if _is_reading_builtin(call.function, function):
                 continue

@@ -142,10 +142,6 @@ class SaveLocation(Destination):
     def __exit__(self, *error: object) -> None:
         self._cleanup.close()
 
-    def list_local_files(self) -> list[tuple[str, Path]]:
-        """Return the names and paths of the existing files, if they are on a local disk."""
-        return []
-
     def scratch(self) -> Path:
         """Create a temporary local file, which is deleted unless renamed to a path from ``new``."""
         self._scratch_files += 1
