@@ -8,7 +8,6 @@ methods add a second job on the same rows.
 from __future__ import annotations
 
 import random
-import re
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any

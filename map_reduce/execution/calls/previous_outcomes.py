@@ -119,7 +119,7 @@ class CallOutcomeRestorer:
         while searches:
             search = searches.popleft()
             for missing in search.missing:
-                if (found := next(results, None)) is not None:
+                if (found := next(results, None)) is not None and search.call.can_use(found):
                     missing.set_cached_result(found)
             if search.by_item:
                 self._complete_batch(search)
@@ -177,7 +177,8 @@ class CallOutcomeRestorer:
         if missing:
             occurrence = _count_occurrence(search.occurrences, call.digest)
             key = CallResultKey(call.digest, call.origin_digest, occurrence)
-            if (found := next(self._look_up([CacheQuery(key, search.values)]), None)) is not None:
+            found = next(self._look_up([CacheQuery(key, search.values)]), None)
+            if found is not None and call.can_use(found):
                 whole = RecordCall(call.number, call.origin, call.item, call.digest)
                 whole.set_cached_result(found)
                 call.is_restored = call.split_result(whole)

@@ -7,7 +7,12 @@ import pytest
 
 from map_reduce import Cache, Options, ServerInterface
 from map_reduce.errors import MapReduceWarning
-from map_reduce.messages.entry_names import USED_IDS_PREFIX, OutputName, ResultFileName
+from map_reduce.messages.entry_names import (
+    USED_IDS_PREFIX,
+    OutputName,
+    ResultFileName,
+    holds_automatic_results,
+)
 from map_reduce.util.user_folders import cache_folder
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
@@ -51,7 +56,7 @@ def test_first_limit_reuses_automatic_results_without_warning(cached, server, mo
             lambda *parts, is_automatic: ResultFileName(*parts, is_automatic=True),
         )
         first = server.read([*"abc"], options=cached).map(ask, retry=1).collect()
-    assert all(path.name.endswith(".i") for path in list_entries(ResultFileName.parse))
+    assert all(holds_automatic_results(path.name) for path in list_entries(ResultFileName.parse))
     with pytest.warns(MapReduceWarning, match="cannot use the results"):
         server.read([*"abc"], options=cached).map(ask).collect()
     assert server.read([*"abcd"], options=cached).map(ask, retry=1).collect()[:3] == first

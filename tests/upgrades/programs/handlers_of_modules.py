@@ -1,4 +1,4 @@
-"""The log handlers of a module get each record once, with the settings that the script gave them."""
+"""A module's log handlers get each record once, with the settings that the script gave them."""
 
 import importlib
 from pathlib import Path

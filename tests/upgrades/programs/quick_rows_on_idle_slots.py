@@ -1,4 +1,4 @@
-"""Quick rows that take long together keep their order, their sum of floats and their saved bytes."""
+"""Quick rows that are slow in total keep their order, their float sum and their saved bytes."""
 
 import zlib
 from pathlib import Path

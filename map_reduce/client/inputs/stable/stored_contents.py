@@ -21,7 +21,6 @@ from map_reduce.client.inputs.stable.file_splits import describe_block
 from map_reduce.fingerprints import fingerprint_items
 from map_reduce.messages import BlockItems, BlockRef, BlockText, InlineItems, PartItems, Split
 from map_reduce.messages.splits import get_split_block, get_split_chunks
-from map_reduce.readers.storage.checksums import hash_bytes
 from map_reduce.system.files import delete_file
 
 _VALUE_TYPES = {
@@ -75,14 +74,13 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
         return None
     if (chunks := _unpickle_plain_values(data)) is None:
         return None
-    of_bytes = digest_values(reading, split.first_index, hash_bytes(data))
     if not isinstance(split, PartItems):
         items = fingerprint_items([item for chunk in chunks for item in chunk])
         return SplitContent(digest_values(reading, split.first_index, items.digest))
     keys = fingerprint_items([key for some, _ in chunks for key in some])
     values = fingerprint_items([value for _, some in chunks for value in some])
     digest = digest_values(reading, split.first_index, keys.digest, values.digest)
-    return SplitContent(digest, tokens=values.tokens, released=(digest, of_bytes, of_bytes))
+    return SplitContent(digest, tokens=values.tokens)
 
 
 def _unpickle_plain_values(pickles: bytes) -> list[Any] | None:
