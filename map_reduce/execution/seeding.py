@@ -182,7 +182,7 @@ class Seeder(msgspec.Struct, frozen=True):
 
 
 class HarmlessSeeder(Seeder, frozen=True):
-    """A seeder for a function that uses no random generator itself (``util/harmless.py``).
+    """A seeder for a function that uses no random generator itself (``analysis/harmless.py``).
 
     Such a function can draw random numbers only through the item that it receives.
     """

@@ -9,6 +9,7 @@ import time
 from types import ModuleType
 from typing import Any
 
+from map_reduce.analysis.bytecode import read_code
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.fingerprints.walk import Walk
@@ -16,7 +17,6 @@ from map_reduce.pickling.ownership import is_user_module
 from map_reduce.pickling.process_settings import capture_settings
 from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.used_names import MISSING
-from map_reduce.util.bytecode import read_code
 
 VARIABLE_PART = "the environment variable "
 

@@ -16,12 +16,12 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from map_reduce.analysis.bytecode import IMPORTING_FUNCTIONS, ImportStatement
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.fingerprints.walk import ANY_GLOBAL, Walk
 from map_reduce.pickling.module_loader import ModuleSource
 from map_reduce.shipping.modules import ModuleSources
-from map_reduce.util.bytecode import IMPORTING_FUNCTIONS, ImportStatement
 
 MODULE_PART = "the module "
 

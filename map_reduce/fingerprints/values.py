@@ -19,6 +19,7 @@ import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
+from map_reduce.analysis.bytecode import read_code
 from map_reduce.fingerprints.own_names import spell_module
 from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain, digest_short
 from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
@@ -30,7 +31,6 @@ from map_reduce.pickling.pickler import Pickler, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.system import signals
-from map_reduce.util.bytecode import read_code
 from map_reduce.util.environment import Secrets
 from map_reduce.util.redaction import redact, redact_url, split_url
 from map_reduce.util.secret_values import find_secrets, hide

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any
 
+from map_reduce.analysis.bytecode import ImportStatement, find_imports, inner_code, read_code
 from map_reduce.fingerprints.own_names import spell_module
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
@@ -42,7 +43,6 @@ from map_reduce.pickling.ownership import (
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.process_objects import reseed_generator
 from map_reduce.shipping.used_names import names_and_strings_in
-from map_reduce.util.bytecode import ImportStatement, find_imports, inner_code, read_code
 from map_reduce.util.environment import Secrets
 
 ROLE_PART = "the argument "

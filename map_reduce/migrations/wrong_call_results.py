@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
+from map_reduce.analysis.bytecode import has_identity_test, inner_code
 from map_reduce.pickling.installed_constants import find_family
 from map_reduce.shipping.function_state import list_user_code
-from map_reduce.util.bytecode import has_identity_test, inner_code
 
 MEMBERS_MAX = 256
 """Maximum number of a named container's members that are inspected."""

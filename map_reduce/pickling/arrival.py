@@ -242,7 +242,7 @@ def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview]
     try:
         unpickler.load()
     except (Exception, SystemExit):  # noqa: BLE001  a user's __setstate__ can raise anything
-        from map_reduce.util.bytecode import global_names
+        from map_reduce.analysis.bytecode import global_names
 
         stack = [part for parts in (*unpickler.metastack, unpickler.stack) for part in parts]
         # Search from the top of the stack for the function or cell that was being filled.

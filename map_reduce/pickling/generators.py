@@ -17,10 +17,10 @@ import types
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from map_reduce.analysis.bytecode import global_names
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_class, is_user_module
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util.bytecode import global_names
 from map_reduce.util.job_local import is_in_script
 
 _CONTAINERS = frozenset((list, tuple, dict, set))

@@ -14,7 +14,7 @@ import types
 from collections.abc import Collection
 from typing import Any
 
-from map_reduce.util.bytecode import global_names, inner_code
+from map_reduce.analysis.bytecode import global_names, inner_code
 
 LAZY_IMPORT: Any = getattr(types, "LazyImportType", None)
 """The type of lazy import placeholders, or None before Python 3.15."""

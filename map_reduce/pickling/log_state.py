@@ -12,9 +12,9 @@ from logging import Formatter, LogRecord
 from types import FunctionType, ModuleType
 from typing import Any
 
+from map_reduce.analysis.bytecode import inner_code
 from map_reduce.pickling.comparison import digest_state
 from map_reduce.pickling.ownership import is_user_module
-from map_reduce.util.bytecode import inner_code
 
 
 class FormatterState:

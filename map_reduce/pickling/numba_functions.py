@@ -13,11 +13,11 @@ import types
 from collections.abc import Iterator
 from typing import Any
 
+from map_reduce.analysis.bytecode import inner_code, read_code
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import is_user_module
-from map_reduce.util.bytecode import inner_code, read_code
 
 SourceStamp = tuple[int, int] | None
 

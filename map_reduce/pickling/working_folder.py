@@ -196,7 +196,7 @@ class _TrackedChdir:
         if (frame := _find_responsible_frame(caller)) is None:
             return
         # Imported lazily, because few functions change the folder.
-        from map_reduce.util.bytecode import uses_name_after
+        from map_reduce.analysis.bytecode import uses_name_after
 
         mark = frame.f_trace
         if not uses_name_after(caller.f_code, "chdir", caller.f_lasti):

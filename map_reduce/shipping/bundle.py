@@ -26,6 +26,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.analysis.bytecode import inner_code
 from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.pickling import (
     arrival,
@@ -57,7 +58,6 @@ from map_reduce.shipping.process_objects import (
 )
 from map_reduce.shipping.used_names import MISSING, names_and_strings_in
 from map_reduce.util import environment
-from map_reduce.util.bytecode import inner_code
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:

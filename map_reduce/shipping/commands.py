@@ -32,6 +32,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from map_reduce.analysis.bytecode import find_lazily_initialised, find_rebound_names
 from map_reduce.pickling.comparison import (
     ENTRIES_MAX,
     digest_state,
@@ -42,7 +43,6 @@ from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.pickling.pickler import Pickler
 from map_reduce.shipping.fresh_import import call_in_new_process
 from map_reduce.shipping.used_names import AttributePath, names_and_strings_in
-from map_reduce.util.bytecode import find_lazily_initialised, find_rebound_names
 
 _Variables = dict[AttributePath, Any]
 _Digests = dict[AttributePath, tuple[int, int | None]]

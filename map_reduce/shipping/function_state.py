@@ -18,11 +18,11 @@ from inspect import getattr_static
 from types import CodeType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
+from map_reduce.analysis.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
+from map_reduce.analysis.data_flow import DottedName, find_data_flow
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
 from map_reduce.shipping.monkeypatches import MUTATING_METHODS
 from map_reduce.shipping.used_names import iter_scopes
-from map_reduce.util.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
-from map_reduce.util.data_flow import DottedName, find_data_flow
 
 PER_WORKER_MODULE = "map_reduce.workers.per_worker"
 """Name of the module that defines ``per_worker``. Most scripts never need to import it."""

@@ -20,7 +20,7 @@ from map_reduce.shipping.modules import UsedModules
 
 if TYPE_CHECKING:
     from map_reduce.shipping.large_values import SeparateBuffers
-from map_reduce.util.bytecode import is_same_function
+from map_reduce.analysis.bytecode import is_same_function
 
 FUNCTIONS_BYTES_MAX = 4 << 30
 """Maximum pickled size of a job's functions. The script holds them in memory during submission."""

@@ -20,6 +20,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from map_reduce.analysis.bytecode import find_lazily_initialised
 from map_reduce.errors import with_article
 from map_reduce.pickling import classes as pickling_classes
 from map_reduce.pickling import (
@@ -44,7 +45,6 @@ from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import replaced_original
 from map_reduce.pickling.state import KEEP, ArrayPiece, ChunkReference, ObjectNode, PickledPiece
 from map_reduce.shipping.used_names import names_and_strings_in
-from map_reduce.util.bytecode import find_lazily_initialised
 
 ENTRIES_MAX = 100
 """Maximum number of entries in a container whose entries get individual graph nodes.

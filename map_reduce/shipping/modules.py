@@ -17,13 +17,13 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from map_reduce.analysis.bytecode import ImportStatement, find_imports, inner_code
 from map_reduce.pickling.constants import STREAM_PATHS
 from map_reduce.pickling.introspection import unwrap
 from map_reduce.pickling.module_loader import ModuleSource
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_file, is_user_module, package_folders
 from map_reduce.shipping.monkeypatches import added_builtins, added_frame_methods, frame_classes
 from map_reduce.shipping.used_names import AttributePath, names_and_strings_in
-from map_reduce.util.bytecode import ImportStatement, find_imports, inner_code
 
 
 class _ModuleText(NamedTuple):

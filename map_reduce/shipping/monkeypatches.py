@@ -40,6 +40,7 @@ import types
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from map_reduce.analysis.bytecode import NameUse, find_imports, has_calls, inner_code
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.introspection import dispatch_implementations, is_mock, owning_module
@@ -55,7 +56,6 @@ from map_reduce.shipping.used_names import (
     string_constants,
 )
 from map_reduce.system import signals
-from map_reduce.util.bytecode import NameUse, find_imports, has_calls, inner_code
 from map_reduce.util.user_warnings import warn
 
 _PROCESS_MODULES = frozenset(

@@ -16,6 +16,7 @@ import warnings
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
+from map_reduce.analysis.bytecode import ImportStatement
 from map_reduce.pickling.ownership import is_user_module
 from map_reduce.shipping.installed_imports import (
     NEUTRAL_PACKAGES,
@@ -24,7 +25,6 @@ from map_reduce.shipping.installed_imports import (
     PYDANTIC_PLUGIN_LOADER,
 )
 from map_reduce.shipping.modules import UsedModules, read_own_source
-from map_reduce.util.bytecode import ImportStatement
 
 _PACKAGES = frozenset(
     {"annotated_types", "pydantic", "pydantic_core", "typing_extensions", "typing_inspection"}

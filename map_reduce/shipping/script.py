@@ -12,6 +12,7 @@ import types
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from map_reduce.analysis.bytecode import NameUse, find_imports, inner_code, is_function_body
 from map_reduce.pickling.module_loader import FUTURE_FLAGS
 from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.shipping.used_names import (
@@ -20,7 +21,6 @@ from map_reduce.shipping.used_names import (
     iter_scopes,
     names_and_strings_in,
 )
-from map_reduce.util.bytecode import NameUse, find_imports, inner_code, is_function_body
 from map_reduce.util.gc_pause import get_thread_frame
 
 if TYPE_CHECKING:

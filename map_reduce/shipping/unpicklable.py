@@ -14,12 +14,12 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from map_reduce.analysis.bytecode import global_names
 from map_reduce.errors import shortened, shown, with_article
 from map_reduce.pickling import shared_objects
 from map_reduce.pickling.introspection import get_annotations
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.shipping import script
-from map_reduce.util.bytecode import global_names
 
 STEPS_MAX = 20
 """Maximum depth of the search for an unpicklable object."""

@@ -27,10 +27,10 @@ import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from map_reduce.analysis.bytecode import inner_code
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.introspection import unwrap
 from map_reduce.pickling.ownership import is_user_module
-from map_reduce.util.bytecode import inner_code
 
 _LIFECYCLE_METHODS = frozenset(
     ("__init__", "__new__", "__post_init__", "__enter__", "__exit__", "__del__")

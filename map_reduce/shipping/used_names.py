@@ -9,7 +9,7 @@ import types
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.util.bytecode import (
+from map_reduce.analysis.bytecode import (
     NameUse,
     find_dotted_names,
     find_imported_variables,

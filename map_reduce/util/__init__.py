@@ -1,6 +1,5 @@
 """General-purpose helpers that know nothing about jobs or the ring.
 
 The script, nodes and workers all use this package. Its modules are mostly independent, so start
-with the one that you need. ``native.py`` loads the C extension. Bytecode is read by
-``bytecode.py``, and by ``generator_code.py`` and ``data_flow.py``, which use ``statements.py``.
+with the one that you need. ``native.py`` loads the C extension.
 """

@@ -9,13 +9,13 @@ import wave
 
 import pytest
 
+from map_reduce.analysis.bytecode import NameUse
 from map_reduce.pickling import changes, dumps, import_hooks, log_settings, process_settings
 from map_reduce.pickling.changes import encode_change
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.bundle import BundleBuilder
 from map_reduce.shipping.monkeypatches import find_script_changes
 from map_reduce.shipping.used_names import MISSING, attribute_paths
-from map_reduce.util.bytecode import NameUse
 
 
 def test_package_is_patched_after_its_import_completes(tmp_path, monkeypatch):

@@ -167,7 +167,7 @@ def test_only_one_module_reads_bytecode():
         for path in MODULES
         if any(getattr(node, "attr", "") in RAW_BYTECODE for node in nodes_of(path))
     }
-    assert readers == {"util/bytecode.py"}
+    assert readers == {"analysis/bytecode.py"}
 
 
 def test_only_one_module_uses_cloudpickle_internals():

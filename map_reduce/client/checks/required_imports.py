@@ -25,10 +25,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache, partial
 from typing import Any
 
+from map_reduce.analysis.bytecode import find_leading_globals, find_leading_imports
 from map_reduce.execution.pipeline import spreading
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.shipping.modules import UsedModules, read_own_source
-from map_reduce.util.bytecode import find_leading_globals, find_leading_imports
 
 _FALSE_IN_WORKERS = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 

@@ -25,6 +25,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from map_reduce.analysis.bytecode import global_names
 from map_reduce.client.executors.command_warnings import CommandWarnings
 from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes, SharedBytes
 from map_reduce.errors import InputTypeError
@@ -42,7 +43,6 @@ from map_reduce.pickling.pickler import DeferredCall, is_array_view
 from map_reduce.shipping.bundle import NAMED_DEFINITIONS
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.system import signals
-from map_reduce.util.bytecode import global_names
 
 SHARED_BYTES_MIN = 1 << 20
 """Minimum size at which an array gets a shared file. A smaller array is sent with each call."""

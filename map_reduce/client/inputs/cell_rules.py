@@ -6,10 +6,10 @@ from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
+from map_reduce.analysis.harmless import is_stateless
 from map_reduce.client.inputs.kinds import Converters, new_converter_id
 from map_reduce.files import Csv
 from map_reduce.messages.splits import STATEFUL, CellRules, ColumnType
-from map_reduce.util.harmless import is_stateless
 
 _TYPES = (int, float, Decimal, bool, date, datetime, str)
 

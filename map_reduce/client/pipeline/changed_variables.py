@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.analysis import bytecode
 from map_reduce.client.pipeline import steps
-from map_reduce.util import bytecode
 from map_reduce.util.user_warnings import warn
 
 _COMPARED_TYPES = (str, bytes, int, bool, NoneType)

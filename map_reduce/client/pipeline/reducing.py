@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce import reducers
+from map_reduce.analysis import bytecode
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
@@ -19,7 +20,6 @@ from map_reduce.errors import FunctionError, InputError, JobError
 from map_reduce.execution.diagnostics.error_text import has_operand_parameter_names
 from map_reduce.execution.pipeline import folding, plan
 from map_reduce.execution.pipeline.pair_functions import copy_value
-from map_reduce.util import bytecode
 from map_reduce.util.user_warnings import warn
 
 _NUMPY_FUNCTION_TYPES = ("ufunc", "_ArrayFunctionDispatcher")

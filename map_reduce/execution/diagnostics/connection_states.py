@@ -14,13 +14,13 @@ from traceback import walk_stack
 from types import CodeType
 from typing import Any
 
+from map_reduce.analysis.bytecode import find_unconditional_names
 from map_reduce.execution.diagnostics.kept_objects import (
     get_package,
     iter_kept_objects,
     list_user_frames,
 )
 from map_reduce.pickling.ownership import DEPENDENCIES, THIS_LIBRARY
-from map_reduce.util.bytecode import find_unconditional_names
 
 _PQTRANS_INERROR = 3
 """The status of an aborted transaction in libpq."""

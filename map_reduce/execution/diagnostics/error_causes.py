@@ -278,7 +278,7 @@ def _is_reraised_as(error: BaseException, handled: BaseException) -> bool:
     ``raise`` statement, or exited the program.
     """
     # Imported lazily, because few errors have a context.
-    from map_reduce.util.bytecode import is_raise
+    from map_reduce.analysis.bytecode import is_raise
 
     last = _get_innermost_traceback(error.__traceback__)
     caught = handled.__traceback__

@@ -21,6 +21,7 @@ from itertools import chain, groupby, islice
 from types import GeneratorType
 from typing import Any
 
+from map_reduce.analysis.generator_code import GeneratorFacts, find_facts
 from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow, Verdict
 from map_reduce.execution.operations.outlines import (
     DEEP_OBJECTS_MAX,
@@ -31,7 +32,6 @@ from map_reduce.execution.operations.outlines import (
     iter_changes,
     outline_parts,
 )
-from map_reduce.util.generator_code import GeneratorFacts, find_facts
 from map_reduce.util.user_warnings import warn
 
 ITEMS_PER_SAMPLE = 8

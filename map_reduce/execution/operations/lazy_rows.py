@@ -68,7 +68,7 @@ class RowNarrower:
             return False
         if not self._rows:
             # Imported lazily, because only this case needs bytecode analysis.
-            from map_reduce.util.column_usage import find_accessed_keys
+            from map_reduce.analysis.column_usage import find_accessed_keys
 
             self._names = find_accessed_keys(self._function)
         drops_most = 2 * passed <= self._rows

@@ -21,7 +21,7 @@ otherwise, for the rest of the stream    read_through_steps   The steps run at e
 the generator is the reader of a Source  HeldItemWatch        It is never read ahead.
 =======================================  ===================  ====================================
 
-Outlines are taken until the first verdict. The generator's code (``util/generator_code.py``)
+Outlines are taken until the first verdict. The generator's code (``analysis/generator_code.py``)
 decides of which items:
 
 =====================================================  ===========================================

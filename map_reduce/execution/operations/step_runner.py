@@ -24,6 +24,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
+from map_reduce.analysis.generator_code import GeneratorFacts, find_facts
 from map_reduce.execution.operations.changed_items import (
     ITEMS_PER_SAMPLE,
     forget_if_reused,
@@ -42,7 +43,6 @@ from map_reduce.execution.shuffle.values_in_use import (
     objects_in_use,
 )
 from map_reduce.execution.step_failures import StepFailure
-from map_reduce.util.generator_code import GeneratorFacts, find_facts
 
 FIRST_SAMPLES = 4
 """Number of consecutive calls with items that are sampled at the start of a task."""

@@ -13,10 +13,10 @@ from inspect import getattr_static
 from types import FunctionType, MethodType
 from typing import Any
 
+from map_reduce.analysis.bytecode import find_returned_calls
 from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations import result_reader
 from map_reduce.execution.pipeline import plan
-from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 
 

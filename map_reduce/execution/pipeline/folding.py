@@ -11,10 +11,10 @@ import functools
 from collections.abc import Sequence
 from typing import Any
 
+from map_reduce.analysis.mutation import can_modify_arguments
 from map_reduce.execution.pipeline.pair_functions import copy_value
 from map_reduce.execution.pipeline.restorable_item import FoldFunction, fold_and_restore
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
-from map_reduce.util.mutation import can_modify_arguments
 
 KEY = "all items"
 

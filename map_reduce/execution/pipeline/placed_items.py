@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from typing import Any
 
+from map_reduce.analysis.harmless import is_flat
 from map_reduce.counters import counter, counting
 from map_reduce.execution.diagnostics.error_causes import is_rejected_result
 from map_reduce.execution.diagnostics.worker_health import HEALTH
@@ -24,7 +25,6 @@ from map_reduce.execution.seeding import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.progress import RecordSource
-from map_reduce.util.harmless import is_flat
 
 RESULTS_PER_SEED = 1 << 12
 """Number of results after which a generator function is reseeded.

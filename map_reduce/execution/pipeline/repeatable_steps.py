@@ -44,7 +44,7 @@ class RepeatCheck:
     def _names(self) -> set[str] | None:
         """The attributes and globals that the steps use, or None if the steps can have effects."""
         # Imported lazily, because few generators complete their items.
-        from map_reduce.util.harmless import find_stateless_codes
+        from map_reduce.analysis.harmless import find_stateless_codes
 
         functions: list[Any] = []
         for operation in self._operations:

@@ -639,7 +639,7 @@ def _is_in_place_add(frame: FrameType) -> bool:
     would not be modified in place.
     """
     # Imported lazily, because few jobs concatenate their values.
-    from map_reduce.util.bytecode import is_in_place_addition
+    from map_reduce.analysis.bytecode import is_in_place_addition
 
     return is_in_place_addition(frame.f_code, frame.f_lasti)
 

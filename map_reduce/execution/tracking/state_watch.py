@@ -40,9 +40,9 @@ from types import (
 )
 from typing import Any
 
+from map_reduce.analysis.bytecode import find_imports, inner_code
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
 from map_reduce.shipping.function_state import can_change_data
-from map_reduce.util.bytecode import find_imports, inner_code
 from map_reduce.util.user_warnings import warn
 
 CONTAINER_VALUES_MAX = 4096

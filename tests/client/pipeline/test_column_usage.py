@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from map_reduce.util.column_usage import ColumnUsageAnalysis, find_accessed_keys, find_union
+from map_reduce.analysis.column_usage import ColumnUsageAnalysis, find_accessed_keys, find_union
 
 HELPERS = """
 def get_a(row): return row["a"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import FunctionType, MethodType
 
+from map_reduce.analysis.bytecode import uses_argument
 from map_reduce.job import Job
-from map_reduce.util.bytecode import uses_argument
 
 _INTROSPECTING = {"locals", "vars", "dir", "eval", "exec", "_getframe", "currentframe", "stack"}
 """Names of functions that can read variables without naming them."""

@@ -17,6 +17,8 @@ from typing import Any
 
 from msgspec import Struct, structs
 
+from map_reduce.analysis.bytecode import global_names
+from map_reduce.analysis.column_usage import read_cells
 from map_reduce.client.inputs.files.text_splits import open_input, to_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError
@@ -26,9 +28,7 @@ from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.readers.tables.partition_columns import TYPES_KEY, find_raw_partition_values
 from map_reduce.system.paths import absolute_path
-from map_reduce.util.bytecode import global_names
 from map_reduce.util.column_names import find_name
-from map_reduce.util.column_usage import read_cells
 from map_reduce.util.schema import Schema
 from map_reduce.util.user_warnings import no_warnings, warn
 

@@ -19,6 +19,8 @@ from re import Pattern
 from types import CodeType, FunctionType, MethodDescriptorType, NoneType
 from typing import Any
 
+from map_reduce.analysis import bytecode
+from map_reduce.analysis.harmless import HarmlessValues, list_referenced_values
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, SourceInput
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.seed_analysis import (
@@ -31,8 +33,6 @@ from map_reduce.execution.cache.by_item.sites import is_users
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Job
 from map_reduce.source import Source
-from map_reduce.util import bytecode
-from map_reduce.util.harmless import HarmlessValues, list_referenced_values
 
 VALUES_MAX = 300
 """Maximum number of values that a cheap step can refer to, including the contents of containers."""

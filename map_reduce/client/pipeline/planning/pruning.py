@@ -26,6 +26,8 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from map_reduce.analysis.bytecode import KeyPath, RowUnion
+from map_reduce.analysis.column_usage import ColumnUsageAnalysis, find_union
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.known_columns import find_schema
@@ -36,9 +38,7 @@ from map_reduce.errors import shortened
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.util.bytecode import KeyPath, RowUnion
 from map_reduce.util.column_names import find_name, fold_name
-from map_reduce.util.column_usage import ColumnUsageAnalysis, find_union
 from map_reduce.util.schema import UNKNOWN, Schema
 
 LISTED_CHARACTERS_MAX = 300

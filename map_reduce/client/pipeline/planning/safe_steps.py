@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
+from map_reduce.analysis.column_usage import ColumnUsageAnalysis
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.known_columns import find_columns, find_schema
 from map_reduce.client.pipeline.planning.planner import FUSED_MAX
@@ -21,7 +22,6 @@ from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.merged_rows import MergeRows
-from map_reduce.util.column_usage import ColumnUsageAnalysis
 from map_reduce.util.schema import Schema
 
 STEPS_MAX = FUSED_MAX // 4

@@ -1,6 +1,6 @@
 """Finds the steps of a seeded pipeline that do not need seeded calls or sorted input.
 
-A harmless function (``util/harmless.py``) can still draw random numbers through its item, whose
+A harmless function (``analysis/harmless.py``) can still draw random numbers through its item, whose
 methods and operators can be user code. The proof therefore starts at the sources: a step is
 *deterministic* if its functions are harmless, and all steps before it are deterministic. Its items
 are then harmless too.
@@ -19,6 +19,9 @@ from typing import Any
 from msgspec.structs import astuple
 
 from map_reduce import files, reducers
+from map_reduce.analysis import bytecode
+from map_reduce.analysis.column_usage import ColumnUsageAnalysis
+from map_reduce.analysis.harmless import HarmlessValues, ReachableDefinitions
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.known_columns import find_schema
 from map_reduce.client.pipeline.source_columns import has_uniform_schema, read_schema
@@ -30,9 +33,6 @@ from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import is_user_class, is_user_module
 from map_reduce.reducers.figures import FiguresReducer
-from map_reduce.util import bytecode
-from map_reduce.util.column_usage import ColumnUsageAnalysis
-from map_reduce.util.harmless import HarmlessValues, ReachableDefinitions
 from map_reduce.util.schema import Schema
 
 ROW_COUNT_DIGITS = 10

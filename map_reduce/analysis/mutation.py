@@ -10,8 +10,8 @@ import operator
 from types import CodeType, FunctionType
 from typing import Any
 
-from map_reduce.util import bytecode
-from map_reduce.util.harmless import list_referenced_values
+from map_reduce.analysis import bytecode
+from map_reduce.analysis.harmless import list_referenced_values
 
 _BUILTIN_NAMES = """
     abs all any ascii bool dict divmod enumerate float frozenset int isinstance len list map max

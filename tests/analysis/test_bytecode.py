@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from map_reduce.util import bytecode
-from map_reduce.util.bytecode import ImportStatement, NameUse
+from map_reduce.analysis import bytecode
+from map_reduce.analysis.bytecode import ImportStatement, NameUse
 
 MANY_NAMES = "".join(f"name_{n} = {n}.5\n" for n in range(300))
 """Source with so many names that later instructions need EXTENDED_ARG."""

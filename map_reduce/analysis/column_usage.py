@@ -20,8 +20,8 @@ from operator import itemgetter
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from map_reduce.util import bytecode
-from map_reduce.util.bytecode import KeyPath, RowUnion
+from map_reduce.analysis import bytecode
+from map_reduce.analysis.bytecode import KeyPath, RowUnion
 
 OBJECTS_MAX = 50_000
 """Maximum number of objects to search for functions that rebind a variable."""

@@ -29,9 +29,9 @@ from types import (
 )
 from typing import Any, NamedTuple
 
-from map_reduce.util import bytecode
+from map_reduce.analysis import bytecode
+from map_reduce.analysis.column_usage import OBJECTS_MAX, ColumnUsageAnalysis, read_cells
 from map_reduce.util.column_names import AnySpellingRow
-from map_reduce.util.column_usage import OBJECTS_MAX, ColumnUsageAnalysis, read_cells
 
 FLAT_LENGTH_MAX = 200
 """Maximum length of an item to inspect.

@@ -4,7 +4,7 @@ import operator
 
 import pytest
 
-from map_reduce.util.mutation import can_modify_arguments
+from map_reduce.analysis.mutation import can_modify_arguments
 
 OPERATIONS = {"add": operator.iadd}
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.util import generator_code
+from map_reduce.analysis import generator_code
 
 
 def find_facts(body):

@@ -16,8 +16,7 @@ from itertools import accumulate, islice, pairwise
 from types import CellType, CodeType, FrameType, FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
-from map_reduce.util.environment import PACKAGE_FOLDER
-from map_reduce.util.statements import (
+from map_reduce.analysis.statements import (
     LOOKUPS,
     STORES,
     count_pushed,
@@ -28,6 +27,7 @@ from map_reduce.util.statements import (
     list_statement,
     list_variables,
 )
+from map_reduce.util.environment import PACKAGE_FOLDER
 
 OBJECTS_MAX = 64
 """Maximum number of iterators and their wrappers that are searched for generators."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.util.bytecode import find_leading_globals, find_leading_imports
+from map_reduce.analysis.bytecode import find_leading_globals, find_leading_imports
 
 CASES = {
     "'text'\n import a.b as c, d\n from e import f, g\n x()\n import late": ["a.b", "d", "e"],

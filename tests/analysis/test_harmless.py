@@ -10,8 +10,8 @@ from random import gauss
 
 import pytest
 
-from map_reduce.util.column_usage import ColumnUsageAnalysis
-from map_reduce.util.harmless import HarmlessValues, is_flat
+from map_reduce.analysis.column_usage import ColumnUsageAnalysis
+from map_reduce.analysis.harmless import HarmlessValues, is_flat
 
 WORD = re.compile(r"\w+")
 RATES = {"a": [1.5, date(2026, 1, 1)]}

@@ -14,8 +14,8 @@ from itertools import takewhile
 from types import CodeType
 from typing import NamedTuple
 
-from map_reduce.util.bytecode import inner_code
-from map_reduce.util.statements import (
+from map_reduce.analysis.bytecode import inner_code
+from map_reduce.analysis.statements import (
     LOOKUPS,
     STORES,
     decode,
