@@ -11,7 +11,7 @@ from functools import lru_cache
 from types import CodeType, FrameType, FunctionType
 from typing import Any, TypeVar, cast
 
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 
 ROWS_READ = StepLabel(-2, "")
 """Label for the count of rows that a task has read, if its input records are batches of rows."""

@@ -62,12 +62,13 @@ from map_reduce.execution.diagnostics.failed_calls import (
     pickle_call,
 )
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.step_failures import KnownCrash, StepLabel
+from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.messages.tally import BadRecord, Handover, Suspect
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.working_folder import restore_folder
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.user_warnings import get_collected_warnings
 
 WHERE_CHARACTERS_MAX = 300

@@ -18,19 +18,22 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from map_reduce.counters import origin
 from map_reduce.execution.diagnostics.random_warnings import RandomUseMonitor
-from map_reduce.execution.places import InputPlaces, digest_string, seed_path_of_key
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.plan.places import InputPlaces, digest_string, seed_path_of_key
 from map_reduce.util.job_local import SCRIPT_JOB, JobLocal
 from map_reduce.util.running_task import running_task
+
+if TYPE_CHECKING:
+    from map_reduce.plan.plan import CallSeeder
 
 NamedGenerators = dict[str, Any]
 
@@ -196,7 +199,7 @@ class HarmlessSeeder(Seeder, frozen=True):
 
 
 @contextmanager
-def warn_on_concurrent_random_use(seeder: Seeder, function: Any) -> Iterator[None]:
+def warn_on_concurrent_random_use(seeder: CallSeeder, function: Any) -> Iterator[None]:
     """Warn if the concurrent calls in the ``with`` block draw random numbers in a seeded job.
 
     The generators get a random seed, so that no two workers draw the same numbers.

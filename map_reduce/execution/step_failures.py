@@ -7,9 +7,10 @@ Several steps run inside one map or reduce function. Each step wraps its excepti
 from __future__ import annotations
 
 import re
-from typing import Any, NamedTuple
+from typing import Any
 
 from map_reduce.execution.diagnostics.error_text import find_pair_hint, is_pair, user_frames
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.column_names import find_name
 
 _TUPLE_AS_ROW = (
@@ -21,21 +22,6 @@ _TUPLE_AS_ROW = (
 
 def _is_caused_by_none(error: BaseException) -> bool:
     return type(error) in (TypeError, AttributeError) and "'NoneType'" in str(error)
-
-
-class StepLabel(NamedTuple):
-    """Identifies a function in a pipeline.
-
-    Attributes:
-        number: the index by which the function is found in order to replay a call.
-        text: a description such as "step 2, filter(is_paid) at job.py:12".
-        follows_batch: whether the function receives a batch, or items derived from a batch. In that
-            case, the record that is being mapped is only the last record of the batch.
-    """
-
-    number: int
-    text: str
-    follows_batch: bool = False
 
 
 class KnownCrash(Exception):

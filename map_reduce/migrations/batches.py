@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from map_reduce.execution.pipeline.plan import Feed, PipelinePlan
 from map_reduce.messages.entry_names import ResultFileName
+from map_reduce.plan.plan import Feed, PipelinePlan
 
 
 def keep_positional_batches(

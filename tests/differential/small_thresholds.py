@@ -46,7 +46,7 @@ SMALL_THRESHOLDS: dict[str, dict[str, float]] = {
     "execution/pipeline/join_tasks.py": {"COMPACT_BYTES_MIN": 1},
     "execution/pipeline/partitions.py": {"CHUNK_BYTES": 8000},
     "execution/pipeline/later_steps.py": {"RESULTS_AT_A_TIME_MAX": 100},
-    "execution/pipeline/plan.py": {"MERGED_BYTES": 2000},
+    "plan/plan.py": {"MERGED_BYTES": 2000},
     "execution/outputs/result_writer.py": {"INLINE_BYTES_MAX": 1000, "PART_RECORDS_MAX": 300},
     "execution/operations/chunk_size.py": {"ITEMS_AT_A_TIME": 64},
     "execution/skipping/buffer_limit.py": {"HELD_ITEMS_MAX": 2000},

@@ -28,7 +28,6 @@ from map_reduce.execution.pipeline.staged_functions import StagedFunctions
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.execution.stages import select_functions
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.execution.user_code.task_view import SPLITS_MAX, TaskView
 from map_reduce.messages.cache import CachedSplit, CacheWork
@@ -51,6 +50,7 @@ from map_reduce.messages.work import (
     WholeWork,
 )
 from map_reduce.pickling import PROCESS
+from map_reduce.plan.labels import StepLabel
 from map_reduce.readers import split_reader
 from map_reduce.readers.storage.local import file_fingerprint
 from map_reduce.util.record_clock import task_setup

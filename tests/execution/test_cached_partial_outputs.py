@@ -36,7 +36,6 @@ from map_reduce.execution.inputs.resuming_reader import ResumingReader
 from map_reduce.execution.inputs.text_batches import TextChunk
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.map.collectors import general
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.execution.user_code.functions import LoadedFunctions
@@ -56,6 +55,7 @@ from map_reduce.messages.tally import BadRecord, LevelCount, Skipping, Tally
 from map_reduce.messages.work import MapWork
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.job_functions import JobFunctions
+from map_reduce.plan.labels import StepLabel
 
 KEY = "0" * 32
 SPLIT = items_split([*range(8)])

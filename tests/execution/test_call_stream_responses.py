@@ -38,7 +38,6 @@ from map_reduce.execution.loops import call_results, call_stream, linked_calls
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
 from map_reduce.execution.loops.outbox import GROUP_BYTES, GROUP_S, CallStreamOutbox
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.call_cache import SCRIPT_PREFIX
 from map_reduce.messages.call_streams import (
     CallStreamItem,
@@ -54,6 +53,7 @@ from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWor
 from map_reduce.migrations import item_digests
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.aliases import resolve
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.job_local import JobLocal
 from map_reduce.util.user_warnings import logged_warnings, warn
 

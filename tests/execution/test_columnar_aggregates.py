@@ -11,12 +11,12 @@ from test_columns import ARROW_COLUMNS, mostly, split_of
 
 from map_reduce import maps, reducers
 from map_reduce.execution.map import column_groups
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import _find_builtin_map
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.messages import Failed, Skipping, WholeWork
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import CellRules, ColumnType, Rows
+from map_reduce.plan import plan
 from map_reduce.readers.columns.cells import AggregateFields
 from map_reduce.reducers.figures import Figure, FiguresReducer
 from map_reduce.util import native

@@ -49,9 +49,10 @@ from map_reduce.execution.failures import (
 )
 from map_reduce.execution.operations import fusion, result_reader
 from map_reduce.execution.pipeline import folding, pair_functions
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS, exceptions
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.user_warnings import logged_warnings, warn
 
 ATTEMPT = AttemptId("job", "map", 3, 0)

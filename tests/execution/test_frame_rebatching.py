@@ -13,11 +13,13 @@ import pytest
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.returned_frames import as_frame_or_items, keep_in_arrow
-from map_reduce.execution.pipeline import files, frames, plan
+from map_reduce.execution.pipeline import files, frames
+from map_reduce.execution.pipeline.frame_functions import OnFrames, OnTypedFrames
 from map_reduce.execution.pipeline.partitioned_frames import pairs_by_partition
 from map_reduce.execution.pipeline.partitions import PartitionWriter, partition_encoder
 from map_reduce.execution.pipeline.row_spool import RowSpool
 from map_reduce.execution.step_failures import StepFailure
+from map_reduce.plan import plan
 from map_reduce.util.schema import Column, Schema
 from map_reduce.writers.arrow_rows import FROM_VALUES, ArrowRows
 
@@ -92,15 +94,15 @@ def test_function_receives_its_frame_format_and_known_types():
 
     batch = [{"n": 1}, {"n": None}]
     for format, kind in [("arrow", pa.Table), ("pandas", pd.DataFrame), ("polars", pl.DataFrame)]:
-        function = plan.OnFrames(lambda frame: [type(frame), str(frame["n"][0])], format)
+        function = OnFrames(lambda frame: [type(frame), str(frame["n"][0])], format)
         assert function(batch) == [kind, "1"]
         assert {*plan.list_frame_modules(format)} == {"pyarrow", kind.__module__.partition(".")[0]}
     schema = Schema((Column("n", arrow=pa.schema({"n": pa.int8()}).serialize().to_pybytes()),))
-    assert plan.OnTypedFrames(lambda frame: frame.schema.types, "arrow", schema)(batch[1:]) != [
+    assert OnTypedFrames(lambda frame: frame.schema.types, "arrow", schema)(batch[1:]) != [
         pa.null()
     ]
     with pytest.raises(StopIteration) as stopped:
-        plan.OnFrames(column, "arrow")(batch).send(None)
+        OnFrames(column, "arrow")(batch).send(None)
     assert stopped.value.value == [1, None]
 
 

@@ -13,11 +13,13 @@ from map_reduce.errors import UserCodeError
 from map_reduce.execution.current_step import find_running_label
 from map_reduce.execution.operations import chunk_size, fusion, lazy_rows, result_reader
 from map_reduce.execution.operations.record_steps import ItemSkipper
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.batch_boundaries import rebatch_by_content
 from map_reduce.execution.pipeline.empty_results import check_batch_results, returns_only_none
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.pipeline.frame_functions import OnFrames
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.fingerprints.fingerprint import fingerprint_items
+from map_reduce.plan import plan
+from map_reduce.plan.labels import StepLabel
 
 ONE, TWO, THREE = (StepLabel(number, f"step {number}") for number in (1, 2, 13))
 END = fusion.AS_PAIRS
@@ -298,7 +300,7 @@ def test_bytecode_shows_whether_a_function_only_returns_none():
         lambda batch: write(batch),
         Sink(),
         Sink().__call__,
-        plan.OnFrames(write, "arrow"),
+        OnFrames(write, "arrow"),
     ]
     assert all(map(returns_only_none, writers))
     assert not any(map(returns_only_none, [recurse, sometimes, print, lambda batch: batch]))

@@ -25,11 +25,12 @@ from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.outputs import result_writer
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline import later_steps, outputs, packing, plan
+from map_reduce.execution.pipeline import later_steps, outputs, packing
 from map_reduce.execution.pipeline.later_steps import Deferred
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
+from map_reduce.plan import plan
+from map_reduce.plan.labels import StepLabel
 from map_reduce.reducers.ready_made import MultiValueResult
 
 LABEL = StepLabel(4, "step 2")

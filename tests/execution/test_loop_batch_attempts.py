@@ -34,11 +34,11 @@ from map_reduce.execution.loops.submitted_calls import (
     with_submit_time,
 )
 from map_reduce.execution.map import mapper
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.early_results import EarlyResults
 from map_reduce.execution.tracking.work_stealing import STUCK_S
 from map_reduce.messages import AttemptId, MapWork, Skipping
 from map_reduce.pickling import PROCESS
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.running_task import running
 
 LABEL = StepLabel(0, "ask")

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 
 
 @pytest.mark.parametrize("make_item", [str, lambda name: SimpleNamespace(name=name)])

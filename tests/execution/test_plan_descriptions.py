@@ -9,13 +9,14 @@ from map_reduce import reducers
 from map_reduce.calls import CallPolicy
 from map_reduce.execution.current_step import ROWS_READ, with_step_label
 from map_reduce.execution.operations.record_steps import StepCount
-from map_reduce.execution.pipeline import plan, step_meter
+from map_reduce.execution.pipeline import step_meter
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.execution.pipeline.task_boundaries import shows_borders
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput
 from map_reduce.messages.work import Counts
+from map_reduce.plan import plan
+from map_reduce.plan.labels import StepLabel
+from map_reduce.plan.task_boundaries import shows_borders
 
 STORE = plan.StoreItems()
 MAP = plan.MapItems(str)

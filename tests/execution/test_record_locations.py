@@ -16,7 +16,7 @@ from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.inputs.text_batches import read_text_chunks
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.execution.user_code.map_errors import map_failure
@@ -30,6 +30,7 @@ from map_reduce.messages.splits import (
     UnreadFile,
     UnreadFiles,
 )
+from map_reduce.plan.labels import StepLabel
 from map_reduce.readers import split_reader
 from map_reduce.readers.text.lines import Lines
 

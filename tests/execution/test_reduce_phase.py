@@ -20,10 +20,10 @@ from map_reduce.execution.reduce.reducer import ReducePhase
 from map_reduce.execution.shuffle.runs import decode_own_segment
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
 from map_reduce.execution.skipping.policy import CheckLevel
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking import partition_window
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import Rest
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.key_type_warnings import GroupKeys
 
 

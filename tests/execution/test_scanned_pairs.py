@@ -16,11 +16,11 @@ from execution_runs import attempt, items_split, results_of, run_job
 from map_reduce import reducers
 from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.execution.map import aggregate_groups, column_groups, mapper
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import _find_pair_fields
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages import Failed, MapOutput, MapWork, WholeWork
+from map_reduce.plan import plan
 from map_reduce.readers.columns.cells import AggregateFields
 from map_reduce.reducers.figures import Figure, FiguresReducer
 from map_reduce.util.native import compiled

@@ -21,7 +21,7 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.key_errors import to_key_failure
 from map_reduce.execution.shuffle.runs import decode_own_segment
 from map_reduce.execution.shuffle.segments import Segment, encode_segment
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 
 
 @dataclasses.dataclass(frozen=True)

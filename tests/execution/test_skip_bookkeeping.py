@@ -47,10 +47,11 @@ from map_reduce.execution.skipping.reduce_wrappers import (
     reduce_failure,
 )
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX, UnconfirmedFailureTracker
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.tally import BadRecord, LevelCount, Skipping, Suspect, Tally
 from map_reduce.messages.work import AttemptId, Cause
 from map_reduce.pickling.skipped_records import SkippedRecord
+from map_reduce.plan.labels import StepLabel
 from map_reduce.readers.text.lines import Undecodable
 
 ATTEMPT = AttemptId("job", "map", 0, 0)

@@ -28,7 +28,7 @@ from map_reduce.execution.operations.record_steps import (
     StepCount,
 )
 from map_reduce.execution.skipping import batch_runner, buffer_limit
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.cache import CachedSplit, CacheWork
@@ -36,6 +36,7 @@ from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.messages.tally import BadRecord, Skipping, Suspect
 from map_reduce.messages.work import BatchSearch, Cause, MapWork, Probed, WholeWork
 from map_reduce.pickling import PROCESS
+from map_reduce.plan.labels import StepLabel
 
 HEAD, BATCH = StepLabel(1, "head"), StepLabel(2, "batch", True)
 CACHE = CacheWork(CachedSplit("0" * 32))

@@ -17,10 +17,10 @@ from map_reduce.execution.operations import chunk_size, fusion
 from map_reduce.execution.operations.record_steps import DivisibleMap, ItemSkipper, MapSections
 from map_reduce.execution.skipping import buffer_limit
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import Failed, Skipping, WholeWork
 from map_reduce.pickling import PROCESS
+from map_reduce.plan.labels import StepLabel
 
 
 class Steps(DivisibleMap):

@@ -31,14 +31,7 @@ from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.diagnostics.error_causes import is_rejected_batch
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.outputs import result_writer
-from map_reduce.execution.pipeline import (
-    early_save,
-    equal_items,
-    files,
-    later_steps,
-    partitions,
-    plan,
-)
+from map_reduce.execution.pipeline import early_save, equal_items, files, later_steps, partitions
 from map_reduce.execution.pipeline.job_stages import JobProgram
 from map_reduce.execution.pipeline.keys import make_flat_hashable, make_hashable
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
@@ -48,7 +41,7 @@ from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, Pipe
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.user_code.map_errors import RejectedPair
 from map_reduce.messages.identifiers import UNCHECKED
 from map_reduce.messages.local_files import LocalInput
@@ -56,6 +49,8 @@ from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.stages import StageInput
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, KeptOutput, MapOutput, OutputPart, ReduceOutput
+from map_reduce.plan import plan
+from map_reduce.plan.labels import StepLabel
 from map_reduce.readers.columns.cells import AggregateFields
 from map_reduce.util.schema import Column, Schema
 from map_reduce.writers.file_limits import FileLimits

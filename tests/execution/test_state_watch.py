@@ -16,10 +16,10 @@ import pytest
 from planning import ACTION, read
 
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import watch_state
 from map_reduce.execution.tracking import state_watch
 from map_reduce.execution.tracking.state_watch import StateWatch
+from map_reduce.plan import plan
 from map_reduce.util.user_warnings import logged_warnings
 
 SEEN = {"old"}

@@ -22,10 +22,11 @@ from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.outputs import csv_files
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.execution.outputs.result_writer import TextWriter
-from map_reduce.execution.pipeline import partitions, plan, staging
+from map_reduce.execution.pipeline import partitions, staging
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.stages import StageInput
+from map_reduce.plan import plan
 from map_reduce.readers.storage import remote, uploads
 from map_reduce.readers.tables.partition_columns import TYPES_KEY
 from map_reduce.system.names import host_name

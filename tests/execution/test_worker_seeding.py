@@ -16,9 +16,9 @@ from worker_fakes import fresh_process  # noqa: F401
 from map_reduce.counters import Origin, providing_origins
 from map_reduce.execution import inline, seeding
 from map_reduce.execution.diagnostics import random_warnings
-from map_reduce.execution.places import InputPlaces, seed_path_of_key
 from map_reduce.execution.seeding import Seeder
 from map_reduce.pickling import PROCESS, generators
+from map_reduce.plan.places import InputPlaces, seed_path_of_key
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.running_task import running
 from map_reduce.util.user_warnings import logged_warnings

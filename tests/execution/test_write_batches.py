@@ -12,8 +12,9 @@ from map_reduce.execution.diagnostics.worker_health import Verdict
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.skipping import write_batches
 from map_reduce.execution.skipping.policy import CheckLevel
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import BATCH_PHASE
+from map_reduce.plan.labels import StepLabel
 
 
 class Failure(Exception):

@@ -160,8 +160,7 @@ NO_CHANGES = {
         {},
     ),
     "line of a step": (
-        "from map_reduce.execution.step_failures import StepLabel\n"
-        "f = StepLabel(1, 'job.py:§', False)",
+        "from map_reduce.plan.labels import StepLabel\nf = StepLabel(1, 'job.py:§', False)",
         {},
     ),
 }

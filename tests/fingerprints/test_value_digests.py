@@ -19,11 +19,11 @@ import numpy
 import pytest
 
 from map_reduce.errors import MapReduceWarning
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints import fingerprint_items, plain
 from map_reduce.fingerprints.values import ValueDigester, digest_builtin
 from map_reduce.job import Cache, Options
 from map_reduce.pickling.broadcast import Broadcast
+from map_reduce.plan.labels import StepLabel
 
 
 def digest(value, **options):

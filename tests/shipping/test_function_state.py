@@ -10,7 +10,7 @@ from planning import ACTION, read
 from map_reduce import per_worker
 from map_reduce.client.checks.required_modules import list_table_packages
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 from map_reduce.shipping.function_state import keeps_state
 
 SEEN = set()

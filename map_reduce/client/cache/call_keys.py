@@ -32,14 +32,14 @@ from map_reduce.client.cache.plan_fingerprints import Fingerprinter
 from map_reduce.client.cache.renamed_functions import Namesake
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.pipeline.plan import PipelinePlan
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
 from map_reduce.fingerprints.names import FOLDER_PART
 from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
 from map_reduce.job import Options
 from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import LAST_RUN_NOTE, has_old_call_results
+from map_reduce.plan.labels import StepLabel
+from map_reduce.plan.plan import PipelinePlan
 from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import warn
 

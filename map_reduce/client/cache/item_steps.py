@@ -22,13 +22,13 @@ from map_reduce.client.inputs.kinds import SourceInput
 from map_reduce.counters import PerTask
 from map_reduce.execution.cache.by_item.memo import STATE
 from map_reduce.execution.cache.by_item.sites import is_users, list_sites
-from map_reduce.execution.pipeline import plan
 from map_reduce.fingerprints.walk import UNKNOWN_PART
 from map_reduce.job import Job
 from map_reduce.messages import CachePlan, ObjectTokens, derive_key
 from map_reduce.messages.cache import CachedFunction, ItemCachePlan
 from map_reduce.messages.entry_names import REUSED_KEYS_PREFIX, ResultFileName, holds_call_results
 from map_reduce.messages.identifiers import Member
+from map_reduce.plan import plan
 from map_reduce.shipping.function_state import keeps_state
 from map_reduce.util.plurals import format_count
 

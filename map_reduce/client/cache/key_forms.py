@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 PlanPart = plan.ItemOperation | plan.StageOutput
 

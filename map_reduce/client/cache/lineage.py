@@ -17,7 +17,6 @@ from map_reduce.cache.stages import StageStore
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.plan_fingerprints import StageCode
 from map_reduce.client.inputs.stable.contents import SplitContent
-from map_reduce.execution.pipeline import plan
 from map_reduce.job import Skip
 from map_reduce.messages import (
     CachedStage,
@@ -27,6 +26,7 @@ from map_reduce.messages import (
     derive_key,
     derive_work_key,
 )
+from map_reduce.plan import plan
 
 _UNKNOWN = "0" * 32
 """Placeholder key for a stage that a later run cannot identify."""

@@ -19,11 +19,12 @@ from map_reduce.client.cache.key_forms import PlanPart, get_cache_key_fields
 from map_reduce.client.cache.last_run import STEPS_PART
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, SourceInput
-from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.frame_functions import OnFrames, OnTypedFrames
 from map_reduce.execution.seeding import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache
+from map_reduce.plan import plan
 
 
 class FeedCode(NamedTuple):
@@ -176,8 +177,8 @@ class Fingerprinter:
 
 def _without_types(function: Any) -> Any:
     """Strip a data frame function's column types, so that results of paid calls keep their keys."""
-    is_typed = type(function) is plan.OnTypedFrames
-    return plan.OnFrames(function.function, function.format) if is_typed else function
+    is_typed = type(function) is OnTypedFrames
+    return OnFrames(function.function, function.format) if is_typed else function
 
 
 def _unwrap(value: Any) -> tuple[Any, ...]:

@@ -17,10 +17,10 @@ from map_reduce.client.cache.lineage import SourceSplits
 from map_reduce.client.cache.plan_fingerprints import list_functions, list_output_parts
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
-from map_reduce.execution.pipeline import plan
 from map_reduce.fingerprints.items import explain_unknown_items
 from map_reduce.messages import BlockItems, FileText, FileTexts, PartItems, Split, UnreadFiles
 from map_reduce.messages.splits import SourcePart
+from map_reduce.plan import plan
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.user_warnings import warn
 

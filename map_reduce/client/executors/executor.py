@@ -34,8 +34,8 @@ from map_reduce.client.reporting.failures import check_picklable
 from map_reduce.errors import ConfigError, FunctionError, MapReduceError
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, run_call
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options
+from map_reduce.plan.labels import StepLabel
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.large_values import SeparateBuffers

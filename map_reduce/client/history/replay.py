@@ -49,6 +49,7 @@ _CALLERS = (
     "map_reduce.execution.loops",
     "map_reduce.execution.operations",
     "map_reduce.execution.pipeline",
+    "map_reduce.plan",
     "map_reduce.util",
     "asyncio",
     "concurrent.futures",

@@ -12,11 +12,11 @@ from map_reduce import maps, reducers
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
 from map_reduce.counters import PerTask, PlainSum
 from map_reduce.errors import ConfigError
-from map_reduce.execution.places import InputPlaces
 from map_reduce.execution.seeding import SeededMap, SeededReduce, Seeder, WatchedFunction
 from map_reduce.job import Job
 from map_reduce.messages import BlockText
 from map_reduce.messages.splits import SourcePart, is_keyed
+from map_reduce.plan.places import InputPlaces
 from map_reduce.shipping.functions import recognise_sum
 from map_reduce.util.user_warnings import warn
 

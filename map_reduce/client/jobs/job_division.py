@@ -56,7 +56,7 @@ def find_job_reason(job: Job, progress: Progress) -> Reason | None:
 
 def _has_user_combiner(job: Job) -> bool:
     # Imported lazily, to keep startup fast.
-    from map_reduce.execution.user_code.functions import reducers_depend_on_boundaries
+    from map_reduce.reducers.ready_made import reducers_depend_on_boundaries
 
     return reducers_depend_on_boundaries(job.reduce, job.combine)
 

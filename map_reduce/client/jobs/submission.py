@@ -110,9 +110,9 @@ if TYPE_CHECKING:
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.jobs.reusable_work import ListKeys
     from map_reduce.client.reporting.idle_slots import IdleWatch
-    from map_reduce.execution.pipeline.plan import PipelinePlan
     from map_reduce.job import Options
     from map_reduce.messages.cache import ItemCachePlan
+    from map_reduce.plan.plan import PipelinePlan
 
 log = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from map_reduce.util.environment import KEY_NAME_PREFIX, Secrets, known_secrets
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
-    from map_reduce.execution.pipeline.plan import PipelinePlan
+    from map_reduce.plan.plan import PipelinePlan
 
 
 def check_placement(session: Session, options: Options) -> None:

@@ -35,9 +35,9 @@ from map_reduce.errors import ConfigError, FunctionError
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
 from map_reduce.execution.pipeline import spreading
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options, Skip
 from map_reduce.messages.calls import CallLimits
+from map_reduce.plan.labels import StepLabel
 from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import get_collected_warnings, warning_scope
 

@@ -20,7 +20,7 @@ from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
-    from map_reduce.execution.pipeline.plan import ItemKey
+    from map_reduce.plan.plan import ItemKey
 
 NAME_CHARACTERS_MAX = 40
 

@@ -30,7 +30,6 @@ from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.client.jobs.reusable_work import list_map_keys
 from map_reduce.client.pipeline.path_readers import PathReaders
 from map_reduce.client.pipeline.planning.planner import CallColumns
-from map_reduce.execution.pipeline.plan import PipelinePlan, StoreReceipts
 from map_reduce.job import Options
 from map_reduce.messages import (
     BlockRef,
@@ -43,6 +42,7 @@ from map_reduce.messages import (
     StageInput,
     derive_key,
 )
+from map_reduce.plan.plan import PipelinePlan, StoreReceipts
 from map_reduce.session.cluster import Session
 
 SEED_PATH_DIGITS = 8

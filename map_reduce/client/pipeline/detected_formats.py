@@ -10,7 +10,7 @@ from map_reduce.client.inputs.inference import recognise_inputs
 from map_reduce.client.inputs.kinds import AnyInput
 from map_reduce.client.pipeline.planning.frames import with_batch_sources
 from map_reduce.client.pipeline.steps import HELPER
-from map_reduce.execution.pipeline.plan import (
+from map_reduce.plan.plan import (
     ApplyReadyMade,
     Feed,
     FilterItems,

@@ -17,9 +17,9 @@ from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.calls.function import ITEMS, MISSING_ITEMS
-from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
 from map_reduce.messages import StageInput
+from map_reduce.plan import plan
 from map_reduce.util.plurals import format_count
 
 _UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))

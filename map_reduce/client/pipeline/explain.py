@@ -12,8 +12,8 @@ from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.reporting.formatting import format_duration
 from map_reduce.client.reporting.idle_slots import Reason
-from map_reduce.execution.pipeline import plan
 from map_reduce.messages.stages import StageProgress
+from map_reduce.plan import plan
 from map_reduce.reducers.dicts import _DictReducer
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.reducers.ready_made import MEAN, SUM

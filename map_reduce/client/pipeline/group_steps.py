@@ -17,8 +17,8 @@ from map_reduce.client.pipeline.arguments import (
 from map_reduce.client.pipeline.named_columns import OpenSource, as_rows
 from map_reduce.client.pipeline.planning.frames import check_frame_format
 from map_reduce.errors import FunctionError
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.group_functions import OnGroupFrames, OnGroups
+from map_reduce.plan import plan
 from map_reduce.util.schema import UNKNOWN
 
 

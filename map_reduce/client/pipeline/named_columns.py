@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from map_reduce import maps
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.sources import PipelineSource
-from map_reduce.execution.pipeline import plan
 from map_reduce.files import Csv, Files, JsonLines
+from map_reduce.plan import plan
 from map_reduce.util.user_warnings import warn
 
 OpenSource = Callable[[Any], PipelineSource]

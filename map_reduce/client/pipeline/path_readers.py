@@ -17,7 +17,7 @@ from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import JobLookupResult
 from map_reduce.client.cache.plan_fingerprints import FeedCode, StageCode
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 
 class _Hop(NamedTuple):

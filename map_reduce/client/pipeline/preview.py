@@ -43,7 +43,9 @@ from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.reporting.job_warnings import list_warnings
 from map_reduce.execution.batches import NO_ORIGIN_UNIT
-from map_reduce.execution.pipeline.plan import (
+from map_reduce.job import Options, Skip
+from map_reduce.messages import PartItems, Split, StageInput, Tally, UnreadFile, UnreadFiles
+from map_reduce.plan.plan import (
     CallItems,
     Feed,
     FlatMapItems,
@@ -53,8 +55,6 @@ from map_reduce.execution.pipeline.plan import (
     StoreItems,
     keep_batch,
 )
-from map_reduce.job import Options, Skip
-from map_reduce.messages import PartItems, Split, StageInput, Tally, UnreadFile, UnreadFiles
 from map_reduce.scheduling.jobs.tally import JobTally
 from map_reduce.shipping.items import pickle_items
 from map_reduce.util.user_warnings import warn

@@ -18,8 +18,9 @@ from map_reduce.client.pipeline.arguments import check_function, find_user_line,
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
 from map_reduce.execution.diagnostics.error_text import has_operand_parameter_names
-from map_reduce.execution.pipeline import folding, plan
+from map_reduce.execution.pipeline import folding
 from map_reduce.execution.pipeline.pair_functions import copy_value
+from map_reduce.plan import plan
 from map_reduce.util.user_warnings import warn
 
 _NUMPY_FUNCTION_TYPES = ("ufunc", "_ArrayFunctionDispatcher")

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
-from map_reduce.execution.pipeline.plan import MapBatches, PlannedStage, keep_batch
 from map_reduce.execution.placed import without_place
 from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.plan.plan import MapBatches, PlannedStage, keep_batch
 
 
 def list_new_items(stage: PlannedStage, earlier: list[Any], items: list[Any]) -> list[Any]:

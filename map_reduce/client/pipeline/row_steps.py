@@ -31,8 +31,9 @@ from map_reduce.client.pipeline.arguments import (
 )
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, OpenSource, as_rows
 from map_reduce.errors import ConfigError, FunctionError, shown
-from map_reduce.execution.pipeline import plan, rows, spreading
+from map_reduce.execution.pipeline import rows, spreading
 from map_reduce.execution.pipeline.rows import ValueSource
+from map_reduce.plan import plan
 from map_reduce.reducers.dicts import check_reducer
 from map_reduce.reducers.figures import NO_ROW, AggregateIncludingNone, Figure, FiguresReducer
 from map_reduce.util.user_warnings import warn

@@ -21,9 +21,9 @@ from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingI
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.errors import InputError, shortened, with_article
-from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.files import Csv, Files, Parquet
 from map_reduce.messages import PartItems, Split
+from map_reduce.plan.plan import Feed
 from map_reduce.readers.frames import open_if_stream
 from map_reduce.source import Source
 from map_reduce.util.redaction import redact_links

@@ -22,9 +22,9 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, STREAMING
 from map_reduce.client.pipeline.runner import release_in_background
 from map_reduce.client.pipeline.sources import ITEM_BYTES
-from map_reduce.execution.pipeline.plan import CallItems
 from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
+from map_reduce.plan.plan import CallItems
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import warn
 

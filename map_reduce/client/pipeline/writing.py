@@ -20,8 +20,8 @@ from map_reduce.client.pipeline.method_hints import reject_model_class
 from map_reduce.client.pipeline.planning.frames import with_frame_types, wrap_frame_function
 from map_reduce.client.pipeline.reducing import find_signature
 from map_reduce.errors import FunctionError, shown
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.receipts import KeepReceipt
+from map_reduce.plan import plan
 
 
 def make_write_step(

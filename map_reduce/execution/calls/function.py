@@ -12,7 +12,7 @@ from map_reduce.execution.placed import without_place
 
 if TYPE_CHECKING:
     from map_reduce.execution.calls.item_changes import ChangeRule
-    from map_reduce.execution.seeding import Seeder
+    from map_reduce.plan.plan import CallSeeder
 
 ITEMS, MISSING_ITEMS = "items of the estimate", "missing items of the estimate"
 """Names of a dry run's two counters: one for all items, and one for items that need a call."""
@@ -59,7 +59,7 @@ class ManagedFunction:
         has_version: bool = False,
         dedupes: bool = False,
         changes: ChangeRule | None = None,
-        seeder: Seeder | None = None,
+        seeder: CallSeeder | None = None,
         stand_in: Callable[[], Any] | None = None,
         is_dry: bool = False,
         pick: Callable[[Any], Any] = lambda record: record,

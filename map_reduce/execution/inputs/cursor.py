@@ -31,7 +31,7 @@ from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.shuffle.memory import BatchSizer
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import (
     BatchProgress,
     ProgressTracker,
@@ -41,6 +41,7 @@ from map_reduce.execution.tracking.progress import (
 from map_reduce.execution.tracking.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split, get_split_bytes, is_keyed
 from map_reduce.messages.tally import Handover
+from map_reduce.plan.labels import StepLabel
 from map_reduce.readers.columns.cells import ScannedRows
 
 _NO_BATCH = Batch([], [], [], 0)

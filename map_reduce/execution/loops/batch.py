@@ -16,11 +16,12 @@ from map_reduce import reducers
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.execution.loops.function import LoopFunction, seed_path_of_item
 from map_reduce.execution.pipeline.outputs import ItemWriter
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.early_results import EarlyResults
 from map_reduce.execution.tracking.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import MapWork, StartAttempt
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.running_task import running_task
 from map_reduce.util.size_meter import SizeMeter
 

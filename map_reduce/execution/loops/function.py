@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
     from map_reduce.calls import Retry
@@ -74,6 +74,6 @@ class LoopFunction:
 def seed_path_of_item(number: int) -> str:
     """Return the seed path of a loop's item, which is the same as it would be in a pipeline."""
     # Imported lazily, because few loops have a seed.
-    from map_reduce.execution.places import InputPlaces
+    from map_reduce.plan.places import InputPlaces
 
     return InputPlaces().of_record("", number)

@@ -18,7 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction, prepend_batch_step
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.native import kinds_of
 from map_reduce.util.size_meter import DEFINITIONS, count_own_bytes
 

@@ -33,7 +33,7 @@ from map_reduce.execution.operations.result_reader import (
     to_arrow_rows,
 )
 from map_reduce.execution.operations.step_runner import LaterSteps
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.running_task import running_task
 
 ItemFunction = Callable[[Any], Any]

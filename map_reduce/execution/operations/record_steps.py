@@ -19,7 +19,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import PerTask
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
+from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
     from map_reduce.execution.failures import UserCodeFailure

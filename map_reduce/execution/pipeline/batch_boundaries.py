@@ -13,9 +13,9 @@ from typing import Any
 
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.fusion import ItemChain
-from map_reduce.execution.pipeline.plan import keep_batch
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.fingerprint import fingerprint_items
+from map_reduce.plan.labels import StepLabel
+from map_reduce.plan.plan import keep_batch
 
 
 def rebatch_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChain:

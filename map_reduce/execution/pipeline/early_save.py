@@ -20,7 +20,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from map_reduce.execution.pipeline import plan
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.work import (
     MapOutput,
@@ -30,6 +29,7 @@ from map_reduce.messages.work import (
     StartAttempt,
     parts_to_splits,
 )
+from map_reduce.plan import plan
 from map_reduce.system.files import delete_file, replace_file
 from map_reduce.util.user_warnings import join_warnings
 

@@ -16,7 +16,8 @@ from typing import Any
 from map_reduce.analysis.bytecode import find_returned_calls
 from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations import result_reader
-from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.frame_functions import OnFrames
+from map_reduce.plan import plan
 from map_reduce.util.user_warnings import warn
 
 
@@ -53,7 +54,7 @@ def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool
 def returns_only_none(function: Any, callers: tuple[FunctionType, ...] = ()) -> bool:
     """Whether a function's bytecode shows that it always returns None."""
     match function:
-        case plan.OnFrames(function=inner) | partial(func=inner) | MethodType(__func__=inner):
+        case OnFrames(function=inner) | partial(func=inner) | MethodType(__func__=inner):
             return returns_only_none(inner, callers)
     if not isinstance(function, FunctionType):
         function = type(function).__call__

@@ -13,12 +13,13 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.operations import fusion, result_reader
-from map_reduce.execution.pipeline import placed_items, plan
+from map_reduce.execution.pipeline import placed_items
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed, without_place
 from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.pickling import dumps
+from map_reduce.plan import plan
 
 EQUAL_ITEM_FAILED = "the call for an equal item failed, and dedupe is on"
 

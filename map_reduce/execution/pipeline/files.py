@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain, repeat
 from typing import Any
 
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 from map_reduce.writers.formats import item_encoder, look_up_format, result_encoder
 
 

@@ -25,7 +25,7 @@ from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.operations.returned_frames import as_frame_or_items
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 from map_reduce.readers.tables.arrow_values import simplify
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.arrow_rows import ArrowRows

@@ -37,8 +37,9 @@ from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.shuffle.values_in_use import find_mutable_objects, objects_in_use
 from map_reduce.execution.skipping.reduce_wrappers import FLATTEN_CHUNK_SIZE, reduce_failure
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.pickling import pickler
+from map_reduce.plan.labels import StepLabel
 
 PARTITION_GROUPS_MAX = 8
 """Maximum number of groups in a task's first partition for the task to defer its groups.

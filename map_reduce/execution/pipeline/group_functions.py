@@ -8,7 +8,7 @@ from inspect import isawaitable
 from typing import Any
 
 from map_reduce.execution.diagnostics.error_causes import reject_result
-from map_reduce.execution.pipeline.plan import FrameFormat, PlanFunction
+from map_reduce.plan.plan import FrameFormat, PlanFunction
 from map_reduce.util.schema import Schema
 
 

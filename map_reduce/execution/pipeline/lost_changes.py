@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from functools import cache
 
 from map_reduce.execution.calls.item_changes import ChangeRule
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.result_rules import keeps_items
 from map_reduce.execution.pipeline.rows import SelectColumns, WithoutColumns
+from map_reduce.plan import plan
 
 
 def make_change_rule(stages: Sequence[plan.PlannedStage], number: int) -> ChangeRule | None:

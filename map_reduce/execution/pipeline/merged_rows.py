@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from map_reduce.errors import shown
-from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
+from map_reduce.plan.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.util.native import compiled
 from map_reduce.writers.columns import PIPELINE, distinct_names

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from map_reduce.execution.pipeline.plan import PlanFunction
+from map_reduce.plan.plan import PlanFunction
 from map_reduce.util.column_names import AnySpellingRow
 
 

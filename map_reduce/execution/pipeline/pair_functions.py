@@ -13,10 +13,10 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any
 
-from map_reduce.execution.pipeline.plan import PlanFunction
 from map_reduce.execution.shuffle.serialization import SCALARS, dumps
 from map_reduce.execution.user_code.map_errors import PAIR_TYPES, explain_bad_pair
 from map_reduce.pickling import installed_constants, markers, objects
+from map_reduce.plan.plan import PlanFunction
 from map_reduce.util.native import compiled
 
 _IMMUTABLE_TYPES = SCALARS | {date, datetime, timedelta, Decimal, frozenset, object}

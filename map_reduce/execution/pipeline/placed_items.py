@@ -16,15 +16,15 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.operations import result_reader
 from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.joins import join_key_function
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import FromFailedBatch, Placed
-from map_reduce.execution.places import digest_string, seed_path_of_key
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.progress import RecordSource
+from map_reduce.plan import plan
+from map_reduce.plan.places import digest_string, seed_path_of_key
 
 RESULTS_PER_SEED = 1 << 12
 """Number of results after which a generator function is reseeded.
@@ -102,7 +102,7 @@ class PlacedKey(plan.PlanFunction, frozen=True, dict=True):
         return partial(_call, get_key, self.seeder if callable(self.key) else None)
 
 
-def _call(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Any:
+def _call(function: ItemFunction, seeder: plan.CallSeeder | None, placed: Placed) -> Any:
     if seeder is not None and not (type(seeder) is HarmlessSeeder and is_flat(placed.item)):
         seeder.prepare(function, placed.place)
     return function(placed.item)
@@ -123,7 +123,9 @@ def adapt_to_seed_paths(operation: plan.PlacedOperation, function: ItemFunction)
     return partial(_expand, function, seeder)
 
 
-def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
+def _expand(
+    function: ItemFunction, seeder: plan.CallSeeder | None, placed: Placed
+) -> Iterable[Placed]:
     results = _call(function, seeder, placed)
     place = placed.place
     items = result_reader.iterate_results(results)
@@ -141,7 +143,7 @@ def with_child_seed_paths(place: str, items: Iterable[Any]) -> Iterator[Placed]:
 
 
 def _iter_seeded_results(
-    results: Iterator[Any], function: ItemFunction, seeder: Seeder, place: str
+    results: Iterator[Any], function: ItemFunction, seeder: plan.CallSeeder, place: str
 ) -> Iterator[Any]:
     count = 0
     suspended = SuspendedCall()
@@ -162,7 +164,9 @@ def _iter_seeded_results(
             seeder.prepare(function, f"{place}\0after {count}")
 
 
-def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> list[Placed]:
+def _try_batch(
+    function: ItemFunction, seeder: plan.CallSeeder | None, batch: Placed
+) -> list[Placed]:
     snapshot = ItemSnapshot(batch.item)
     try:
         with counting() as counts:
@@ -196,7 +200,9 @@ def _split_failed_batch(place: str, items: list[Any]) -> list[Placed]:
     ]
 
 
-def _retry(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
+def _retry(
+    function: ItemFunction, seeder: plan.CallSeeder | None, placed: Placed
+) -> Iterable[Placed]:
     if type(placed.item) is not FromFailedBatch:
         return [placed]
     return _expand(function, seeder, placed._replace(item=[*placed.item]))

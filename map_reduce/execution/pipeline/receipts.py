@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce.errors import FunctionError, with_article
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.shuffle.serialization import pickling_error
+from map_reduce.plan import plan
 from map_reduce.util.write_calls import writing
 
 

@@ -19,7 +19,7 @@ from map_reduce.execution.pipeline.keys import (
     missing_column_error,
     suggest_default,
 )
-from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
+from map_reduce.plan.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.util.descending import descending
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from map_reduce.execution.pipeline.plan import SampleItems
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.places import digest_string
+from map_reduce.plan.places import digest_string
+from map_reduce.plan.plan import SampleItems
 
 _DIGEST_BYTES = 8
 

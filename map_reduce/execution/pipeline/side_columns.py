@@ -17,13 +17,13 @@ from msgspec.structs import replace
 
 from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
 from map_reduce.execution.pipeline.outputs import SamplingWriter
-from map_reduce.execution.pipeline.plan import KnownColumns
 from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample, read_table
 from map_reduce.execution.placed import Placed, without_place
-from map_reduce.execution.places import digest_string
 from map_reduce.execution.shuffle.serialization import dump_lists
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import OutputPart
+from map_reduce.plan.labels import StepLabel
+from map_reduce.plan.places import digest_string
+from map_reduce.plan.plan import KnownColumns
 from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import warn
 from map_reduce.writers.columns import columns_from_names

@@ -6,18 +6,18 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.progress import (
     RecordSource,
     return_none,
 )
 from map_reduce.execution.user_code.functions import LoadedFunctions
+from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
     from map_reduce.execution.operations.changed_items import HeldItemWatch
     from map_reduce.execution.outputs.part_size import PartSizeMeter
-    from map_reduce.execution.pipeline.plan import ItemOperation
     from map_reduce.execution.pipeline.step_meter import StepMeter
+    from map_reduce.plan.plan import ItemOperation
 
 
 class ItemCache(Protocol):

@@ -29,12 +29,13 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline import partitions, plan
+from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.work import OutputPart
+from map_reduce.plan import plan
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import copy_owner, delete_file, read_access_list
 from map_reduce.system.names import host_name

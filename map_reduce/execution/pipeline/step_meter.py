@@ -24,10 +24,10 @@ from msgspec.structs import replace
 from map_reduce.errors import shortened
 from map_reduce.execution.current_step import ROWS_READ, find_running_label
 from map_reduce.execution.operations.record_steps import StepCount
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.messages.tally import LevelCount, StepFigures
 from map_reduce.messages.work import Counts
+from map_reduce.plan import plan
 from map_reduce.util.redaction import redact_links
 
 NAME_CHARACTERS_MAX = 100

@@ -12,7 +12,7 @@ from map_reduce.errors import BadKeyError
 from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.serialization import load
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.ordering import (
     PLAIN,
     IncomparableError,

@@ -9,10 +9,10 @@ from typing import Any
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.shuffle.memory import BatchSizer
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.splits import Split
+from map_reduce.plan.labels import StepLabel
 
 
 class Rereader:

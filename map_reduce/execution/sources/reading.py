@@ -15,10 +15,10 @@ from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.operations.result_reader import iterate_results
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.sources.live_records import UNIT
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.tracking.progress import READ_PHASE, ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.splits import SourcePart
+from map_reduce.plan.labels import StepLabel
 
 _READ_STEP = StepLabel(-1, "read")
 

@@ -16,9 +16,10 @@ from typing import Any
 
 from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.step_failures import KnownCrash, StepLabel
+from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.progress import BATCH_PHASE, TraceRecord
 from map_reduce.messages.tally import BETWEEN_CALLS, Skipping
+from map_reduce.plan.labels import StepLabel
 
 BETWEEN_CALLS_HINT = (
     "outside the calls for its items (to skip one of them, add rebalance() after the step that "

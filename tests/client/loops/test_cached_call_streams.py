@@ -13,11 +13,11 @@ from map_reduce.client.loops.functions import pickle_code
 from map_reduce.client.loops.run import CallItem, LoopRun
 from map_reduce.errors import JobCancelledError, MapError
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job
 from map_reduce.messages.call_cache import CallResultKey
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.plan.labels import StepLabel
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.long

@@ -16,9 +16,9 @@ from map_reduce.counters import Origin
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.outcomes import digest_origin
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.items import digest_builtin_item
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
+from map_reduce.plan.labels import StepLabel
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")

@@ -18,7 +18,6 @@ from map_reduce.client.loops.driver import RunUpdate
 from map_reduce.client.loops.run import CallItem, LoopRun
 from map_reduce.errors import ClusterError, ConfigError, InputTypeError, MapError
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job
 from map_reduce.messages import names
 from map_reduce.messages.calls import CallLimits
@@ -28,6 +27,7 @@ from map_reduce.messages.tally import Tally
 from map_reduce.messages.timeouts import QUOTA_LEASE_S
 from map_reduce.messages.work import Failure, Functions, SideInput
 from map_reduce.pickling import dumps
+from map_reduce.plan.labels import StepLabel
 from map_reduce.scheduling.loops import call_streams
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 from map_reduce.scheduling.loops.scheduler import LoopSettings

@@ -13,12 +13,12 @@ from unittest import mock
 from msgspec.structs import replace
 
 from map_reduce.errors import ClusterError
-from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.job import Job
 from map_reduce.messages import InlineItems, StagePlan
 from map_reduce.pickling.results import read_result_lists
+from map_reduce.plan.plan import StoreItems
 from map_reduce.scheduling.runner import output_store
 from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle, unpickle_next

@@ -4,8 +4,8 @@ import pytest
 
 from map_reduce import Csv, maps, reducers
 from map_reduce.errors import FunctionError, MapError
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import _find_builtin_map
+from map_reduce.plan import plan
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from planning import ACTION, make_runner, read
 from map_reduce import Cache, Csv, Options
 from map_reduce.client.cache import call_keys
 from map_reduce.client.pipeline.planning.compiler import compile_plan
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 from map_reduce.util.user_warnings import logged_warnings
 
 ITEMS = read([1, 2])

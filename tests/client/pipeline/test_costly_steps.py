@@ -14,7 +14,7 @@ from map_reduce import maps, reducers
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.costly_steps import find_costly_steps
 from map_reduce.client.pipeline.sources import PipelineSource
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 START, RATES, PATTERN = date(2026, 1, 1), {"EUR": Decimal("1.1")}, re.compile("a+b")
 TABLE, BOOK = [*range(5000)], "word " * 5000

@@ -19,8 +19,8 @@ from map_reduce.client.pipeline.planning.task_division import (
     is_large_input,
 )
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.execution.pipeline.plan import StoreItems, WriteFiles
 from map_reduce.messages import Progress, StageProgress
+from map_reduce.plan.plan import StoreItems, WriteFiles
 
 ITEMS = read([1, 2]).map(abs)
 STATEFUL = ITEMS.map(lambda item, seen=[]: seen.append(item))

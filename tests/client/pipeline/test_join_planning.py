@@ -12,7 +12,7 @@ from map_reduce.client.pipeline.planning.join_planner import (
     PACKED_SIDE_BYTES_MIN,
 )
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 MB = NARROWED_BYTES_MIN
 HUGE = PACKED_SIDE_BYTES_MIN + 1

@@ -4,7 +4,7 @@ from planning import ACTION, make_runner, read
 
 from map_reduce import Options
 from map_reduce.client.pipeline.planning.compiler import compile_plan
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 
 def add_up(count):

@@ -24,9 +24,9 @@ from map_reduce.client.pipeline.planning.limited_steps import warn_about_limited
 from map_reduce.client.pipeline.planning.mixed_columns import warn_of_mixed_columns
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, FUSED_MAX, plan_pipeline
 from map_reduce.client.pipeline.planning.safe_steps import STEPS_MAX, are_stored_rows_safe
-from map_reduce.execution.pipeline import plan
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.messages.stages import StageInput
+from map_reduce.plan import plan
 from map_reduce.scheduling.jobs.partitioning import REDUCE_TASK_BYTES_MAX
 from map_reduce.util.schema import UNKNOWN, Column, Schema
 

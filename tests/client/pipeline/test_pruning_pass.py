@@ -6,8 +6,8 @@ from planning import ACTION, read
 from map_reduce import Csv, Options, reducers
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.pruning import prune_columns
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
+from map_reduce.plan import plan
 
 SALES = ["id", "city", "Unit Price", "note", "user"]
 SHOPS = ["id", "city", "city_right", "size"]

@@ -7,7 +7,7 @@ from planning import ACTION, read
 from map_reduce import Options, reducers
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
 from map_reduce.client.pipeline.planning.reduce_fusion import ITEMS_MIN, fuse_into_reduce_tasks
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 COLLECT = plan.StoreItems()
 

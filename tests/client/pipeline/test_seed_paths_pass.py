@@ -14,8 +14,9 @@ from map_reduce.client.pipeline.planning.seed_paths import (
     add_seed_paths,
     create_first_seeder,
 )
-from map_reduce.execution.pipeline import placed_items, plan
+from map_reduce.execution.pipeline import placed_items
 from map_reduce.execution.placed import without_place
+from map_reduce.plan import plan
 
 ITEMS = read([1, 2])
 OTHER = read([3])

@@ -12,7 +12,7 @@ from map_reduce.client.pipeline.planning.small_start import (
     can_start_with_few_tasks,
     with_few_initial_tasks,
 )
-from map_reduce.execution.pipeline.plan import StoreItems
+from map_reduce.plan.plan import StoreItems
 from map_reduce.workers.per_worker import PerWorker, per_worker
 
 

@@ -6,7 +6,7 @@ The analyses for seeds, pruning and caching only see the functions that these pr
 import pytest
 
 from map_reduce.client.pipeline import steps
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 
 def list_subclasses(module, base):

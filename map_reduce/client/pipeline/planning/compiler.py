@@ -19,8 +19,8 @@ from map_reduce.client.pipeline.planning.planner import (
 )
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError
-from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
+from map_reduce.plan import plan
 
 _BAD_RECORDS = "on_bad_record, which reports bad rows in full"
 

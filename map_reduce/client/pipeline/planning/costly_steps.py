@@ -30,8 +30,8 @@ from map_reduce.client.pipeline.planning.seed_analysis import (
     unwrap_library_value,
 )
 from map_reduce.execution.cache.by_item.sites import is_users
-from map_reduce.execution.pipeline import plan
 from map_reduce.job import Job
+from map_reduce.plan import plan
 from map_reduce.source import Source
 
 VALUES_MAX = 300

@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.flows import Flow, StageBuilder, merge
-from map_reduce.execution.pipeline import equal_items, plan
+from map_reduce.execution.pipeline import equal_items
+from map_reduce.plan import plan
 
 PlanSort = Callable[[steps.SortStep, Flow, plan.ItemKey], Flow]
 

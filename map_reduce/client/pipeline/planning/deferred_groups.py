@@ -13,11 +13,11 @@ from msgspec.structs import astuple, replace
 from map_reduce.analysis.harmless import HarmlessValues, find_stateless_codes
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.pipeline.planning.small_start import can_start_with_few_tasks
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.group_functions import OnGroups
 from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
 from map_reduce.messages.stages import STAGES_MAX, StageInput
+from map_reduce.plan import plan
 
 SMALL_INPUT_BYTES_MAX, SMALL_INPUT_ITEMS_MAX = 2 << 20, 50_000
 """Maximum size of an input whose groups are stored before their steps are known to be slow."""

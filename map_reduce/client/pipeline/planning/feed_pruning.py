@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.planning.pruning import PrunedSource, replaces_rows
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 
 def prune_feeds(

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.errors import ConfigError, shortened
-from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.plan import Feed, ItemOperation, PlannedStage, StageOutput
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
+from map_reduce.plan import plan
+from map_reduce.plan.labels import StepLabel
+from map_reduce.plan.plan import Feed, ItemOperation, PlannedStage, StageOutput
 from map_reduce.util.redaction import redact_links
 
 NAME_CHARACTERS_MAX = 80

@@ -10,19 +10,20 @@ from msgspec.structs import replace
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
 from map_reduce.errors import ConfigError, did_you_mean, shown
-from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.frame_functions import OnFrames, OnTypedFrames
 from map_reduce.execution.pipeline.group_functions import OnGroupFrames
-from map_reduce.execution.pipeline.task_boundaries import shows_borders
+from map_reduce.plan import plan
+from map_reduce.plan.task_boundaries import shows_borders
 from map_reduce.util import hints
 from map_reduce.util.schema import Schema
 
 
 def wrap_frame_function(
     function: Callable[[Any], Any], format: Any, method: str = "map_batches"
-) -> plan.OnFrames:
+) -> OnFrames:
     """Wrap a function so that it receives each batch as a data frame. Raises ConfigError."""
     check_frame_format(format, method)
-    return plan.OnFrames(function, format)
+    return OnFrames(function, format)
 
 
 def check_frame_format(format: Any, method: str) -> None:
@@ -43,7 +44,7 @@ def check_frame_format(format: Any, method: str) -> None:
 
 def with_frame_types(ordered: list[steps.Step]) -> list[steps.Step]:
     """Return equivalent steps, of which those on data frames know their column types."""
-    if not any(type(step.function) in (plan.OnFrames, OnGroupFrames) for step in ordered):
+    if not any(type(step.function) in (OnFrames, OnGroupFrames) for step in ordered):
         return ordered
     from map_reduce.client.pipeline.planning.known_columns import find_schema
 
@@ -58,8 +59,8 @@ def with_frame_types(ordered: list[steps.Step]) -> list[steps.Step]:
     for step in ordered:
         new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
         own = step.function
-        if type(own) is plan.OnFrames and (schema := find_types(step.inputs[0])):
-            typed = plan.OnTypedFrames(own.function, own.format, schema)
+        if type(own) is OnFrames and (schema := find_types(step.inputs[0])):
+            typed = OnTypedFrames(own.function, own.format, schema)
         elif type(own) is OnGroupFrames:
             [groups] = step.inputs
             typed = replace(own, schema=find_types(groups.inputs[0]))

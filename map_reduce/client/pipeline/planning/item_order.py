@@ -19,8 +19,9 @@ from map_reduce.client.pipeline.planning.probe_sides import (
 )
 from map_reduce.client.pipeline.planning.side_sizes import ignores_order
 from map_reduce.client.pipeline.steps import Step
-from map_reduce.execution.pipeline import plan, rows
+from map_reduce.execution.pipeline import rows
 from map_reduce.messages.stages import StageProgress
+from map_reduce.plan import plan
 
 Variation = Literal["none", "ties", "all"]
 """The part of an order that can vary. After a sort, only the order of ties can."""

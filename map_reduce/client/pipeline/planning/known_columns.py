@@ -16,7 +16,8 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
-from map_reduce.execution.pipeline import plan, rows
+from map_reduce.execution.pipeline import rows
+from map_reduce.execution.pipeline.frame_functions import OnFrames
 from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows, name_right_columns
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.figures import Figure
@@ -151,7 +152,7 @@ def find_saved_types(last: steps.Step) -> Schema:
     these columns, since the functions can return any columns.
     """
     step = last
-    while isinstance(step.function, plan.OnFrames):
+    while isinstance(step.function, OnFrames):
         step = step.inputs[0]
     columns = () if step is last else find_schema(step).columns
     return Schema(

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.costly_steps import find_costly_steps
 from map_reduce.client.pipeline.planning.planner import STREAMING
-from map_reduce.execution.pipeline.plan import CallItems
+from map_reduce.plan.plan import CallItems
 from map_reduce.util.user_warnings import warn
 
 

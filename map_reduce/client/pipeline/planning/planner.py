@@ -43,15 +43,15 @@ from map_reduce.client.pipeline.planning.side_sizes import (
     find_count_only_steps,
     find_observable_orders,
 )
-from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.plan import (
+from map_reduce.messages.stages import STAGES_MAX, StageInput
+from map_reduce.plan import plan
+from map_reduce.plan.plan import (
     Feed,
     ItemOperation,
     PipelinePlan,
     PlannedStage,
     StageOutput,
 )
-from map_reduce.messages.stages import STAGES_MAX, StageInput
 
 if TYPE_CHECKING:
     from map_reduce.client.results.save_options import SaveOptions

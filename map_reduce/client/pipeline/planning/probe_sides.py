@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning import join_planner, side_sizes
-from map_reduce.execution.pipeline import plan
 from map_reduce.messages.stages import StageProgress
+from map_reduce.plan import plan
 
 FindProbeSide = Callable[[steps.JoinStep], int | None]
 """Returns the probed side of a join, or None if the join is shuffled."""

@@ -11,7 +11,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from map_reduce import reducers
-from map_reduce.execution.pipeline import plan
+from map_reduce.plan import plan
 
 ITEMS_MIN = 200
 """Minimum number of items for which a reduce task runs the fused operations itself.

@@ -28,10 +28,11 @@ from map_reduce.client.pipeline.source_columns import has_uniform_schema, read_s
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.counters import counter
-from map_reduce.execution.pipeline import folding, plan, rows
+from map_reduce.execution.pipeline import folding, rows
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import is_user_class, is_user_module
+from map_reduce.plan import plan
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.util.schema import Schema
 

@@ -6,8 +6,8 @@ from collections import Counter
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.steps import Step
-from map_reduce.execution.pipeline.plan import ItemOperation
-from map_reduce.execution.places import digest_string
+from map_reduce.plan.places import digest_string
+from map_reduce.plan.plan import ItemOperation
 from map_reduce.util.user_warnings import warn
 
 

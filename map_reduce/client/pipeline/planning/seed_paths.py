@@ -50,12 +50,13 @@ from map_reduce.client.pipeline.planning.item_order import (
 )
 from map_reduce.client.pipeline.planning.seed_names import name_steps
 from map_reduce.client.pipeline.steps import Step
-from map_reduce.execution.pipeline import placed_items, plan
+from map_reduce.execution.pipeline import placed_items
 from map_reduce.execution.pipeline.placed_items import PlacedKey
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.places import InputPlaces, digest_string
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder
 from map_reduce.job import Options
+from map_reduce.plan import plan
+from map_reduce.plan.places import InputPlaces, digest_string
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.planning.seed_analysis import SeedAnalysis

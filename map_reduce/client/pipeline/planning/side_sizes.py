@@ -6,8 +6,8 @@ from typing import Any
 
 from map_reduce import reducers
 from map_reduce.client.pipeline import steps
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.rows import KeyAndValues, NewColumns
+from map_reduce.plan import plan
 
 ITEM_BYTES = 100
 REDUCTION_RATIO = 0.1

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from map_reduce.execution.cache.by_item.memo import STATE, AttemptLog, ItemMemo, Losses
 from map_reduce.execution.cache.by_item.sites import ItemFunction, Site, replace_functions
-from map_reduce.execution.pipeline import plan
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.messages.cache import CachedFunction, ItemCachePlan
 from map_reduce.messages.entry_names import USED_IDS_PREFIX
 from map_reduce.messages.item_cache import RESULTS_FILE, RUN_IDS_FILE, NewResults, UseRecord
 from map_reduce.messages.work import MapOutput, Outcome, ReduceOutput
+from map_reduce.plan import plan
 from map_reduce.util.user_warnings import join_warnings
 
 FLUSH_S = 1.0

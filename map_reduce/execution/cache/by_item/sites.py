@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.frame_functions import OnFrames
 from map_reduce.execution.pipeline.group_functions import OnGroups
 from map_reduce.execution.pipeline.pair_functions import MapValue
 from map_reduce.execution.pipeline.rows import AssignColumns, SelectColumns
+from map_reduce.plan import plan
 
 ItemFunction = Callable[..., Any]
 
@@ -51,7 +52,7 @@ def replace_functions(
     if type(function) in (SelectColumns, AssignColumns):
         sites = (Site(at, source, consumes=False) for at, source in enumerate(function.sources))
         function = replace(function, sources=tuple(map(wrap, sites)))
-    elif isinstance(function, MapValue | plan.OnFrames | OnGroups):
+    elif isinstance(function, MapValue | OnFrames | OnGroups):
         function = replace(function, function=wrap(Site(0, function.function, expands)))
     else:
         function = wrap(Site(0, function, expands, not isinstance(operation, plan.FilterItems)))
@@ -81,4 +82,9 @@ def is_users(function: object) -> bool:
     return callable(function) and package not in ("builtins", "operator", "_operator")
 
 
-_LIBRARY_MODULES = ("map_reduce.execution", "map_reduce.maps", "map_reduce.client")
+_LIBRARY_MODULES = (
+    "map_reduce.execution",
+    "map_reduce.plan",
+    "map_reduce.maps",
+    "map_reduce.client",
+)

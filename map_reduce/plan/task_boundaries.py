@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import dropwhile
 
-from map_reduce.execution.pipeline import plan
-from map_reduce.execution.user_code.functions import reducers_depend_on_boundaries
-from map_reduce.reducers.ready_made import Reducer
+from map_reduce.plan import plan
+from map_reduce.reducers.ready_made import Reducer, reducers_depend_on_boundaries
 
 
 def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:

@@ -3,29 +3,26 @@
 A plan is a sequence of *stages*. A stage maps its *feeds*. Each feed is an input, together with the
 *operations* that are applied to its items. The stage's *output* then writes or shuffles the items.
 
-The plan is pickled with the user's functions, and stored in the ring. The class and field names are
-therefore part of a stored format, and every new field needs a default.
+The plan is pickled with the user's functions, and stored in the ring. Only a release with the same
+protocol number loads it, so a change to a class needs a new ``PROTOCOL_NUMBER``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, Protocol
 
 import msgspec
 
 from map_reduce.calls import CallPolicy
-from map_reduce.execution.places import InputPlaces
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput, label_stages
+from map_reduce.plan.labels import StepLabel
+from map_reduce.plan.places import InputPlaces
 from map_reduce.reducers import Reducer
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
-
-if TYPE_CHECKING:
-    from map_reduce.execution.seeding import Seeder
 
 ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
 """Specifies an item's key: a function, a column, several columns, or None for the item itself."""
@@ -93,7 +90,7 @@ class MapBatches(ItemOperation, frozen=True):
 
 
 class MapFrames(MapBatches, frozen=True):
-    """A batch operation whose function is an :class:`OnFrames`, which accepts Arrow rows.
+    """A batch operation whose function is an ``OnFrames``, which accepts Arrow rows.
 
     Attributes:
         reads_batches: whether each incoming item is a table's record batch, which holds many rows.
@@ -222,29 +219,40 @@ class NumberBatches(ItemOperation, frozen=True):
     size: int
 
 
+class CallSeeder(Protocol):
+    """Seeds the random generators before each call of a step's function."""
+
+    @property
+    def seed(self) -> int: ...
+
+    def name_call(self, place: str) -> str: ...
+
+    def prepare(self, function: Any, place: str) -> None: ...
+
+
 class MapPlaced(MapItems, frozen=True):
     """A :class:`MapItems` for items that carry seed paths. ``seeder`` seeds the function's calls.
 
     The next four classes are the corresponding variants of other operations.
     """
 
-    seeder: Seeder | None
+    seeder: CallSeeder | None
 
 
 class FilterPlaced(FilterItems, frozen=True):
-    seeder: Seeder | None
+    seeder: CallSeeder | None
 
 
 class FlatMapPlaced(FlatMapItems, frozen=True):
-    seeder: Seeder | None
+    seeder: CallSeeder | None
 
 
 class ApplyToPlaced(ApplyReadyMade, frozen=True):
-    seeder: Seeder | None
+    seeder: CallSeeder | None
 
 
 class CallPlaced(CallItems, frozen=True):
-    seeder: Seeder | None = None
+    seeder: CallSeeder | None = None
 
 
 class CallOnce(CallPlaced, frozen=True):
@@ -356,29 +364,6 @@ def has_default(operation: ItemOperation | None) -> bool:
 def list_frame_modules(format: FrameFormat) -> tuple[str, ...]:
     """Return the names of the libraries that a data frame format requires."""
     return ("pyarrow",) if format == "arrow" else ("pyarrow", format)
-
-
-class OnFrames(PlanFunction, frozen=True):
-    """Passes each batch to a user function as a data frame."""
-
-    function: Callable[[Any], Any]
-    format: FrameFormat
-
-    def __call__(self, batch: list[Any]) -> Any:
-        from map_reduce.execution.pipeline.frames import call_with_frame
-
-        return call_with_frame(self.function, self.format, batch)
-
-
-class OnTypedFrames(OnFrames, frozen=True):
-    """An :class:`OnFrames` whose frames get their column types from a known schema."""
-
-    schema: Schema
-
-    def __call__(self, batch: list[Any]) -> Any:
-        from map_reduce.execution.pipeline.frames import call_with_frame
-
-        return call_with_frame(self.function, self.format, batch, self.schema)
 
 
 class KeyItems(ItemOperation, frozen=True):
