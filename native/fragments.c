@@ -432,7 +432,7 @@ static PyType_Slot fragment_slots[] = {
 
 /* Pickles refer to the Python module, which has a substitute for processes without the C extension. */
 static PyType_Spec fragment_spec = {
-    .name = "map_reduce.execution.pipeline.fragments.Fragment",
+    .name = "map_reduce.execution.shuffle.fragments.Fragment",
     .basicsize = sizeof(Fragment),
     .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_IMMUTABLETYPE,
     .slots = fragment_slots,

@@ -1,4 +1,4 @@
-/* Loads the pickle of a single row with dates or Decimals (execution/pipeline/packing.py).
+/* Loads the pickle of a single row with dates or Decimals (execution/shuffle/packing.py).
  *
  * The pickle module spends most of its time for such a row on its own setup, and on importing the classes. This code
  * creates and shares the same objects, and passes any other pickle to that module.

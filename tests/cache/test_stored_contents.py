@@ -7,7 +7,7 @@ import pytest
 
 from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.client.inputs.stable.stored_contents import describe_stored_splits
-from map_reduce.execution.pipeline.packing import PackedItems, pack_items
+from map_reduce.execution.shuffle.packing import PackedItems, pack_items
 from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.messages import PartItems
 

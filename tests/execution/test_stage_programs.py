@@ -35,12 +35,12 @@ from map_reduce.execution.pipeline import early_save, equal_items, files, later_
 from map_reduce.execution.pipeline.job_stages import JobProgram
 from map_reduce.execution.pipeline.keys import make_flat_hashable, make_hashable
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.execution.pipeline.packing import pack_items
 from map_reduce.execution.pipeline.placed_items import PlacedKey
 from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, PipelineProgram
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
 from map_reduce.execution.placed import Placed
+from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.user_code.map_errors import RejectedPair
 from map_reduce.messages.identifiers import UNCHECKED

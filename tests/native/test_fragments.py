@@ -13,10 +13,9 @@ from decimal import Decimal
 import pytest
 
 from map_reduce.execution.map.mutable_values import take_from_pairs
-from map_reduce.execution.pipeline import fragments
-from map_reduce.execution.pipeline.fragments import Fragment, load_fragments, read_fragments
 from map_reduce.execution.pipeline.later_steps import Deferred
-from map_reduce.execution.shuffle import splitting
+from map_reduce.execution.shuffle import fragments, splitting
+from map_reduce.execution.shuffle.fragments import Fragment, load_fragments, read_fragments
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.segments import Segment, split_segment
 from map_reduce.execution.shuffle.serialization import dump_lists, dumps

@@ -14,7 +14,7 @@ import pytest
 
 from map_reduce.execution.pipeline import join_tasks, joins, keys, side_inputs
 from map_reduce.execution.pipeline.merged_rows import MergeRows
-from map_reduce.execution.pipeline.packing import pack_items
+from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.plan import plan
 from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.native import compiled

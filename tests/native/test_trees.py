@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from map_reduce.execution.pipeline.packing import pack_nested_rows, unpack_items
+from map_reduce.execution.shuffle.packing import pack_nested_rows, unpack_items
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.util.native import compiled
 

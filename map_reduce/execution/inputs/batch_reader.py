@@ -117,7 +117,7 @@ def _read_result_parts(
     split: PartItems, block: Path | None, needed: range, forwards: bool
 ) -> Iterator[Batch]:
     """Read a job's results: pickles of ([keys], [values]), see ``outputs/result_writer.py``."""
-    from map_reduce.execution.pipeline.fragments import load_stored, read_fragments
+    from map_reduce.execution.shuffle.fragments import load_stored, read_fragments
 
     is_inline = split.ref is None and not split.pieces
     with (

@@ -18,14 +18,14 @@ from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline.fragments import load_fragments
-from map_reduce.execution.pipeline.packing import (
+from map_reduce.execution.placed import without_place
+from map_reduce.execution.shuffle.fragments import load_fragments
+from map_reduce.execution.shuffle.packing import (
     PackedItems,
     pack_items,
     pack_nested_rows,
     unpack_items,
 )
-from map_reduce.execution.placed import without_place
 from map_reduce.execution.shuffle.serialization import (
     dump_lists,
     dumps,

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.execution.pipeline.packing import shrink_items, unpack_item, unpack_items
+from map_reduce.execution.shuffle.packing import shrink_items, unpack_item, unpack_items
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.pickling.constants import KeysAndValues

@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
+from map_reduce.execution.shuffle.packing import PackedItems, pack_items, unpack_items
 
 
 class Name(str):
