@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from map_reduce.counters import Origin
 from map_reduce.errors import InputError
 from map_reduce.execution.diagnostics.error_text import format_value
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.messages.splits import (
     BlockItems,
     FileText,

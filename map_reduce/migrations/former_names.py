@@ -43,7 +43,7 @@ MODULES = {
     "execution.pipeline.side_columns": "map_reduce.execution.pipeline.side_columns",
     "execution.pipeline.side_inputs": "map_reduce.execution.pipeline.side_inputs",
     "execution.pipeline.sorting": "map_reduce.execution.pipeline.sorting",
-    "execution.placed": "map_reduce.execution.placed",
+    "execution.placed": "map_reduce.execution.seeding.placed",
     "execution.shuffle.disk_list": "map_reduce.execution.shuffle.disk_list",
     "files": "map_reduce.files",
     "inputs.frames": "map_reduce.readers.frames",

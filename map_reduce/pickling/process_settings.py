@@ -10,7 +10,7 @@ The state of ``random`` and of NumPy's global generator is not copied, even if t
 them. All workers would draw the same numbers, so a simulation split into twelve tasks would be the
 same simulation twelve times. For the same reason, a worker discards any seed that a module sets on
 import, and reseeds generators in global variables. ``Options(seed=)`` seeds the generators per item
-instead (``execution/seeding.py``).
+instead (``execution/seeding/seeders.py``).
 """
 
 from __future__ import annotations

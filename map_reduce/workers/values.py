@@ -354,7 +354,7 @@ def _set_up(value: _Value) -> None:
 
 def _set_up_seeding_context(name: str) -> AbstractContextManager[list[Any]]:
     # Only jobs with a seed import this module.
-    seeding = sys.modules.get("map_reduce.execution.seeding")
+    seeding = sys.modules.get("map_reduce.execution.seeding.seeders")
     return nullcontext([]) if seeding is None else seeding.seeded_set_up(name)
 
 

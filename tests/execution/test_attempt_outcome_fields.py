@@ -25,7 +25,7 @@ from map_reduce.errors import ProtocolError
 from map_reduce.execution.attempt import GC_THRESHOLD, run_attempt
 from map_reduce.execution.diagnostics.error_causes import SetUpAborted
 from map_reduce.execution.pipeline.staged_functions import StagedFunctions
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.execution.stages import select_functions
 from map_reduce.execution.user_code.functions import LoadedFunctions

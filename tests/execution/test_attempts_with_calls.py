@@ -25,14 +25,14 @@ from worker_fakes import (
 
 from map_reduce import Retry, counter, origin
 from map_reduce.errors import InputUnreadableError
-from map_reduce.execution import seeding
 from map_reduce.execution.calls import attempt as call_attempt
 from map_reduce.execution.calls import partial_outputs
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.invocation import CallTimeoutError
 from map_reduce.execution.calls.journal import read_journal
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding import seeders
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.skipping import buffer_limit
 from map_reduce.messages import calls as call_messages
 from map_reduce.messages.calls import Allowance, CallLimits, CallWork
@@ -261,9 +261,9 @@ def test_calls_are_seeded_unless_they_overlap(stage, monkeypatch):
         return item, random.random()
 
     state = random.getstate()
-    monkeypatch.setattr(seeding, "_job_generators", JobLocal(seeding._job_generators._make))
-    monkeypatch.setattr(seeding, "when_imported", lambda hooks: hooks["random"](random))
-    stage.managed = ManagedFunction(draw, None, seeder=seeding.Seeder(1, "s"), pick=str.upper)
+    monkeypatch.setattr(seeders, "_job_generators", JobLocal(seeders._job_generators._make))
+    monkeypatch.setattr(seeders, "when_imported", lambda hooks: hooks["random"](random))
+    stage.managed = ManagedFunction(draw, None, seeder=seeders.Seeder(1, "s"), pick=str.upper)
     items = [Placed(place, "a") for place in "pqp"]
     try:
         serial = stage.run(items, CallLimits(1, cache_key="key"))

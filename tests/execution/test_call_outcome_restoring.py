@@ -24,7 +24,7 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.outcomes import OVERHEAD_BYTES
 from map_reduce.execution.loops.function import LoopFunction, seed_path_of_item
-from map_reduce.execution.seeding import Seeder
+from map_reduce.execution.seeding.seeders import Seeder
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
 from map_reduce.pickling.aliases import resolve

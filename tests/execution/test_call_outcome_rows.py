@@ -30,7 +30,7 @@ from map_reduce.execution.calls.outcomes import (
     is_final,
     is_job_wide_error,
 )
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.messages.call_cache import CachedCallResult
 
 

@@ -27,7 +27,7 @@ from map_reduce.execution.outputs import result_writer
 from map_reduce.execution.outputs.result_writer import ResultWriter
 from map_reduce.execution.pipeline import later_steps, outputs
 from map_reduce.execution.pipeline.later_steps import Deferred
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle import packing
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.plan import plan

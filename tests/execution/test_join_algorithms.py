@@ -14,7 +14,7 @@ from map_reduce.execution.pipeline import joins, side_columns
 from map_reduce.execution.pipeline.join_tasks import BroadcastJoin, ShuffledJoin
 from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.execution.pipeline.side_inputs import read_sample
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.plan import plan

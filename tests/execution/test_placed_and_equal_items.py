@@ -16,8 +16,8 @@ from map_reduce.execution.pipeline import equal_items, placed_items
 from map_reduce.execution.pipeline.placed_items import adapt_to_seed_paths
 from map_reduce.execution.pipeline.result_rules import apply_rule, make_picker
 from map_reduce.execution.pipeline.sampling import make_sampler
-from map_reduce.execution.placed import Placed
-from map_reduce.execution.seeding import HarmlessSeeder
+from map_reduce.execution.seeding.placed import Placed
+from map_reduce.execution.seeding.seeders import HarmlessSeeder
 from map_reduce.plan import plan
 from map_reduce.plan.places import InputPlaces, digest_string, seed_path_of_key
 

@@ -15,7 +15,7 @@ from map_reduce.execution.inputs import text_batches
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.inputs.text_batches import read_text_chunks
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow

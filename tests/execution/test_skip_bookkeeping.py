@@ -30,7 +30,7 @@ from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.operations.record_steps import (
     ItemSkipper,
 )
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.skipping import (
     buffer_limit,
     reduce_wrappers,

@@ -39,7 +39,7 @@ from map_reduce.execution.pipeline.placed_items import PlacedKey
 from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, PipelineProgram
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.user_code.map_errors import RejectedPair

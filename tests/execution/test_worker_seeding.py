@@ -14,9 +14,9 @@ import pytest
 from worker_fakes import fresh_process  # noqa: F401
 
 from map_reduce.counters import Origin, providing_origins
-from map_reduce.execution import inline, seeding
-from map_reduce.execution.diagnostics import random_warnings
-from map_reduce.execution.seeding import Seeder
+from map_reduce.execution import inline
+from map_reduce.execution.seeding import random_warnings, seeders
+from map_reduce.execution.seeding.seeders import Seeder
 from map_reduce.pickling import PROCESS, generators
 from map_reduce.plan.places import InputPlaces, seed_path_of_key
 from map_reduce.util.job_local import JobLocal, is_in_script
@@ -97,12 +97,12 @@ def test_each_attempt_seeds_all_generators_and_restores_those_of_the_script():
             assert check_generators() == ""
         assert [generator.getstate() for generator in (random, *own)] == states
     inline.end_job()
-    assert repr(seeding.HarmlessSeeder(42, "step")) == repr(SEEDER)
+    assert repr(seeders.HarmlessSeeder(42, "step")) == repr(SEEDER)
 
 
 def test_map_is_seeded_by_origin_or_key_and_reduce_by_key(job):
     inputs = InputPlaces("/data/"), InputPlaces(by_key=True)
-    seeded = seeding.SeededMap(lambda *given: (given, random.random()), SEEDER, inputs)
+    seeded = seeders.SeededMap(lambda *given: (given, random.random()), SEEDER, inputs)
     key_path = digest("'k'")
     for number, path in enumerate(["7 0 a.txt", key_path]):
         with (
@@ -113,19 +113,19 @@ def test_map_is_seeded_by_origin_or_key_and_reduce_by_key(job):
                 ("k", "v"),
                 expect("random", f"42 step {number} {path}").random(),
             )
-    reduce = seeding.SeededReduce(lambda _, values: (random.random() for _ in values), SEEDER)
+    reduce = seeders.SeededReduce(lambda _, values: (random.random() for _ in values), SEEDER)
     assert reduce("k", [0]) == [expect("random", f"42 step {key_path}").random()]
 
 
 def test_set_up_has_its_own_seeds_and_its_generators_are_seeded_afterwards(job):
     carried, created = random.Random(1), random.Random(2)
-    with seeding.seeded_set_up("unseeded") as values:
+    with seeders.seeded_set_up("unseeded") as values:
         values.append(created)
     assert created.random() == random.Random(2).random()
     SEEDER.prepare(carried, "p")
     drawn = [carried.random(), random.random()]
     for value in (created, carried):
-        with seeding.seeded_set_up("model") as values:
+        with seeders.seeded_set_up("model") as values:
             assert random.random() == expect("random", "the set-up model").random()
             assert carried.random() == expect("#0", "the set-up model").random()
             values.append(value)
@@ -151,23 +151,23 @@ def test_concurrent_calls_warn_about_any_of_their_generators(job):
     carried, created = random.Random(1), random.Random(2)
     drawn = set()
     for generator in (created, carried, random, random):
-        with seeding.warn_on_concurrent_random_use(SEEDER, carried):
+        with seeders.warn_on_concurrent_random_use(SEEDER, carried):
             state = random.getstate()
-            with seeding.seeded_set_up("model") as values:
+            with seeders.seeded_set_up("model") as values:
                 assert random.getstate() == state
                 values.append(created)
             assert check_generators() == ""
             drawn.add(generator.random())
             assert "calls run concurrently" in check_generators()
     assert len(drawn) == 4
-    with seeding.seeded_set_up("model"):
+    with seeders.seeded_set_up("model"):
         assert random.random() == expect("random", "the set-up model").random()
 
 
 def test_unseedable_function_is_checked_at_first_and_then_periodically(job, monkeypatch):
-    monkeypatch.setattr(seeding, "CHECKED_CALLS", 3)
+    monkeypatch.setattr(seeders, "CHECKED_CALLS", 3)
     own = random.Random(1)
-    watched = seeding.WatchedFunction(
+    watched = seeders.WatchedFunction(
         lambda n: n and (own if n % 2 else random).choice([n, n]), "combine"
     )
     warned = []

@@ -20,7 +20,7 @@ from map_reduce.client.cache.last_run import STEPS_PART
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, SourceInput
 from map_reduce.execution.pipeline.frame_functions import OnFrames, OnTypedFrames
-from map_reduce.execution.seeding import SeededReduce
+from map_reduce.execution.seeding.seeders import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache

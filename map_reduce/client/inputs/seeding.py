@@ -1,4 +1,4 @@
-"""Wraps a job's functions so that their random numbers are seeded (``execution/seeding.py``)."""
+"""Wraps a job's functions so that their random numbers are seeded (``execution/seeding/``)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from map_reduce import maps, reducers
 from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
 from map_reduce.counters import PerTask, PlainSum
 from map_reduce.errors import ConfigError
-from map_reduce.execution.seeding import SeededMap, SeededReduce, Seeder, WatchedFunction
+from map_reduce.execution.seeding.seeders import SeededMap, SeededReduce, Seeder, WatchedFunction
 from map_reduce.job import Job
 from map_reduce.messages import BlockText
 from map_reduce.messages.splits import SourcePart, is_keyed

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.plan.plan import MapBatches, PlannedStage, keep_batch
 

@@ -27,7 +27,7 @@ from map_reduce.shipping.functions import functions_of, mark_sums, pickle_functi
 if TYPE_CHECKING:
     from map_reduce.client.cache import call_keys as cached_calls
     from map_reduce.client.cache.lookup import CacheLookup
-    from map_reduce.execution.seeding import SeededMap
+    from map_reduce.execution.seeding.seeders import SeededMap
 
 
 def submit_in_stages(

@@ -48,7 +48,7 @@ from map_reduce.execution.diagnostics.error_text import format_error, sanitize_t
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError, UserCodeFailure
 from map_reduce.execution.inputs.batch_reader import read_batches
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
@@ -189,11 +189,11 @@ class AttemptCalls:
         with ExitStack() as stack:
             if self._managed.seeder is not None and self._calls.limits.concurrency > 1:
                 # Imported lazily, because few jobs have a seed.
-                from map_reduce.execution import seeding
+                from map_reduce.execution.seeding import seeders
 
                 seeder = self._managed.seeder
                 function = self._managed.function
-                stack.enter_context(seeding.warn_on_concurrent_random_use(seeder, function))
+                stack.enter_context(seeders.warn_on_concurrent_random_use(seeder, function))
             journals = None
             if self._local.journals:
                 journals = stack.enter_context(closing(JournalIndex(self._local.journals)))

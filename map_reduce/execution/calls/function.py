@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from map_reduce.calls import Retry
 from map_reduce.counters import counter
 from map_reduce.errors import FunctionError
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 
 if TYPE_CHECKING:
     from map_reduce.execution.calls.item_changes import ChangeRule

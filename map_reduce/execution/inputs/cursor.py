@@ -29,7 +29,7 @@ from map_reduce.execution.batches import (
 )
 from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import (

@@ -95,9 +95,9 @@ def run_call_stream(
         stack.enter_context(running(TaskView(order, local, tracker)))
         if loop.seeder is not None and concurrency > 1:
             # Imported lazily, because few loops have a seed.
-            from map_reduce.execution import seeding
+            from map_reduce.execution.seeding import seeders
 
-            stack.enter_context(seeding.warn_on_concurrent_random_use(loop.seeder, loop.function))
+            stack.enter_context(seeders.warn_on_concurrent_random_use(loop.seeder, loop.function))
         journal_path = output.with_name("journal") if order.work.calls.limits.cache_key else None
         outbox = CallStreamOutbox(order.attempt, tracker, journal_path, counters, answer)
         answerer = ResponseBuilder(loop, order, output, tracker, node)

@@ -9,7 +9,7 @@ from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
     from map_reduce.calls import Retry
-    from map_reduce.execution.seeding import Seeder
+    from map_reduce.execution.seeding.seeders import Seeder
 
 
 class LoopFunction:

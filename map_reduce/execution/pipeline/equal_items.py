@@ -15,7 +15,7 @@ from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.operations import fusion, result_reader
 from map_reduce.execution.pipeline import placed_items
 from map_reduce.execution.pipeline.keys import key_function
-from map_reduce.execution.placed import Placed, without_place
+from map_reduce.execution.seeding.placed import Placed, without_place
 from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.pickling import dumps

@@ -27,7 +27,7 @@ from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.pipeline.outputs import PairWriter, SamplingWriter
 from map_reduce.execution.pipeline.side_inputs import read_sample
 from map_reduce.execution.pipeline.staged_functions import StagedFunctions, StageTask
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.serialization import explain_unpicklable, pickling_error
@@ -37,7 +37,7 @@ from map_reduce.execution.user_code.map_errors import RejectedPair
 from map_reduce.pickling.job_functions import JobFunctions
 
 if TYPE_CHECKING:
-    from map_reduce.execution.seeding import SeededMap
+    from map_reduce.execution.seeding.seeders import SeededMap
 
 STORE_STAGE = 1
 CALL_STAGE = 2

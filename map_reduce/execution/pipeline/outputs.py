@@ -18,7 +18,7 @@ from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.execution.shuffle.fragments import load_fragments
 from map_reduce.execution.shuffle.packing import (
     PackedItems,

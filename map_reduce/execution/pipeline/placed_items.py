@@ -18,8 +18,8 @@ from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.pipeline.joins import join_key_function
 from map_reduce.execution.pipeline.keys import key_function
-from map_reduce.execution.placed import FromFailedBatch, Placed
-from map_reduce.execution.seeding import HarmlessSeeder, Seeder, SuspendedCall
+from map_reduce.execution.seeding.placed import FromFailedBatch, Placed
+from map_reduce.execution.seeding.seeders import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.progress import RecordSource

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import astuple
 
 from map_reduce.execution.operations.outlines import iter_values, outline_parts
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.plan import plan
 
 _DATA_MODULES = frozenset(("builtins", "collections", "datetime", "decimal"))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.plan.places import digest_string
 from map_reduce.plan.plan import SampleItems
 

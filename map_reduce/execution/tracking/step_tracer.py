@@ -15,7 +15,7 @@ from collections import Counter
 from typing import Any
 
 from map_reduce.execution.diagnostics.error_text import format_value
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.progress import BATCH_PHASE, TraceRecord
 from map_reduce.messages.tally import BETWEEN_CALLS, Skipping

@@ -8,7 +8,7 @@ import pytest
 from map_reduce.counters import Origin, origin, providing_origins
 from map_reduce.execution.operations import chunk_size, fusion
 from map_reduce.execution.pipeline import placed_items
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.plan import plan
 from map_reduce.plan.labels import StepLabel

@@ -15,7 +15,7 @@ from map_reduce.client.pipeline.planning.seed_paths import (
     create_first_seeder,
 )
 from map_reduce.execution.pipeline import placed_items
-from map_reduce.execution.placed import without_place
+from map_reduce.execution.seeding.placed import without_place
 from map_reduce.plan import plan
 
 ITEMS = read([1, 2])

@@ -52,8 +52,8 @@ from map_reduce.client.pipeline.planning.seed_names import name_steps
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.execution.pipeline import placed_items
 from map_reduce.execution.pipeline.placed_items import PlacedKey
-from map_reduce.execution.placed import without_place
-from map_reduce.execution.seeding import HarmlessSeeder, Seeder
+from map_reduce.execution.seeding.placed import without_place
+from map_reduce.execution.seeding.seeders import HarmlessSeeder, Seeder
 from map_reduce.job import Options
 from map_reduce.plan import plan
 from map_reduce.plan.places import InputPlaces, digest_string
@@ -412,7 +412,7 @@ def _place_persisted_items(step: steps.ReadStep) -> Step:
         return _apply(step, plan.PlaceRecords(InputPlaces(by_key=True)))
     if step.seed_path_basis == "unique content":
         # Imported lazily, because few pipelines need it.
-        from map_reduce.execution.pipeline import content_paths
+        from map_reduce.execution.seeding import content_paths
 
         return _map(step, content_paths.place_unique_item)
     return _place_by_content(step)
@@ -421,7 +421,7 @@ def _place_persisted_items(step: steps.ReadStep) -> Step:
 def _place_by_content(step: Step) -> Step:
     """Return a step's items in the same order, with seed paths that do not depend on that order."""
     # Imported lazily, because few pipelines need it.
-    from map_reduce.execution.pipeline import content_paths
+    from map_reduce.execution.seeding import content_paths
 
     numbered = _apply(step, plan.NumberBatches(1))
     groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), content_paths.digest_contents)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from map_reduce.counters import origin
-from map_reduce.execution.diagnostics.random_warnings import RandomUseMonitor
+from map_reduce.execution.seeding.random_warnings import RandomUseMonitor
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
 from map_reduce.pickling.import_hooks import when_imported

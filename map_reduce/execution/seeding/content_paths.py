@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from map_reduce.execution.placed import Placed
+from map_reduce.execution.seeding.placed import Placed
 from map_reduce.fingerprints import combine_parts, fingerprint_items
 from map_reduce.fingerprints.items import digest_builtin_item
 from map_reduce.fingerprints.walk import UNKNOWN_PART
