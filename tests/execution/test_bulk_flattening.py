@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from map_reduce.execution.outputs.item_writers import ItemWriter
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.skipping import reduce_wrappers
 
 

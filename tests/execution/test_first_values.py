@@ -10,7 +10,7 @@ from test_spilling import Tight
 
 from map_reduce import reducers
 from map_reduce.execution.map import mapper
-from map_reduce.execution.pipeline.outputs import ItemWriter
+from map_reduce.execution.outputs.item_writers import ItemWriter
 from map_reduce.execution.skipping import reduce_wrappers
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages import MapWork

@@ -14,7 +14,8 @@ import pydantic
 import pytest
 from shuffle_fakes import store_pairs
 
-from map_reduce.execution.pipeline import folding, keys, rows, sorting, spreading
+from map_reduce.execution.operations import keys
+from map_reduce.execution.pipeline import folding, rows, sorting, spreading
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.pair_functions import FoldValues, MapValue
 from map_reduce.execution.shuffle.keys import are_plain

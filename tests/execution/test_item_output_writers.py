@@ -23,9 +23,9 @@ from map_reduce import reducers
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.record_steps import StepCount
-from map_reduce.execution.outputs import result_writer
+from map_reduce.execution.outputs import item_writers, result_writer
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline import later_steps, outputs
+from map_reduce.execution.pipeline import later_steps
 from map_reduce.execution.pipeline.later_steps import Deferred
 from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle import packing
@@ -87,8 +87,8 @@ def test_unpicklable_output_is_named(path):
     bad = Unpicklable()
     cases = [
         (ResultWriter, (2, bad), "for key 2: <unp"),
-        (outputs.PairWriter, (2, bad), "storing <unp"),
-        (outputs.PairWriter, (bad, 2), "storing <unp"),
+        (item_writers.PairWriter, (2, bad), "storing <unp"),
+        (item_writers.PairWriter, (bad, 2), "storing <unp"),
     ]
     for kind, pair, message in cases:
         with pytest.raises(UserCodeFailure, match=message) as caught:
@@ -118,31 +118,33 @@ def test_packed_items_keep_their_values_and_types(path, monkeypatch):
         packed = packing.pack_items(items)
         assert type(packed[0]) is type(packed[3]) is bytes
         assert repr(
-            read_values(write_values(outputs.ItemWriter(path, is_packed=True), packed))
+            read_values(write_values(item_writers.ItemWriter(path, is_packed=True), packed))
         ) == repr(items)
-    assert read_values(write_values(outputs.ItemWriter(path), [b"raw"])) == [b"raw"]
+    assert read_values(write_values(item_writers.ItemWriter(path), [b"raw"])) == [b"raw"]
     large = {"a": "x" * packing.PACKED_BYTES_MAX}
     assert packing.pack_items([row, row, large, row])[3] is row
 
 
 def test_many_rows_for_a_table_are_stored_as_columns(path):
-    rows = [{"a": n} for n in range(outputs.TABLE_ROWS_MIN)]
+    rows = [{"a": n} for n in range(item_writers.TABLE_ROWS_MIN)]
     for is_packed, items in [(False, rows), (True, packing.pack_items(rows))]:
-        part = write_values(outputs.ItemWriter(path, is_for_table=True, is_packed=is_packed), items)
+        part = write_values(
+            item_writers.ItemWriter(path, is_for_table=True, is_packed=is_packed), items
+        )
         assert b"unpack_columns" in part.inline
         assert read_values(part) == rows
 
 
 def test_counting_batch_and_reversing_writers_cover_all_flushes(path):
     chunks = ["a", Placed("p", "bcd")], ["ef"], ["g", "h"]
-    writer = outputs.CountingWriter(path)
+    writer = item_writers.CountingWriter(path)
     counted = write_values(writer, *chunks)
     assert not writer.values
     assert (counted.records, read_values(counted)) == (5, [])
-    batches = write_values(outputs.BatchWriter(path), *chunks)
+    batches = write_values(item_writers.BatchWriter(path), *chunks)
     assert (batches.records, batches.batched_items) == (5, 8)
     assert (
-        read_values(write_values(outputs.ReversingWriter(path), *chunks))
+        read_values(write_values(item_writers.ReversingWriter(path), *chunks))
         == read_values(batches)[::-1]
     )
     assert not [*path.parent.iterdir()]
@@ -152,7 +154,7 @@ def test_sample_has_one_key_from_each_interval(path, monkeypatch):
     monkeypatch.setattr(outputs, "SAMPLED_KEYS_MAX", 32)
     pairs = [(key, 0) for key in range(384)]
     for size in (384, 50, 7):
-        writer = outputs.SamplingWriter(path)
+        writer = item_writers.SamplingWriter(path)
         assert (
             read_pairs(write_pairs(writer, *(pairs[at : at + size] for at in range(0, 384, size))))
             == pairs
@@ -171,14 +173,14 @@ def test_top_k_is_a_stable_sort_in_bounded_memory(path):
     pairs = random_pairs(range(5), 21)
     for reverse in (False, True):
         sizes = []
-        writer = outputs.TopKWriter(
+        writer = item_writers.TopKWriter(
             path, 4, reverse, lambda some, sizes=sizes: sizes.append(len(some))
         )
         part = write_values(writer, *([pair] for pair in pairs))
         assert read_values(part) == sorted(pairs, key=itemgetter(0), reverse=reverse)[:4]
         assert (part.records, max(sizes)) == (4, 8)
     with pytest.raises(UserCodeFailure, match="the keys"):
-        write_values(outputs.TopKWriter(path, 1, False, len), [(1, 0), ("a", 0)])
+        write_values(item_writers.TopKWriter(path, 1, False, len), [(1, 0), ("a", 0)])
 
 
 @pytest.fixture
@@ -194,7 +196,7 @@ def later_writer(path, clock):
         steps = fusion.transform(function, LABEL, fusion.AS_VALUES)
         later = plan.LaterSteps((), combiner, items_min=items_min)
         return later_steps.LaterStepsWriter(
-            outputs.ItemWriter(path),
+            item_writers.ItemWriter(path),
             later_steps.ReducedItems(**form),
             steps,
             later,
@@ -309,7 +311,7 @@ def test_later_results_are_stored_in_growing_chunks_of_limited_size(later_writer
 
 
 def test_error_of_a_nested_iterator_is_passed_on(path):
-    for kind in (ResultWriter, outputs.PairWriter):
+    for kind in (ResultWriter, item_writers.PairWriter):
         with pytest.raises(UserCodeFailure) as caught:
             write_values(kind(path), [[(1 / n for n in [0])]])
         assert type(caught.value.original) is ZeroDivisionError

@@ -18,7 +18,7 @@ from map_reduce.execution.calls.journal import read_journal
 from map_reduce.execution.calls.lookup_channel import build_reply
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.diagnostics.worker_health import HEALTH, WorkerHealth
-from map_reduce.execution.pipeline.outputs import ItemWriter
+from map_reduce.execution.outputs.item_writers import ItemWriter
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.call_cache import CachedCallResult

@@ -12,7 +12,9 @@ from operator import itemgetter
 
 import pytest
 
-from map_reduce.execution.pipeline import join_tasks, joins, keys, side_inputs
+from map_reduce.execution.inputs import side_inputs
+from map_reduce.execution.operations import keys
+from map_reduce.execution.pipeline import join_tasks, joins
 from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.plan import plan

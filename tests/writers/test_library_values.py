@@ -11,7 +11,7 @@ from pydantic_core import Url
 
 from map_reduce import ServerInterface
 from map_reduce.errors import OutputError
-from map_reduce.execution.pipeline.keys import make_hashable
+from map_reduce.execution.operations.keys import make_hashable
 from map_reduce.writers.arrow_table import cells_to_array
 from map_reduce.writers.columns import split_all
 from map_reduce.writers.formats import item_encoder

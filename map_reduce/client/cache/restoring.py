@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
-from map_reduce.execution.pipeline.side_inputs import adopt_earlier_tokens
+from map_reduce.execution.inputs.side_inputs import adopt_earlier_tokens
 from map_reduce.messages import BlockRef, CachedStage, ObjectTokens
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from map_reduce import reducers
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.execution.loops.function import LoopFunction, seed_path_of_item
-from map_reduce.execution.pipeline.outputs import ItemWriter
+from map_reduce.execution.outputs.item_writers import ItemWriter
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.early_results import EarlyResults
 from map_reduce.execution.tracking.progress import ProgressTracker, TraceRecord

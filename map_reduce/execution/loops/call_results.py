@@ -16,8 +16,8 @@ from map_reduce.execution.failures import UserCodeFailure, to_failed_outcome
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.inputs.cursor import SplitCursor
 from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.outputs.item_writers import ItemWriter
 from map_reduce.execution.outputs.result_writer import INLINE_BYTES_MAX
-from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.call_streams import CallStreamItem, ItemOutcome

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.operations import fusion, result_reader
+from map_reduce.execution.operations.keys import key_function
 from map_reduce.execution.pipeline import placed_items
-from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.seeding.placed import Placed, without_place
 from map_reduce.execution.tracking.progress import RecordSource
 from map_reduce.fingerprints.fingerprint import fingerprint_items

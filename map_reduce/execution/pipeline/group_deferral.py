@@ -31,8 +31,8 @@ from map_reduce.execution.current_step import ROWS_READ
 from map_reduce.execution.diagnostics.error_text import describe_key
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
 from map_reduce.execution.operations.record_steps import ItemStream, StepCount
+from map_reduce.execution.outputs.item_writers import ItemWriter
 from map_reduce.execution.pipeline.later_steps import CHECK_S, SLOW_ITEM_S, TIME_CREDIT_S_MAX
-from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.shuffle.values_in_use import find_mutable_objects, objects_in_use

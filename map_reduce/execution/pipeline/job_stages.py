@@ -23,9 +23,9 @@ from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.batches import KEY_UNIT, NO_ORIGIN_UNIT, MapArguments
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.inputs.side_inputs import read_sample
 from map_reduce.execution.map.sort_sample import choose_bounds
-from map_reduce.execution.pipeline.outputs import PairWriter, SamplingWriter
-from map_reduce.execution.pipeline.side_inputs import read_sample
+from map_reduce.execution.outputs.item_writers import PairWriter, SamplingWriter
 from map_reduce.execution.pipeline.staged_functions import StagedFunctions, StageTask
 from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.groups import Groups

@@ -16,8 +16,8 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.operations import result_reader
 from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
+from map_reduce.execution.operations.keys import key_function
 from map_reduce.execution.pipeline.joins import join_key_function
-from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.seeding.placed import FromFailedBatch, Placed
 from map_reduce.execution.seeding.seeders import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot

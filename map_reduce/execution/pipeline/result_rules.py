@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.operations.fusion import ItemFunction
-from map_reduce.execution.pipeline.keys import key_function
+from map_reduce.execution.operations.keys import key_function
 from map_reduce.plan.plan import CallItems, CallOnce, ResultRule
 
 

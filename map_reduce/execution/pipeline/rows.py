@@ -12,8 +12,8 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.execution.diagnostics.error_text import find_pair_hint, with_hint
-from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
-from map_reduce.execution.pipeline.keys import (
+from map_reduce.execution.operations.getters import fuse_getters, tuple_expression
+from map_reduce.execution.operations.keys import (
     KeyFunction,
     key_function,
     missing_column_error,

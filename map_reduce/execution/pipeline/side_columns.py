@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from map_reduce.execution.inputs.side_inputs import JoinTable, read_sample, read_table
+from map_reduce.execution.outputs.item_writers import SamplingWriter
 from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
-from map_reduce.execution.pipeline.outputs import SamplingWriter
-from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample, read_table
 from map_reduce.execution.seeding.placed import Placed, without_place
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.messages.work import OutputPart

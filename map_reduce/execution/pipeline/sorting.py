@@ -14,8 +14,8 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
+from map_reduce.execution.inputs.side_inputs import read_sample
 from map_reduce.execution.map.sort_sample import choose_bounds
-from map_reduce.execution.pipeline.side_inputs import read_sample
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.util.mirror_images import unmirror_key

@@ -8,7 +8,7 @@ from types import MappingProxyType
 import pytest
 
 from map_reduce import Options
-from map_reduce.execution.pipeline.keys import make_flat_hashable, make_hashable
+from map_reduce.execution.operations.keys import make_flat_hashable, make_hashable
 from map_reduce.execution.shuffle import keys
 
 DAY = date(2026, 1, 1)

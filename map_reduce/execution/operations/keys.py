@@ -9,7 +9,7 @@ from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
 from map_reduce.execution.diagnostics.error_text import find_pair_hint, with_hint
-from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
+from map_reduce.execution.operations.getters import fuse_getters, tuple_expression
 from map_reduce.execution.shuffle.keys import FLAT
 from map_reduce.plan.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import find_name
