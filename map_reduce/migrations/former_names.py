@@ -40,7 +40,7 @@ MODULES = {
     "execution.pipeline.later_steps": "map_reduce.execution.pipeline.later_steps",
     "execution.pipeline.packing": "map_reduce.execution.shuffle.packing",
     "execution.pipeline.receipts": "map_reduce.execution.pipeline.receipts",
-    "execution.pipeline.side_columns": "map_reduce.execution.pipeline.side_columns",
+    "execution.pipeline.side_columns": "map_reduce.execution.joins.side_columns",
     "execution.pipeline.side_inputs": "map_reduce.execution.inputs.side_inputs",
     "execution.pipeline.sorting": "map_reduce.execution.pipeline.sorting",
     "execution.placed": "map_reduce.execution.seeding.placed",

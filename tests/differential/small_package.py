@@ -107,8 +107,8 @@ PROBES = {
         "TaskDivider.patience_s",
         "not isinstance(arguments[1], MapTask) and arguments[1].index",
     ),
-    "broadcast join": Probe("execution/pipeline/join_tasks.py", "BroadcastJoin.__init__"),
-    "shuffled join": Probe("execution/pipeline/join_tasks.py", "ShuffledJoin.__init__"),
+    "broadcast join": Probe("execution/joins/join_tasks.py", "BroadcastJoin.__init__"),
+    "shuffled join": Probe("execution/joins/join_tasks.py", "ShuffledJoin.__init__"),
     "reuse of cached output": Probe("execution/cache/attempt.py", "CachedAttempt._restore"),
 }
 

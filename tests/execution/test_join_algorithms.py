@@ -10,10 +10,10 @@ from shuffle_fakes import collected_warnings, grouped, store_pairs, write_values
 
 from map_reduce.errors import BadKeyError
 from map_reduce.execution.inputs.side_inputs import read_sample
+from map_reduce.execution.joins import joins, side_columns
+from map_reduce.execution.joins.join_tasks import BroadcastJoin, ShuffledJoin
+from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.execution.operations import fusion
-from map_reduce.execution.pipeline import joins, side_columns
-from map_reduce.execution.pipeline.join_tasks import BroadcastJoin, ShuffledJoin
-from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.execution.step_failures import StepFailure

@@ -13,9 +13,9 @@ from operator import itemgetter
 import pytest
 
 from map_reduce.execution.inputs import side_inputs
+from map_reduce.execution.joins import join_tasks, joins
+from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.execution.operations import keys
-from map_reduce.execution.pipeline import join_tasks, joins
-from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.plan import plan
 from map_reduce.util.column_names import AnySpellingRow

@@ -10,7 +10,7 @@ from uuid import UUID, SafeUUID
 import numpy as np
 import pytest
 
-from map_reduce.execution.pipeline import joins
+from map_reduce.execution.joins import joins
 from map_reduce.execution.shuffle import keys
 from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.util.native import compiled

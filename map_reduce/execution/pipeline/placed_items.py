@@ -13,11 +13,11 @@ from map_reduce.analysis.harmless import is_flat
 from map_reduce.counters import counter, counting
 from map_reduce.execution.diagnostics.error_causes import is_rejected_result
 from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.joins.joins import join_key_function
 from map_reduce.execution.operations import result_reader
 from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.operations.keys import key_function
-from map_reduce.execution.pipeline.joins import join_key_function
 from map_reduce.execution.seeding.placed import FromFailedBatch, Placed
 from map_reduce.execution.seeding.seeders import HarmlessSeeder, Seeder, SuspendedCall
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot

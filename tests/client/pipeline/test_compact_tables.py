@@ -10,7 +10,7 @@ import pytest
 from map_reduce import Options, ServerInterface
 from map_reduce.client.pipeline.planning import join_planner
 from map_reduce.execution.inputs import side_inputs
-from map_reduce.execution.pipeline import join_tasks
+from map_reduce.execution.joins import join_tasks
 from map_reduce.scheduling.jobs import stages
 
 CELLS = [None, True, 1, 1.0, -0.0, "", "é", "\ud800", b"\x80", 2**70, "x" * 999, date.max, [1]]

@@ -5,9 +5,9 @@ from operator import itemgetter
 import pytest
 
 from map_reduce.execution.inputs.side_inputs import JoinTable
+from map_reduce.execution.joins import joins
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
-from map_reduce.execution.pipeline import joins
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.plan import plan
 from map_reduce.plan.labels import StepLabel

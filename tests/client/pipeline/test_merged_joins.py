@@ -5,7 +5,7 @@ import pytest
 from map_reduce import JsonLines, Options, Parquet, reducers
 from map_reduce.client.pipeline.planning.known_columns import find_columns
 from map_reduce.errors import MapReduceError, MapReduceWarning
-from map_reduce.execution.pipeline.merged_rows import MergeRows
+from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.scheduling.jobs import stages
 
 

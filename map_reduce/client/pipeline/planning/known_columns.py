@@ -16,9 +16,9 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
+from map_reduce.execution.joins.merged_rows import ColumnNames, MergeRows, name_right_columns
 from map_reduce.execution.pipeline import rows
 from map_reduce.execution.pipeline.frame_functions import OnFrames
-from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows, name_right_columns
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.figures import Figure
 from map_reduce.reducers.quantiles import Quantile

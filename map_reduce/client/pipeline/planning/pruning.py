@@ -35,8 +35,8 @@ from map_reduce.client.pipeline.planning.mixed_columns import warn_of_mixed_colu
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.errors import shortened
+from map_reduce.execution.joins.merged_rows import ColumnNames, MergeRows
 from map_reduce.execution.pipeline import rows
-from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.plan import plan
 from map_reduce.util.column_names import find_name, fold_name

@@ -20,8 +20,8 @@ from map_reduce.client.pipeline.planning.planner import FUSED_MAX
 from map_reduce.client.pipeline.source_columns import has_same_columns
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
+from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.execution.pipeline import rows
-from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.plan import plan
 from map_reduce.util.schema import Schema
 

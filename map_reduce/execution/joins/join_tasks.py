@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce.execution.inputs.side_inputs import read_sample, read_table
+from map_reduce.execution.joins import joins, side_columns
+from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.execution.operations.fusion import Lookup
 from map_reduce.execution.operations.keys import KeyFunction, unwrap_key
-from map_reduce.execution.pipeline import joins, side_columns
-from map_reduce.execution.pipeline.merged_rows import MergeRows
 from map_reduce.execution.shuffle.packing import unpack_item
 from map_reduce.plan import plan
 from map_reduce.util import key_type_warnings

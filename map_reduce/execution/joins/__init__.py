@@ -1,0 +1,1 @@
+"""Runs a pipeline's joins in worker processes. Start with ``joins.py``."""
