@@ -43,7 +43,7 @@ _WRITER_FILES = _get_package_paths(
     "writers/",
     "execution/outputs/result_writer.py",
     "execution/outputs/file_writers.py",
-    "execution/pipeline/partitions.py",
+    "execution/saving/partitions.py",
     "execution/pipeline/staging.py",
 )
 _AWAITING_CALLS_FILES = _get_package_paths("execution/calls/reorder_buffer.py")

@@ -44,7 +44,7 @@ SMALL_THRESHOLDS: dict[str, dict[str, float]] = {
     },
     "execution/joins/joins.py": {"ITEMS_IN_MEMORY_MAX": 8},
     "execution/joins/join_tasks.py": {"COMPACT_BYTES_MIN": 1},
-    "execution/pipeline/partitions.py": {"CHUNK_BYTES": 8000},
+    "execution/saving/partitions.py": {"CHUNK_BYTES": 8000},
     "execution/pipeline/later_steps.py": {"RESULTS_AT_A_TIME_MAX": 100},
     "plan/plan.py": {"MERGED_BYTES": 2000},
     "execution/outputs/result_writer.py": {"INLINE_BYTES_MAX": 1000, "PART_RECORDS_MAX": 300},

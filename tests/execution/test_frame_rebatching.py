@@ -13,11 +13,12 @@ import pytest
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.returned_frames import as_frame_or_items, keep_in_arrow
-from map_reduce.execution.pipeline import files, frames
+from map_reduce.execution.pipeline import frames
 from map_reduce.execution.pipeline.frame_functions import OnFrames, OnTypedFrames
-from map_reduce.execution.pipeline.partitioned_frames import pairs_by_partition
-from map_reduce.execution.pipeline.partitions import PartitionWriter, partition_encoder
-from map_reduce.execution.pipeline.row_spool import RowSpool
+from map_reduce.execution.saving import files
+from map_reduce.execution.saving.partitioned_frames import pairs_by_partition
+from map_reduce.execution.saving.partitions import PartitionWriter, partition_encoder
+from map_reduce.execution.saving.row_spool import RowSpool
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.plan import plan
 from map_reduce.util.schema import Column, Schema

@@ -1,6 +1,6 @@
 """The partition encoder's caches do not confuse similar rows."""
 
-from map_reduce.execution.pipeline.partitions import partition_encoder
+from map_reduce.execution.saving.partitions import partition_encoder
 from map_reduce.writers.columns import split_item
 
 

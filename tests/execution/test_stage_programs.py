@@ -32,13 +32,14 @@ from map_reduce.execution.diagnostics.error_causes import is_rejected_batch
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.operations.keys import make_flat_hashable, make_hashable
 from map_reduce.execution.outputs import result_writer
-from map_reduce.execution.pipeline import early_save, equal_items, files, later_steps, partitions
+from map_reduce.execution.pipeline import equal_items, later_steps
 from map_reduce.execution.pipeline.job_stages import JobProgram
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.placed_items import PlacedKey
 from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, PipelineProgram
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
+from map_reduce.execution.saving import early_save, files, partitions
 from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.execution.step_failures import StepFailure

@@ -22,7 +22,8 @@ from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.outputs import csv_files
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.execution.outputs.result_writer import TextWriter
-from map_reduce.execution.pipeline import partitions, staging
+from map_reduce.execution.pipeline import staging
+from map_reduce.execution.saving import partitions
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.stages import StageInput

@@ -179,7 +179,7 @@ class PipelineHandle(JobControl, Generic[T]):
         """
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save, save_options
-        from map_reduce.execution.pipeline.partitions import get_file_size_limits, partition_names
+        from map_reduce.execution.saving.partitions import get_file_size_limits, partition_names
         from map_reduce.writers.chunking import fixed_chunks
 
         if format:

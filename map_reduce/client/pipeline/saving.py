@@ -28,8 +28,8 @@ from map_reduce.client.results.staged_files import (
 )
 from map_reduce.errors import ClusterError, JobLostError, NoNodeError, Unreachable
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_custom_header
+from map_reduce.execution.saving import partitions
 from map_reduce.messages import OutputPart, PartSpan, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.readers.storage.local import is_address

@@ -1,6 +1,6 @@
 """Redistributes the rows of a divided task's files into files that fill the size limits.
 
-The result is the files that an undivided task writes (``execution/pipeline/partitions.py``).
+The result is the files that an undivided task writes (``execution/saving/partitions.py``).
 """
 
 from __future__ import annotations

@@ -29,9 +29,9 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.pipeline.staged_functions import StageTask
+from map_reduce.execution.saving import partitions
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.work import OutputPart

@@ -1,6 +1,6 @@
 """Merges the files that reduce tasks saved early into the output of the last stage.
 
-The last stage has no tasks for these files. See ``execution/pipeline/early_save.py``.
+The last stage has no tasks for these files. See ``execution/saving/early_save.py``.
 """
 
 from __future__ import annotations

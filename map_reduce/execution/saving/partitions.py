@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline.row_spool import RowSpool
+from map_reduce.execution.saving.row_spool import RowSpool
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.tables.partition_columns import (
