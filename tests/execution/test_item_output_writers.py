@@ -151,7 +151,7 @@ def test_counting_batch_and_reversing_writers_cover_all_flushes(path):
 
 
 def test_sample_has_one_key_from_each_interval(path, monkeypatch):
-    monkeypatch.setattr(outputs, "SAMPLED_KEYS_MAX", 32)
+    monkeypatch.setattr(item_writers, "SAMPLED_KEYS_MAX", 32)
     pairs = [(key, 0) for key in range(384)]
     for size in (384, 50, 7):
         writer = item_writers.SamplingWriter(path)
@@ -162,7 +162,7 @@ def test_sample_has_one_key_from_each_interval(path, monkeypatch):
         sample = read_pairs(writer.sample())
         assert [(key // 16, weight) for key, weight in sample] == [(at, 16) for at in range(24)]
         assert len({key % 16 for key, _ in sample[16:]}) > 4
-    monkeypatch.setattr(outputs, "SAMPLE_BYTES_MAX", writer.sample().size_bytes - 1)
+    monkeypatch.setattr(item_writers, "SAMPLE_BYTES_MAX", writer.sample().size_bytes - 1)
     assert writer.sample().records == 12
     assert [(key // 32, weight) for key, weight in read_pairs(writer.sample())] == [
         (at, 32) for at in range(12)
