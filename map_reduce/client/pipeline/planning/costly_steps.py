@@ -84,7 +84,7 @@ def name_costly_work(ordered: list[steps.Step], *, is_limited: bool) -> str:
 def is_costly_job(job: Job, inputs: Iterable[AnyInput]) -> bool:
     """Return whether the cached work of ``startup`` is costly, by the rules for a step."""
     functions = (job.map, job.combine)
-    data = []
+    data: list[Any] = []
     for source in inputs:
         if isinstance(source, SourceInput):
             return True
