@@ -129,7 +129,7 @@ class FolderDestination(SaveLocation):
                 self._delete([*filter(PART.fullmatch, names), *hidden])
         super().check()
 
-    def _list_existing_files(self) -> list[tuple[str, Path]]:
+    def list_local_files(self) -> list[tuple[str, Path]]:
         return [(name, self._path / name) for name in self.earlier]
 
     def fetch(self, name: str) -> Path:
@@ -178,7 +178,7 @@ class FolderDestination(SaveLocation):
         # Lock the folder now, because all saves use the same names for their hidden files.
         self.lock()
         self._unfinished = self._path
-        if not all(self._read_permissions(*file).is_public for file in self._list_existing_files()):
+        if not all(self._read_permissions(*file).is_public for file in self.list_local_files()):
             self._unfinished = self._path / _PRIVATE
             self._unfinished.mkdir(INHERITING_FOLDER_MODE)
         return self._unfinished
@@ -192,7 +192,7 @@ class FolderDestination(SaveLocation):
 
         In a new partition folder, all existing files count.
         """
-        files = self._list_existing_files()
+        files = self.list_local_files()
         if not files:
             return
         by_folder: defaultdict[Path, set[Permissions]] = defaultdict(set)

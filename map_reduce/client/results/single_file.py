@@ -51,6 +51,9 @@ class LocalFile(FolderDestination):
         super().__exit__(*error)
         self._remove_folder()
 
+    def list_local_files(self) -> list[tuple[str, Path]]:
+        return [(self._target.name, self._target)] if self._target.is_file() else []
+
     def is_foreign(self) -> bool:
         with self._translating_errors():
             target = self._target
