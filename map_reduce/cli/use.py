@@ -88,7 +88,7 @@ def _save_cluster(
     node_addresses = tuple(str(member.address) for member in members)
     content = ClusterFile(cluster_id, node_addresses, 0, "", folder, source, route)
     write_cluster_file(content, path)
-    # slurm.sh parses "ring of N node", and users keep copies of that script from earlier releases.
+    # slurm.sh parses "ring of N node", and users keep their own copies of that script.
     return (
         f"ServerInterface() now uses this ring of {format_count(len(members), 'node')} "
         f"(saved in {path})"

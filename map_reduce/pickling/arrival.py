@@ -107,7 +107,6 @@ def _prepare_process(bundle: CodeBundle) -> None:
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
     PROCESS.variables = {} if bundle.is_private else bundle.variables
-    # Bundles from earlier releases have no "folder" setting.
     if (stamp := bundle.settings.get("folder")) is not None:
         _enter_folder(stamp)
     PROCESS.warning_filters = bundle.settings.get("warnings", ())

@@ -219,7 +219,7 @@ def _is_sqlite(address: Mapping[str, str]) -> bool:
 def set_up(
     setup: tuple[str, Mapping[str, Any], bool], changes: Changes | None, django: types.ModuleType
 ) -> None:
-    """Set up Django in a worker. ``changes`` is None in pickles from earlier releases."""
+    """Set up Django in a worker. ``changes`` is None if the script has not configured Django."""
     module, values, is_set_up = setup
     settings = importlib.import_module("django.conf").settings
     if module:

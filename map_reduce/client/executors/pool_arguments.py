@@ -91,13 +91,12 @@ def check_map_arguments(chunksize: int, buffersize: int | None) -> int | None:
 
     None means that there is no limit.
     """
-    # Only warn, because earlier releases accept such a value.
     if isinstance(chunksize, int) and chunksize < 1:
-        warn("chunksize must be >= 1; you can omit it, since calls are batched automatically")
+        raise ValueError("chunksize must be >= 1; you can omit it, since calls are batched anyway")
     if buffersize is None:
         return None
     if not isinstance(buffersize, int):
         raise TypeError("buffersize must be an integer or None")
     if buffersize < 1:
         raise ValueError("buffersize must be None or > 0")
-    return buffersize * max(1, chunksize)
+    return buffersize * chunksize

@@ -76,25 +76,19 @@ def attach_dataset(
 ) -> AttachedDataset | None:
     """Return a handle if the job is a dataset, and None otherwise. Raises ClusterError."""
     progress = status.progress
-    if progress.stages or progress.map_tasks_total:
+    if progress.stages or progress.map_tasks_total or status.spec is None:
         return None
-    splits = None
-    if status.spec is None:
-        # Nodes of earlier versions do not report the specification, so we only know that the job
-        # mapped nothing.
-        is_dataset = progress.phase == "done"
-    else:
-        try:
-            spec = decode_specification(session.blocks.get(status.spec))
-        except BlockMissingError:
-            if progress.phase == "done":
-                raise
-            # This is a job that is waiting for lost nodes, or that failed because they were lost.
-            return None
-        splits = spec.dataset
-        is_dataset = splits is not None
-        if not is_dataset and b"no_map" in spec.functions.inline:
-            from map_reduce.migrations.datasets import is_unlisted_dataset
+    try:
+        spec = decode_specification(session.blocks.get(status.spec))
+    except BlockMissingError:
+        if progress.phase == "done":
+            raise
+        # This is a job that is waiting for lost nodes, or that failed because they were lost.
+        return None
+    splits = spec.dataset
+    is_dataset = splits is not None
+    if not is_dataset and b"no_map" in spec.functions.inline:
+        from map_reduce.migrations.datasets import is_unlisted_dataset
 
-            is_dataset = is_unlisted_dataset(spec)
+        is_dataset = is_unlisted_dataset(spec)
     return AttachedDataset(session, submitted, status.name, splits, keeper) if is_dataset else None

@@ -228,7 +228,7 @@ def test_workers_per_node_limits_processes_across_all_functions(server):
 def test_unpicklable_initargs_and_invalid_chunksize_are_reported(server):
     with server.executor(initializer=print, initargs=[(n for n in [1])]) as pool:
         assert "the initializer with its initargs cannot" in str(pool.submit(abs, 1).exception())
-        with pytest.warns(MapReduceWarning, match="chunksize must be >= 1"):
+        with pytest.raises(ValueError, match="chunksize must be >= 1"):
             pool.map(abs, [], chunksize=0)
 
 

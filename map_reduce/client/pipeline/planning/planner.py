@@ -270,8 +270,8 @@ class _Planner(StageBuilder):
             case steps.ReduceStep():
                 return self.finish_stage(flow, step, plan.ReduceGroups(step.reduce, step.combine))
             case steps.DistinctStep():
-                # The operation's purpose is part of cache keys, so the stable plan keeps the value
-                # that earlier releases used.
+                # The form of the keys determines the order of the items, and so the batches of
+                # later paid calls.
                 keying = plan.KeyItems(step.key, "distinct" if self.is_stable else "unique")
                 flow = self.add(flow, step, keying)
                 return self.finish_stage(flow, step, plan.FirstOfGroups())
