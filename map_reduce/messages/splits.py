@@ -230,7 +230,7 @@ class TextFormat(msgspec.Struct, frozen=True, array_like=True):
     encoding: str = "utf-8"
     errors: str = "strict"
     compression: str = ""
-    """Only used by jobs of older releases. Compression is detected from the first bytes."""
+    """Unused, since the first bytes show the compression. Stored specifications have the field."""
     line_end: str = "\n"  # or "\r"
     rows: Rows = Rows()
 
@@ -318,7 +318,7 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     Attributes:
         prefix: the common prefix of all paths.
-        encoding, errors: only used by jobs of version 0.1, which have no ``common``.
+        encoding, errors: unused, but stored specifications have these positions.
         common: a template with the fields that are equal for all files.
     """
 

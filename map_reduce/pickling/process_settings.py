@@ -144,8 +144,7 @@ def share_files() -> dict[str, str]:
 
 def protect_shared_files(settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
     """Return a context manager that stops imports from truncating the script's logs and memmaps."""
-    # In jobs stored by releases 0.2 and 0.3, this key holds the open file limit instead.
-    if not isinstance(files := settings.get("files"), Mapping):
+    if (files := settings.get("files")) is None:
         return contextlib.nullcontext()
     from map_reduce.pickling import script_files
 

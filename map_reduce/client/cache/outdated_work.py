@@ -19,7 +19,7 @@ def check_outdated_work(session: Session, name_costly_work: Callable[[], str]) -
     """Raise ConfigError if the cache has outdated entries, and the run has costly work.
 
     Args:
-        name_costly_work: returns the name of a costly step without call limits, or "" if the run
+        name_costly_work: returns the name of a costly step that can run again, or "" if the run
             has none. It analyzes code, so it is called only if there are outdated entries.
     """
     session.check_usable()
@@ -33,7 +33,9 @@ def outdated_work_error(session: Session, name: str) -> ConfigError:
         "the cache has outdated entries from an earlier release of map-reduce. They can hold "
         f"results that have been corrected since, so {name} cannot reuse them and might repeat "
         f"costly work. To accept that, run `{format_clear_command(session, '--outdated')}`, and "
-        "start this run again. The command keeps all results of steps with call limits"
+        "start this run again. The command keeps all results of steps with call limits. But such "
+        "a step is called again if earlier steps now give it other items or batches, as with live "
+        "data; calls_max= limits those calls"
     )
 
 

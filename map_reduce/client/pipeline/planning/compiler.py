@@ -19,7 +19,7 @@ from map_reduce.client.pipeline.planning.planner import (
 )
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import ConfigError
-from map_reduce.job import Options
+from map_reduce.job import Cache, Options
 from map_reduce.plan import plan
 
 _BAD_RECORDS = "on_bad_record, which reports bad rows in full"
@@ -95,7 +95,8 @@ def compile_plan(
         from map_reduce.client.pipeline.planning.costly_steps import name_costly_work
 
         # This precedes the jobs for any limit or persist, which can make calls too.
-        name = partial(name_costly_work, ordered, is_limited=has_limit)
+        is_by_item = isinstance(options.cache, Cache) and options.cache.per_item
+        name = partial(name_costly_work, ordered, is_preview=has_limit and not is_by_item)
         check_outdated_work(runner.session, name)
     if has_limit_or_persist(ordered):
         from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results

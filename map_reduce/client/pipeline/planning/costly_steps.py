@@ -44,6 +44,9 @@ _CONTAINERS = (tuple, list, dict, set, frozenset, slice, partial, operator.itemg
 _BUILTINS = (*_SCALARS, *_CONTAINERS, str, bytes, abs, divmod, isinstance, len, round, operator.add)
 """The classes and functions that a cheap step can call."""
 
+_UNORDERED = steps.GroupStep, steps.CountStep, steps.ReduceStep, steps.DistinctStep, steps.JoinStep
+"""The steps whose results can have another order with another number of slots."""
+
 
 def find_costly_steps(last: steps.Step) -> list[steps.Step]:
     """Return a pipeline's costly steps, including reads that can yield user-defined objects."""
@@ -61,21 +64,25 @@ def find_costly_steps(last: steps.Step) -> list[steps.Step]:
     return [*filter(is_costly, ordered)]
 
 
-def name_costly_work(ordered: list[steps.Step], *, is_limited: bool) -> str:
-    """Name the first costly step that runs the user's code without call limits, or return "".
+def name_costly_work(ordered: list[steps.Step], *, is_preview: bool) -> str:
+    """Name the first costly step that can run again if no cached work is reused, or return "".
 
     Args:
-        is_limited: whether the action needs only the first items.
+        is_preview: whether the action needs only the first items, and stores no results by item.
     """
     # A preview of the beginning of an input repeats its steps in every run anyway.
-    if is_limited and all(isinstance(step, steps.ReadStep | steps.ItemStep) for step in ordered):
+    if is_preview and all(isinstance(step, steps.ReadStep | steps.ItemStep) for step in ordered):
         return ""
     for step in find_costly_steps(ordered[-1]):
         if isinstance(step, steps.ReadStep):
             is_work = any(isinstance(get_source_data(one), Source) for one in step.sources)
+        elif isinstance(call := step.item_operation, plan.CallItems):
+            # Only the cached shuffle has kept the items' order, and so the batches, the same.
+            is_by_batch = step.name.startswith("map_batches(") and not call.policy.per_item
+            earlier = steps.topological_order(step)
+            is_work = is_by_batch and any(isinstance(one, _UNORDERED) for one in earlier)
         else:
-            is_paid = isinstance(step.item_operation, plan.CallItems)
-            is_work = not is_paid and _has_user_code(list_functions(step))
+            is_work = _has_user_code(list_functions(step))
         if is_work:
             return f"{step.name} at {step.place}"
     return ""
