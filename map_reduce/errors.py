@@ -184,7 +184,7 @@ class CredentialsError(InputUnreadableError):
 
 
 class InputChangedError(InputError):
-    """A file's size or modification time changed after the job was submitted."""
+    """A file changed after the job was submitted, or a loop missed items of a changed input."""
 
 
 class InputEncodingError(InputError):

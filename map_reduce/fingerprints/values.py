@@ -68,6 +68,9 @@ _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
     type(NotImplemented): lambda _: b"X",
 }
 
+_DATA_PROXIES = ("DictProxy", "ListProxy", "SetProxy", "ArrayProxy", "ValueProxy", "NamespaceProxy")
+"""The proxies of a ``multiprocessing.Manager`` whose contents can be copied."""
+
 _DEFINITIONS = (type, types.FunctionType, types.ModuleType)
 
 _TYPE_PARAMETERS = ("TypeVar", "ParamSpec", "TypeVarTuple")
@@ -267,18 +270,23 @@ class ValueDigester:
     def _describe_object(self, value: Any, place: FirstSeen | None) -> tuple[Any, ...]:
         kind: Any = type(value)
         if is_writable_memmap(value):
+            is_new = getattr(value, "mode", "") == "w+" and value.dtype.kind in "biufc"
+            if is_new and not value.any():
+                # Each run creates an equal file, but only the calls can fill it.
+                raise ValueError("it is an empty numpy.memmap, and cached calls write nothing")
             warn(
-                "a run with the cache uses a writable numpy.memmap. Calls whose results are in the "
-                "cache do not run, so they write nothing to it. Turn the cache off, or open the "
-                'file with mode="r" if the functions only read it'
+                "a run with the cache uses a writable numpy.memmap. With call limits, or with "
+                'ServerInterface("inline"), calls whose results are in the cache write nothing to '
+                'it. Return the values, or open the file with mode="r" if it is only read'
             )
         if is_manager_proxy(kind):
             warn(
-                "a run with the cache uses an object of a multiprocessing.Manager. The cache does "
-                "not notice changes of its contents, and calls whose results are in the cache do "
-                "not run. Turn the cache off, or pass plain values"
+                "a run with the cache uses an object of a multiprocessing.Manager. Calls whose "
+                "results are in the cache do not run, so they write nothing to it. Return the "
+                "values instead"
             )
-            return kind, *value.__reduce_ex__(PROTOCOL), None, [], [], None
+            contents = value._getvalue() if kind.__name__ in _DATA_PROXIES else None
+            return kind, *value.__reduce_ex__(PROTOCOL), None, [], [], contents
         if kind is object:
             installed = reduce_marker(value)
             return installed if installed[0] is getattr else (self.identify(value, place),)

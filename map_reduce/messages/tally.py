@@ -244,7 +244,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         stacks: if the job is profiled, the seconds that workers spent in each call stack, written
             as "caller (file:line);callee (file:line)".
         uncertain: the number of tasks that skipped something because of a possibly transient error,
-            such as a lost connection.
+            such as a lost connection, or whose output must not be cached for another reason.
         bad_blocks: the blocks that contain everything that was skipped, in order
             (``pickling/skipped_records.py``).
         bad_list: a block that lists the ``bad_blocks`` instead, if a job finishes with many.

@@ -107,7 +107,7 @@ def _prepare_process(bundle: CodeBundle) -> None:
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
     PROCESS.variables = {} if bundle.is_private else bundle.variables
-    # Bundles from earlier releases have no "folder" setting.
+    PROCESS.folder_entries = bundle.settings.get("folder_entries", frozenset())
     if (stamp := bundle.settings.get("folder")) is not None:
         _enter_folder(stamp)
     PROCESS.warning_filters = bundle.settings.get("warnings", ())
@@ -201,6 +201,11 @@ def _load_bundle(bundle: CodeBundle) -> None:
 
         PROCESS.restorer = restoring.Restorer(bundle.state)
         PROCESS.restorer.restore(kept)
+    # Like a forked process, a pool's worker ignores the mocks that start after the pool.
+    if bundle.settings.get("mocks_open") and not PROCESS.adds_bundles:
+        from map_reduce.pickling import mocked_open
+
+        mocked_open.guard_open()
     for pickled in bundle.rest:
         try:
             rest = pickle.loads(pickled)

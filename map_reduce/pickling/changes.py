@@ -10,6 +10,8 @@ A *change* has one of four forms:
   example, a cache with a lock gets the script's entries, but keeps the lock created on import;
 - :data:`DELETED`.
 
+An :class:`Assignment` wraps the change of an attribute that the script assigns explicitly.
+
 The script cannot tell whether an attribute has changed, so it sends every attribute that its code
 can assign. The worker keeps its own object if the two pickles are identical. Otherwise it updates
 the object in place if possible, because functions, classes and other modules can refer to it too.
@@ -24,7 +26,7 @@ import types
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from map_reduce.errors import FunctionError
 from map_reduce.pickling import cloudpickle_internals
@@ -48,6 +50,21 @@ DELETED = b""
 
 DEPTH_MAX = 4
 """Maximum nesting depth at which an unpicklable object is sent attribute by attribute."""
+
+
+class Assignment(NamedTuple):
+    """An object that the script assigns. If a worker cannot get it, any use of it is an error.
+
+    Attributes:
+        change: the encoded object, or None if it could not be encoded.
+        problem: the reason why the object could not be encoded in full.
+        description: the result of ``unsent.describe_value``, if there is no change.
+    """
+
+    name: str
+    change: bytes | dict[str, Any] | None
+    problem: str
+    description: object = None
 
 
 def encode_change(value: Any, dumps: Callable[[Any], bytes], owners: tuple[Any, ...] = ()) -> Any:
@@ -114,6 +131,8 @@ def apply(owner: Any, changes: Mapping[str, Any]) -> None:
 
 def _apply_to_value(current: Any, change: Any) -> Any:
     """Apply a change to ``current``, and return the attribute's new value."""
+    if isinstance(change, Assignment):
+        return _assign(current, change)
     if isinstance(change, dict):
         if hasattr(current, "__dict__") or hasattr(current, "__slots__"):
             apply(current, change)
@@ -124,6 +143,28 @@ def _apply_to_value(current: Any, change: Any) -> Any:
     if current is not NotImplemented and _matches_pickle(current, change):
         return current
     return _update_in_place(current, pickle.loads(change))
+
+
+def _assign(current: Any, assignment: Assignment) -> Any:
+    """Return the script's value for an attribute, or a placeholder that fails when it is used."""
+    from map_reduce.pickling.unsent import UnsentValue, describe_value
+
+    name, change, problem, description = assignment
+    if type(current) is UnsentValue:
+        current = NotImplemented
+    if change is None:
+        if describe_value(current) == description:
+            # The script may have skipped the assignment, or assigned an equivalent object.
+            warn(f"{name} {problem}, so workers use the value from the import", of_process=True)
+            return current
+    elif isinstance(change, bytes) or not (current is None or current is NotImplemented):
+        try:
+            return _apply_to_value(current, change)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  it may need a package that only the script has
+            problem = f"cannot be loaded on a node ({type(error).__name__}: {error})"
+    return UnsentValue(name, f"it {problem}", "Assign it at the top level of one of your modules")
 
 
 def _update_in_place(current: Any, value: Any) -> Any:

@@ -1,7 +1,9 @@
 """Writes a function's changes to a writable ``numpy.memmap`` back to the underlying file.
 
 The array is sent as a copy, like any other array, together with its location in the file. Before a
-worker reports results, it writes the modified elements to that location, or warns that it cannot.
+worker reports results, it writes the modified elements to that location. The run fails if it
+cannot, or if another writer has stored a different value there.
+
 Functions do not get a direct mapping of the file. Calls that use the array as scratch space would
 interfere with each other, and a node without access to the file could not even read the array.
 
@@ -14,6 +16,7 @@ file with its copy, but only once for all the calls that have been submitted so 
 from __future__ import annotations
 
 import contextlib
+import enum
 import math
 import mmap
 import os
@@ -40,6 +43,17 @@ REFRESH_TIME_FRACTION = 0.02
 A refresh is optional for calls that were submitted before the previous one. It lets them notice the
 script's later writes, such as a stop flag.
 """
+
+
+_SCRATCH_HINT = 'If the array is only scratch space, open it with mode="c"'
+
+
+class _Overlap(enum.IntEnum):
+    """How a worker's new values compare with those that others wrote to the same elements."""
+
+    NONE = 0
+    EQUAL = 1
+    DIFFERENT = 2
 
 
 class ArrayLocation(NamedTuple):
@@ -81,7 +95,7 @@ class _WatchedCopy:
         self._modified_ns: int | None = None
 
     def write_changes(self) -> None:
-        """Write the modified elements to the file, or warn if that is impossible."""
+        """Write the modified elements to the file, and record any lost write in ``PROCESS``."""
         data = self._as_rows(self._data)
         unchanged = self._as_rows(self._unchanged)
         changed = [
@@ -93,27 +107,37 @@ class _WatchedCopy:
             return
         stored = self._map_file_rows()
         name = self.place.name or "a file without a name"
-        has_conflict = False
+        PROCESS.has_written_memmaps = True
+        overlap = _Overlap.NONE
         for block in changed:
             # Take a snapshot, because other threads might still be writing to the block.
             snapshot = data[block].copy()
             if stored is not None:
-                has_conflict |= _write_block(stored[block], unchanged[block], snapshot)
+                overlap = max(overlap, _write_block(stored[block], unchanged[block], snapshot))
             unchanged[block] = snapshot
         if stored is None:
-            warn(
+            PROCESS.memmap_loss = (
                 f"a function wrote to the numpy.memmap of {name}, but these writes do not reach "
                 f"the file, because the workers of node {PROCESS.node} cannot open it. Workers can "
                 "open it only on the script's machine, and only while the file exists. Return the "
-                "values instead"
+                f"values instead. {_SCRATCH_HINT}"
             )
         elif self.place.file is not None:
             _touch(self.place.file[0])
-        if has_conflict:
+        writers = (
+            "several calls, or a call and the script, wrote {} to the same element of the "
+            "numpy.memmap of {}. A call does not see what others write"
+        )
+        if overlap is _Overlap.DIFFERENT:
+            PROCESS.memmap_conflict = (
+                f"{writers.format('different values', name)}, so a write was lost. Give each call "
+                f"its own elements, or return the values. {_SCRATCH_HINT}"
+            )
+        elif overlap is _Overlap.EQUAL:
+            # This is harmless for a flag or a repeated call, which look just like a lost addition.
             warn(
-                "several calls, or a call and the script, wrote to the same element of the "
-                f"numpy.memmap of {name}. A call does not see what others write, so the file keeps "
-                "an arbitrary one of the values. Give each call its own elements"
+                f"{writers.format('equal values', name)}, so an update such as += 1 is lost. Give "
+                "each call its own elements"
             )
 
     def is_current(self, submitted_s: float) -> bool:
@@ -290,15 +314,16 @@ def _map_original(data: Any) -> Any:
     return numpy.ndarray(data.shape, data.dtype, _originals[mapping], offset, data.strides)
 
 
-def _write_block(target: Any, unchanged: Any, present: Any) -> bool:
-    """Write a block's modified elements, and return whether another writer also changed any."""
-    has_conflict = False
+def _write_block(target: Any, unchanged: Any, present: Any) -> _Overlap:
+    """Write a block's modified elements, and return how they overlap with other writers'."""
+    overlap = _Overlap.NONE
     for stored, old, new in zip(*map(_as_bits, (target, unchanged, present)), strict=True):
         changed = old != new
-        # It is a conflict even if the new values are equal: both writers might have added 1.
-        has_conflict |= (changed & (stored != old)).any()
+        if (shared := changed & (stored != old)).any():
+            differs = (shared & (stored != new)).any()
+            overlap = max(overlap, _Overlap.DIFFERENT if differs else _Overlap.EQUAL)
         numpy.copyto(stored, new, where=changed)
-    return has_conflict
+    return overlap
 
 
 def _touch(path: str) -> None:

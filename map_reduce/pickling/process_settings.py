@@ -25,9 +25,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.pickling.import_hooks import when_imported
-from map_reduce.util import hints
 from map_reduce.util.environment import import_path
-from map_reduce.util.user_warnings import warn
 
 LIBRARY_FRAMES_MAX = 100
 """Maximum number of stack frames that this library adds below a user function in a worker."""
@@ -296,11 +294,9 @@ def _set_locale(setting: str) -> None:
     try:
         locale.setlocale(locale.LC_ALL, setting or "C")
     except locale.Error:
-        warn(
-            f"a node does not have the script's locale, {setting}. Install it "
-            + hints.describe_target_machines(),
-            of_process=True,
-        )
+        from map_reduce.pickling.missing_locale import apply_available_categories
+
+        apply_available_categories(setting)
 
 
 def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_standalone) -> tuple[Any, Any] | None:

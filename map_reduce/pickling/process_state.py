@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from map_reduce.errors import FunctionError
 from map_reduce.pickling.working_folder import as_relative_path, current_folder
 from map_reduce.util import hints
 from map_reduce.util.job_local import JobLocal, is_in_script
@@ -110,6 +111,13 @@ class ProcessState:
         self._rng_checks: JobLocal[list[Callable[[], None]]] = JobLocal(list)
         self.write_memmaps: Callable[[], None] = lambda: None
         """Callback that writes the changes in memmap copies to their files (``memmaps.py``)."""
+        self.has_written_memmaps = False
+        """Whether a function has changed a memmap. Later results must then stay out of the cache.
+        """
+        self.memmap_loss = ""
+        """The unreported error about a write that could not reach a memmap's file, or ""."""
+        self.memmap_conflict = ""
+        """The unreported error about a write to a memmap that replaced another one, or ""."""
         self.with_current_memmaps: Callable[[float], contextlib.AbstractContextManager[None]] | None
         self.with_current_memmaps = None
         """Context manager that refreshes the memmap copies from their files for an executor call.
@@ -137,6 +145,8 @@ class ProcessState:
         """Why this process could not enter the script's folder, or "" (``working_folder.py``)."""
         self.node_folder = ""
         """The working folder, if this process could not enter the script's folder."""
+        self.folder_entries: frozenset[bytes] = frozenset()
+        """Digests of the names in the script's working folder (``working_folder.py``)."""
         self.relative_path = ""
         """The first relative path that a function used in ``node_folder`` (``relative_paths.py``).
         """
@@ -185,6 +195,23 @@ class ProcessState:
             module = importlib.import_module(name)
         return module if getattr(module, "__file__", None) == file else None
 
+    def finish_memmap_writes(self, *, is_repeat: bool = False) -> FunctionError | None:
+        """Write the changes in memmap copies, and return an error if a write has been lost.
+
+        Args:
+            is_repeat: whether the calls can have run before, and so replace their own writes.
+        """
+        self.write_memmaps()
+        text = self.memmap_loss or ("" if is_repeat else self.memmap_conflict)
+        self.memmap_loss = self.memmap_conflict = ""
+        return FunctionError(text) if text else None
+
+    def can_cache_results(self) -> bool:
+        """Return whether results can be stored. A cache hit would not repeat a memmap write."""
+        if not self.has_written_memmaps:
+            self.write_memmaps()
+        return not self.has_written_memmaps
+
     def is_lost_write(self, error: BaseException | None) -> bool:
         """Return whether an error can be due to a write to the copy of a view of shared memory."""
         if not (self.has_read_only_views and isinstance(error, ValueError)):
@@ -232,6 +259,9 @@ class ProcessState:
     def working_folder_hint(self, error: BaseException | None) -> str:
         """Return a hint about the working folder if an error might involve a relative path, or
         ""."""
+        # The library's own error about a relative path already has the hint.
+        if isinstance(error, FunctionError):
+            return ""
         folder = current_folder()
         is_foreign = bool(self.folder_problem) and folder == self.node_folder
         path = _find_relative_path(error)

@@ -1,11 +1,15 @@
-"""Warns if a function uses a relative path on a node that cannot enter the script's folder.
+"""Checks the relative paths that a function uses on a node that cannot enter the script's folder.
+
+A path is an error if it starts with a name that the script's folder has and the node's folder does
+not. So is listing a folder without such a name. Any other path causes only a warning, because it
+can be a scratch file, or a copy that the user has put on each node.
 
 Only the workers of such nodes import this module. It wraps the functions through which Python code
 accesses files: ``open``, several ``os`` functions, and ``sqlite3.connect``. Files that C extensions
 or child processes open directly are not detected. An audit hook would miss ``os.path.exists``, and
 would slow down code that uses no files, because every ``id()`` call raises an audit event.
 
-The following accesses do not affect the result, so they cause no warning:
+The following accesses do not affect the result, so they are ignored:
 
 - Installed packages look for their own files on import, and test whether a string happens to be a
   file name.
@@ -23,10 +27,10 @@ from collections.abc import Callable, Iterable, Mapping
 from types import BuiltinFunctionType, FrameType, ModuleType
 from typing import Any
 
-from map_reduce.errors import shortened
+from map_reduce.errors import FunctionError, shortened
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.pickling.working_folder import as_relative_path, current_folder
+from map_reduce.pickling.working_folder import as_relative_path, current_folder, digest_name
 from map_reduce.util.user_warnings import warn
 
 _QUERY_FUNCTIONS = ("stat", "lstat", "access", "getcwd")
@@ -55,9 +59,15 @@ _CALLERS_OF_FUNCTIONS = "map_reduce.execution."
 _DATABASES_WITHOUT_FOLDER = (":memory:", "file::memory:", "file:/")
 
 
+class ForeignFolderError(FunctionError):
+    """Raised if a function needs a file of the script's folder. Another node might see it."""
+
+    _is_unskippable = True
+
+
 @functools.cache
 def watch_relative_paths() -> None:
-    """Permanently wrap this process's file functions, so that relative paths cause a warning."""
+    """Permanently wrap this process's file functions, so that they check relative paths."""
     watched = [_Watched(getattr(os, name), names) for name, names in _PATH_PARAMETERS.items()]
     for feature in ("fd", "dir_fd", "follow_symlinks", "effective_ids"):
         supported = getattr(os, f"supports_{feature}")
@@ -94,10 +104,13 @@ class _Watched:
         self._parameters = parameters
 
     def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
-        path = "" if PROCESS.relative_path else self._find_path(arguments, keywords)
-        if not path or not self._affects_result(path, sys._getframe().f_back):
+        path = self._find_path(arguments, keywords)
+        caller = sys._getframe().f_back
+        if not path or not self._affects_result(path, caller):
             return self.__wrapped__(*arguments, **keywords)
         if not PROCESS.is_importing:
+            is_listing = self.__name__ in ("listdir", "scandir") and _is_user_query(caller)
+            _require_scripts_file(path, is_listing)
             _warn_about_path(path)
         result = self.__wrapped__(*arguments, **keywords)
         # During imports, warn only if the call succeeded, which means that the module found a file.
@@ -123,7 +136,7 @@ class _Watched:
             return not path.startswith(_DATABASES_WITHOUT_FOLDER) and "mode=memory" not in path
         if PROCESS.is_importing and name != "open":
             return False
-        return _is_user_query(caller) if name in _QUERY_FUNCTIONS else not _reads_source(caller)
+        return _is_user_query(caller) if name in _QUERY_FUNCTIONS else not reads_source(caller)
 
 
 def _get_frame_module(frame: FrameType | None) -> str:
@@ -149,7 +162,7 @@ def _is_user_query(frame: FrameType | None) -> bool:
     return _is_user_code(module) or module.startswith(_CALLERS_OF_FUNCTIONS)
 
 
-def _reads_source(frame: FrameType | None) -> bool:
+def reads_source(frame: FrameType | None) -> bool:
     """Return whether a file is being accessed to import a package or to format a traceback."""
     while frame is not None and not _is_user_code(module := _get_frame_module(frame)):
         if module.startswith(_SOURCE_READERS):
@@ -158,9 +171,37 @@ def _reads_source(frame: FrameType | None) -> bool:
     return False
 
 
+def _describe_use(path: str) -> str:
+    used = "its working directory" if path == os.curdir else f"the relative path {path!r}"
+    return f"a function uses {shortened(used, 200)}"
+
+
+def _require_scripts_file(path: str, is_listing: bool) -> None:
+    """Raise ForeignFolderError if a path refers to something that only the script's folder has."""
+    if current_folder() != (folder := PROCESS.node_folder) or not PROCESS.folder_entries:
+        return
+    name = os.path.normpath(path).partition(os.sep)[0]
+    if name == os.curdir:
+        is_missing = is_listing and not PROCESS.folder_entries <= _digest_names(folder)
+    else:
+        is_known = digest_name(name) in PROCESS.folder_entries
+        is_missing = is_known and not os.path.lexists(os.path.join(folder, name))
+    if is_missing:
+        raise ForeignFolderError(
+            f"{_describe_use(path)}, but the script has files there that this node does not have. "
+            f"{PROCESS.explain_node_folder()}"
+        )
+
+
+def _digest_names(folder: str) -> set[bytes]:
+    try:
+        return {*map(digest_name, os.listdir(folder))}
+    except OSError:
+        return set()
+
+
 def _warn_about_path(path: str) -> None:
-    if current_folder() == PROCESS.node_folder:
+    if not PROCESS.relative_path and current_folder() == PROCESS.node_folder:
         PROCESS.relative_path = path
-        used = "its working directory" if path == os.curdir else f"the relative path {path!r}"
-        text = f"a function uses {shortened(used, 200)}. {PROCESS.explain_node_folder()}"
+        text = f"{_describe_use(path)}. {PROCESS.explain_node_folder()}"
         warn(text, subject="relative paths", of_process=True)

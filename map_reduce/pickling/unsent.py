@@ -18,6 +18,8 @@ from map_reduce.pickling.markers import ATOMS
 
 _CONNECTION_ATTRIBUTES = ("dsn", "host", "port", "database")
 
+_SIZED_TYPES = (bytes, bytearray, list, tuple, dict, set, frozenset)
+
 _HINT = "Create it inside the function, or when its module is imported"
 
 
@@ -60,6 +62,11 @@ def fingerprint(value: Any) -> tuple[Any, ...]:
     except Exception:  # noqa: BLE001  the object is closed, or belongs to another thread
         details = ()
     return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."), *details
+
+
+def describe_value(value: Any) -> tuple[Any, ...]:
+    """Return an object's fingerprint and its length. Equal objects have equal descriptions."""
+    return fingerprint(value), len(value) if type(value) in _SIZED_TYPES else None
 
 
 def _identifying_details(value: Any) -> tuple[Any, ...]:

@@ -10,7 +10,7 @@ but not folders, because every new file changes them. So a folder is identified 
 where that inode is stored: on a device of this running system, or on a file server.
 
 If the node cannot access the folder, the worker stays in its current one, and ``relative_paths.py``
-warns as soon as that affects a function.
+reports it as soon as that affects a function.
 
 **A function that changes the folder and then raises** usually skips its own code to change back,
 which would break all later calls in that worker. So a worker wraps ``os.chdir``, which attaches the
@@ -28,6 +28,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import _GeneratorContextManager, suppress
+from itertools import islice
 from types import FrameType
 from typing import Any
 
@@ -36,6 +37,9 @@ from map_reduce.util.job_local import is_in_script
 
 FolderStamp = tuple[str, int, str, str]
 """A folder's path ("" if it was deleted), inode, device name, and file server ("" if none)."""
+
+ENTRIES_MAX = 1000
+"""Maximum number of names in the script's folder whose digests are sent with a job."""
 
 _ENTER_GENERATOR = _GeneratorContextManager.__enter__.__code__
 
@@ -61,6 +65,22 @@ def get_folder_stamp() -> FolderStamp:
         get_device_name(status.st_dev),
         machine.find_file_server(status.st_dev),
     )
+
+
+def digest_name(name: str) -> bytes:
+    """Return a short digest of a file name, so that the script need not reveal the name itself."""
+    import hashlib
+
+    return hashlib.blake2b(os.fsencode(name), digest_size=8).digest()
+
+
+def digest_folder_entries() -> frozenset[bytes]:
+    """Return the digests of the names in the working folder, or of some names if there are many."""
+    try:
+        with os.scandir() as entries:
+            return frozenset(digest_name(entry.name) for entry in islice(entries, ENTRIES_MAX))
+    except OSError:
+        return frozenset()
 
 
 def enter_folder(stamp: FolderStamp) -> str:

@@ -38,15 +38,15 @@ from map_reduce.pickling import (
     rebuild,
 )
 from map_reduce.pickling.arrays import ArrayPickler
-from map_reduce.pickling.changes import DELETED, encode_change
+from map_reduce.pickling.changes import DELETED, Assignment, encode_change
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.introspection import get_sent_globals, owning_module
+from map_reduce.pickling.introspection import get_sent_globals, is_mock, owning_module
 from map_reduce.pickling.module_loader import ENDLESS_IMPORT
 from map_reduce.pickling.ownership import MAIN_NAMES, find_import_site, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.stand_ins import installed_stand_ins
-from map_reduce.pickling.working_folder import get_folder_stamp
+from map_reduce.pickling.working_folder import digest_folder_entries, get_folder_stamp
 from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.shipping.modules import ModuleSources, UsedModules
@@ -124,6 +124,7 @@ def pickle_with_bundle(
     has_seed: bool = False,
     separate: SeparateBuffers | None = None,
     has_arguments: bool = True,
+    has_command_state: bool = False,
 ) -> bytes:
     """Pickle ``value`` together with its code bundle, in a form that ``pickle.loads`` can load.
 
@@ -135,13 +136,20 @@ def pickle_with_bundle(
             generators.
         separate: collects the out-of-band buffers, which are then required to load the pickle.
         has_arguments: whether to include the script's arguments in ``sys.argv``.
+        has_command_state: whether to send an installed command's changed state even if the command
+            has not reassigned a constant (``commands.py``).
 
     Raises:
         FunctionError: the pickle would be larger than ``bytes_max``.
         Exception: see :func:`map_reduce.pickling.dumps`.
     """
-    monkeypatches.warn_of_mocked_open()
-    create_builder = functools.partial(BundleBuilder, bytes_max, chained=chained, separate=separate)
+    create_builder = functools.partial(
+        BundleBuilder,
+        bytes_max,
+        chained=chained,
+        separate=separate,
+        has_command_state=has_command_state,
+    )
     build_pickle = functools.partial(_build_pickle, value, private, has_seed, has_arguments)
     builder = create_builder()
     shared: frozenset[str] | None
@@ -241,7 +249,7 @@ class BundleBuilder:
             same objects as the module does after a node has imported it. None means all modules.
             Objects from other modules, such as a data frame, are copied, which saves the import.
             Not every object can be copied, however; an SQLAlchemy engine is an example.
-        chained, separate: see :func:`pickle_with_bundle`.
+        chained, separate, has_command_state: see :func:`pickle_with_bundle`.
     """
 
     def __init__(
@@ -250,7 +258,9 @@ class BundleBuilder:
         shared: frozenset[str] | None = frozenset(),
         chained: bool = False,
         separate: SeparateBuffers | None = None,
+        has_command_state: bool = False,
     ) -> None:
+        self._has_command_state = has_command_state
         self._separate = separate
         self.separates_globals = separate is not None
         self._sent_globals: dict[int, Any] = {}  # id of a value -> result of separate_global()
@@ -450,6 +460,10 @@ class BundleBuilder:
             self._add_change(module, path, value)
         settings = process_settings.capture_settings(self.pickle_value, private=private)
         settings["folder"] = get_folder_stamp()
+        if not private:
+            settings["folder_entries"] = digest_folder_entries()
+        if monkeypatches.is_open_mocked():
+            settings["mocks_open"] = True
         if "django" in settings:
             from map_reduce.pickling.django_settings import capture_changes
 
@@ -497,7 +511,7 @@ class BundleBuilder:
             pickled = [value for _, value in self._memo.copy().values()]
             definitions = (value for value in pickled if issubclass(type(value), NAMED_DEFINITIONS))
             names = names | {definition.__name__ for definition in definitions}
-            changes = command.find_changes(names)
+            changes = command.find_changes(names, needs_constant=not self._has_command_state)
             for (module, *path), value in changes.items():
                 self._add_change(module, path, value)
             for variable, digest in command.digest_variables(names).items():
@@ -801,18 +815,31 @@ class BundleBuilder:
             )
             self._contents[module.__name__][name] = pickle.dumps(placeholder, PROTOCOL)
 
+    @functools.cached_property
+    def _assigned(self) -> set[str]:
+        return script.find_script_assignments()
+
     def _add_change(self, module: str, path: Sequence[str], value: Any) -> None:
-        """Add a monkeypatch of an installed module to the bundle, or warn if it cannot be sent."""
+        """Add a monkeypatch of an installed module to the bundle."""
+        name = ".".join((module, *path))
+        problem = "cannot be pickled"
         try:
             change = DELETED if value is MISSING else encode_change(value, self.pickle_value)
-            problem = "cannot be pickled" if change is NotImplemented else ""
         except FunctionError:
-            # This is only a warning because the functions might not use the value.
-            problem = "is too large to be sent"
-        if problem:
+            change, problem = NotImplemented, "is too large to be sent"
+        is_object = change is NotImplemented or isinstance(change, bytes | dict)
+        if value is not MISSING and is_object and (is_mock(value) or name in self._assigned):
+            if change is NotImplemented:
+                from map_reduce.pickling.unsent import describe_value
+
+                change = Assignment(name, None, problem, describe_value(value))
+            else:
+                change = Assignment(name, change, problem)
+        elif change is NotImplemented:
+            # The script has not necessarily changed this value, so workers keep their own.
             warn(
-                f"{'.'.join((module, *path))} {problem}: map and reduce see the value from the "
-                "import, without the script's change"
+                f"{name} {problem}: map and reduce see the value from the import, without the "
+                "script's change"
             )
             return
         changes = self._installed.setdefault(module, {})

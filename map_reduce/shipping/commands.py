@@ -7,8 +7,9 @@ imports this library. Tools that merely run the user's code, such as pytest, do 
 Nodes import the package like any other installed package, so its data files, extension modules and
 cache keys are unaffected. Its *state* is the data that a job's functions can reach by name.
 
-- If the command has reassigned a constant of the state, all state that differs from a fresh import
-  (``fresh_import.py``) is sent and becomes part of the cache key. Otherwise no state is sent.
+- All state that differs from a fresh import (``fresh_import.py``) is sent. A cached run sends it,
+  and makes it part of the key, only if the command has reassigned a constant. That keeps the keys
+  of paid calls.
 - Workers create their own values for anything that cannot be pickled, so they also keep their own
   flags that record whether those values are initialized.
 - Workers compare the unsent state with their own, and warn about differences
@@ -71,8 +72,12 @@ class Command:
             for path, value in _iter_variables(module):
                 self._variables[path[-1]].append((path, value))
 
-    def find_changes(self, names: Iterable[str]) -> _Variables:
-        """Return the modified package variables that workers need for code that uses ``names``."""
+    def find_changes(self, names: Iterable[str], *, needs_constant: bool = True) -> _Variables:
+        """Return the modified package variables that workers need for code that uses ``names``.
+
+        Args:
+            needs_constant: whether to return nothing unless a constant has been reassigned.
+        """
         reached, codes = self._find_reachable(names)
         on_demand = {name for code in codes for name in _filled_on_demand(code)}
         assigned = _list_assigned_names(self._list_own_code()) - on_demand
@@ -81,7 +86,7 @@ class Command:
             for path, value in reached.items()
             if path[-1] in assigned and _differs_from_source(path, value)
         }
-        if not constants:
+        if needs_constant and not constants:
             return {}
         rest = self._select_changed(
             _select_data(reached, constants), _list_defining_modules(reached)

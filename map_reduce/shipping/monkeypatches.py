@@ -56,7 +56,6 @@ from map_reduce.shipping.used_names import (
     string_constants,
 )
 from map_reduce.system import signals
-from map_reduce.util.user_warnings import warn
 
 _PROCESS_MODULES = frozenset(
     ("sys", "os", "posix", "builtins", "threading", "signal", "_thread", "multiprocessing", "gc")
@@ -381,13 +380,11 @@ def replaced_attributes(
                     yield (module.__name__, name, inner), member
 
 
-def warn_of_mocked_open() -> None:
-    """Warn if the built-in ``open`` is mocked. Workers need the real one, so it is not sent."""
-    if is_mock(builtins.open):
-        warn(
-            "builtins.open is a mock, which cannot be sent to workers, so your functions open real "
-            'files there. To use the mock, run them with ServerInterface("inline")'
-        )
+def is_open_mocked() -> bool:
+    """Return whether a mock has replaced the built-in ``open``, and does not just record calls."""
+    if not is_mock(mock := builtins.open):
+        return False
+    return getattr(mock, "_mock_wraps", None) is not _BUILTINS.get("open")
 
 
 def _is_excluded(module: str) -> bool:

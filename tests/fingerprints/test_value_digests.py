@@ -205,9 +205,11 @@ def test_failure_does_not_make_an_object_look_like_a_cycle():
             digester.digest(rows)
 
 
-def test_writable_memmap_causes_a_warning(tmp_path):
-    with pytest.warns(MapReduceWarning, match="writable numpy.memmap"):
+def test_writable_memmap_causes_a_warning_and_an_empty_one_has_no_digest(tmp_path):
+    with pytest.raises(ValueError, match=r"empty numpy\.memmap"):
         digest(numpy.memmap(tmp_path / "array", mode="w+", shape=1))
+    with pytest.warns(MapReduceWarning, match="writable numpy.memmap"):
+        digest(numpy.memmap(tmp_path / "array"))
 
 
 def test_secret_is_replaced_but_its_context_still_matters():

@@ -76,8 +76,8 @@ def test_view_of_copy_is_linked_only_if_copy_has_layout_of_file(stored):
     assert stored[3, 1] == -1
     assert memmaps._watched == []
     send(send(stored[::2])[:2])[0] = -2
-    with pytest.warns(MapReduceWarning, match="array, but these writes do not reach the file"):
-        memmaps.write_changes()
+    assert "array, but these writes do not reach the file" in str(PROCESS.finish_memmap_writes())
+    assert PROCESS.finish_memmap_writes() is None
     assert -2 not in stored
 
 
@@ -89,7 +89,7 @@ def test_only_writes_to_the_same_element_conflict(stored):
     memmaps.write_changes()
     assert repr(stored[0].tolist()) == "[-0.0, 9.0, 2.0, nan]"
     first[1, 0] = second[1, 0] = second[6, 0] = 1
-    with pytest.warns(MapReduceWarning, match="wrote to the same element"):
+    with pytest.warns(MapReduceWarning, match="wrote equal values to the same element"):
         memmaps.write_changes()
 
 
@@ -101,8 +101,9 @@ def test_fields_of_a_record_are_written_separately(stored, tmp_path):
     memmaps.write_changes()
     assert records.tolist() == [(b"abc", 7)]
     second["a"] = b"xyz"
-    with pytest.warns(MapReduceWarning, match="wrote to the same element"):
-        memmaps.write_changes()
+    assert "different values to the same element" in str(PROCESS.finish_memmap_writes())
+    first["a"] = b"new"
+    assert PROCESS.finish_memmap_writes(is_repeat=True) is None
 
 
 def test_only_writable_mappings_are_linked(stored):
@@ -128,8 +129,7 @@ def test_replaced_file_is_never_written(stored, tmp_path):
     (tmp_path / "other").replace(tmp_path / "array")
     memmaps.write_changes()
     copy[0] = 1
-    with pytest.warns(MapReduceWarning, match="do not reach the file"):
-        memmaps.write_changes()
+    assert "do not reach the file" in str(PROCESS.finish_memmap_writes(is_repeat=True))
     assert (tmp_path / "array").read_bytes() == bytes(300)
     assert memmap_references.reduce_to_reference(stored) is NotImplemented
     with pytest.raises(OSError, match="deleted or replaced"):

@@ -136,7 +136,7 @@ def test_key_of_manager_is_passed_in_a_file(sandbox, tmp_path, monkeypatch):
     assert pickle.loads(default).authkey == process.authkey == b"default key"
     load, arguments = managers.reduce_proxy(Proxy("c", b"own key"))
     assert (load(*arguments).authkey, KEPT) == (b"own key", ["a", "b"])
-    with pytest.warns(MapReduceWarning, match="does not notice changes"):
+    with pytest.warns(MapReduceWarning, match="write nothing to it"):
         ValueDigester().digest(Proxy("a", b""))
 
 

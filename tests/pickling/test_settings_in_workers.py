@@ -143,6 +143,10 @@ def test_locale_is_restored_or_reported_as_missing(only, monkeypatch):
     assert "locale" not in capture_settings()
     check_setting(lambda: history[-1], history.append, "LC_NUMERIC=de;LC_TIME=C", "the locale")
     history.append("de")
+    # The guards are permanent, so record the functions that they replace.
+    for module in (locale, sys.modules["_locale"], sys.modules["time"]):
+        for name in vars(module).keys() & {"strcoll", "strxfrm", "localeconv", "strftime"}:
+            monkeypatch.setattr(module, name, getattr(module, name))
     with pytest.warns(MapReduceWarning, match="the script's locale, missing"):
         apply_remaining_settings({"locale": "missing", "logging": {}})
     apply_remaining_settings({"logging": {}})

@@ -12,42 +12,70 @@ from typing import Any
 from map_reduce.client.inputs.items.chunking import is_standard_collection
 from map_reduce.client.inputs.items.lengths import count_items, has_exact_length
 from map_reduce.client.loops.feeder import LoopInput
+from map_reduce.errors import InputChangedError
 from map_reduce.util.plurals import format_count
-from map_reduce.util.user_warnings import warn
 
 CURSOR_ROWS = 1 << 12
 """Number of rows to prefetch from a cursor. It matches the first window in ``windows.py``."""
 
-_HINT = "Pass a copy, as in list(items), and map any new items in another loop"
+_END = object()
 
 
 def read_ahead(items: Iterable[Any]) -> Iterator[Any]:
     """Return an iterator that reads a collection or cursor before the loop body can modify it."""
     if is_standard_collection(items) and isinstance(items, list | dict | set | deque | MappingView):
         return _read_copy(items)
-    return _read_cursor(iter(items)) if _is_cursor(items) else iter(items)
+    return _read_cursor(read_on_demand(items)) if _is_cursor(items) else iter(items)
 
 
-def watch_for_missed_items(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
-    """Return a callback that warns if the input was modified so that items may have been missed.
+def read_on_demand(items: Iterable[Any]) -> Iterator[Any]:
+    """Return an iterator over the items. A cursor's iterator fails if it runs another statement."""
+    return _read_query(items, items.description) if _is_cursor(items) else iter(items)  # type: ignore[attr-defined]
+
+
+def watch_for_missed_items(
+    name: str, inputs: Sequence[Any], *, reads_ahead: bool
+) -> Callable[[int], None]:
+    """Return a callback that raises InputChangedError if an input has items that the loop missed.
 
     The callback takes the number of items that the loop had read when it finished.
+
+    Args:
+        reads_ahead: whether the loop uses :func:`read_ahead`.
     """
     inputs = [
         source.iterable if _is_instance(source, "tqdm", "tqdm") else source for source in inputs
     ]
-    length = count_items(inputs) if all(map(has_exact_length, inputs)) else None
-    queries = [(source, source.description) for source in inputs if _is_cursor(source)]
+    if not all(map(has_exact_length, inputs)):
+        return lambda count: None
+    length = count_items(inputs) or 0
+    copies = [(one, one.copy()) for one in inputs if type(one) is list and not reads_ahead]
 
     def check(count: int) -> None:
-        is_short = length is not None and count < max(length, count_items(inputs) or 0)
-        if is_short or any(cursor.description is not columns for cursor, columns in queries):
-            warn(
+        # A list's iterator skips an item whenever an earlier one is removed. Removing the last
+        # items is harmless.
+        has_skipped = count < length and not all(
+            all(map(operator.is_, items, copy)) for items, copy in copies
+        )
+        if has_skipped or count < (count_items(inputs) or 0):
+            raise InputChangedError(
                 f"the input of {name} was changed during the loop, which ended after "
-                f"{format_count(count, 'item')} and may have missed others. {_HINT}"
+                f"{format_count(count, 'item')} and missed others. Pass a copy, as in "
+                "list(items), and map any new items in another loop"
             )
 
     return check
+
+
+def _read_query(cursor: Any, columns: object) -> Iterator[Any]:
+    while cursor.description is columns:
+        if (row := next(cursor, _END)) is _END:
+            return
+        yield row
+    raise InputChangedError(
+        "the cursor that server.map reads has run another statement, which discards its remaining "
+        "rows. Pass cursor.fetchall(), or use a second cursor in the loop"
+    )
 
 
 def _read_copy(items: Any) -> Iterator[Any]:
@@ -58,7 +86,6 @@ def _read_copy(items: Any) -> Iterator[Any]:
     else:
         yield from copy
     if type(items) is list and len(items) > len(copy) and all(map(operator.is_, items, copy)):
-        warn(f"the list of server.map has grown, so its new items are called too. {_HINT}")
         yield from islice(items, len(copy), None)
 
 

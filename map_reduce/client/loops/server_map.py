@@ -22,7 +22,11 @@ from map_reduce.client.inputs.items.snapshots import ItemSnapshot
 from map_reduce.client.loops import map_loop
 from map_reduce.client.loops.batch_feeder import BatchFeeder
 from map_reduce.client.loops.call_feeder import CallFeeder
-from map_reduce.client.loops.changed_inputs import read_ahead, watch_for_missed_items
+from map_reduce.client.loops.changed_inputs import (
+    read_ahead,
+    read_on_demand,
+    watch_for_missed_items,
+)
 from map_reduce.client.loops.context import LoopContext, without_time_limit
 from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.feeder import SINGLE_ITEMS, LoopInput
@@ -98,13 +102,14 @@ def map_items(
     # code that pickles and replays jobs.
     job = Job(loop, loop, None, name, options)
     input_class = ThreadedInput if read_in_thread else LoopInput
+    reads_ahead = bool(options.cache or dedupes)
     loop_input = input_class(
-        stable_items(*iterables, read=read_ahead if options.cache or dedupes else iter),
+        stable_items(*iterables, read=read_ahead if reads_ahead else read_on_demand),
         length,
         start_singly=_needs_single_item_batches(iterables, length),
         can_change=not all(map(is_standard_collection, iterables)),
     )
-    loop_input.on_end = watch_for_missed_items(name, iterables)
+    loop_input.on_end = watch_for_missed_items(name, iterables, reads_ahead=reads_ahead)
     # The run starts when the first result is requested, and only if there is an item.
     start = partial(_start, context.session, job, loop, policy, loop_input, default)
     return map_loop.MapLoop(context, job, loop_input, start, default).results(ordered)

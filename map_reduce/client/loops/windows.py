@@ -29,6 +29,7 @@ from map_reduce.client.cache.item_runs import JobSeries
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.item_splits import stable_chunks
+from map_reduce.client.loops.changed_inputs import read_on_demand, watch_for_missed_items
 from map_reduce.client.pipeline import pipeline
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
@@ -114,7 +115,8 @@ def map_in_windows(
     new_bar = partial(WindowBar, name, runner.show_progress, length, runner.session)
     # Appending to a list invalidates its last cached chunk, so keep chunks as short as possible.
     chunk_items = runner.session.cluster.items_per_chunk if policy else 1
-    return loop.results(iterables, chunk_items, new_bar, ordered)
+    on_end = watch_for_missed_items(name, iterables, reads_ahead=False)
+    return loop.results(iterables, chunk_items, new_bar, ordered, on_end)
 
 
 class WindowBar(ProgressBar):
@@ -201,8 +203,13 @@ class WindowLoop:
         items_per_chunk: int,
         new_bar: Callable[[], WindowBar],
         ordered: bool,
+        on_end: Callable[[int], None] = lambda count: None,
     ) -> Iterator[Any]:
-        """Yield the results. An exception from the input is raised after the earlier results."""
+        """Yield the results. An exception from the input is raised after the earlier results.
+
+        Args:
+            on_end: called with the number of items after the last result.
+        """
         began_s = time.monotonic()
         ended_s = -math.inf
         chunks = self._split_into_chunks(iterables, items_per_chunk)
@@ -215,6 +222,7 @@ class WindowLoop:
                 ended_s = time.monotonic()
         if self._input_error is not None:
             raise self._input_error
+        on_end(self._items_read)
         bar.summarize_all(is_done=True)
 
     def _split_into_chunks(
@@ -223,7 +231,7 @@ class WindowLoop:
         sources = (
             iterable
             if type(iterable) in (list, tuple, range)
-            else self._iterate_until_error(iterable)
+            else self._iterate_until_error(read_on_demand(iterable))
             for iterable in iterables
         )
         items = stable_items(*sources)

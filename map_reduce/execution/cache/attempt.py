@@ -51,6 +51,7 @@ from map_reduce.messages.local_files import LocalEntry, LocalInput
 from map_reduce.messages.splits import SplitGroup, get_split_block, get_split_bytes
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, add_levels, rank_errors
 from map_reduce.messages.work import Counts, MapOutput, MapWork
+from map_reduce.pickling import PROCESS
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.readers.storage.checksums import is_unchanged
 from map_reduce.system.files import delete_file
@@ -296,7 +297,8 @@ class CachedAttempt:
             records -= 1
             tally = replace(piece.settled, counters=tally.counters, warnings=tally.warnings)
             last = first + records
-        if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
+        is_storable = piece.is_storable and PROCESS.can_cache_results()
+        if last == first or not is_storable or not all(map(is_unchanged, split.stamps)):
             delete_file(path)
             return
         combiner = SUMMED if has_sums else ""

@@ -16,6 +16,7 @@ from pathlib import Path
 from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.printing import write_printed
+from map_reduce.execution.failures import to_failed_outcome
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_streams import CallStreamResults, ItemOutcome, ItemResult
@@ -149,7 +150,10 @@ class CallStreamOutbox:
             return
         while next(iter(self._has_ended.values()), False):
             write_printed(self._has_ended.popitem(last=False)[0].printed)
-        PROCESS.write_memmaps()
+        if self._answers and (error := PROCESS.finish_memmap_writes()) is not None:
+            failed = to_failed_outcome(error, self._lane, PROCESS.node)
+            self._answers = [ItemResult(answer.number, failed, None) for answer in self._answers]
+            self.is_closing = True
         for watch in PROCESS.rng_checks:
             watch()
         while self._thread_counters:

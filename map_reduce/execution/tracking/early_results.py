@@ -41,9 +41,12 @@ class EarlyResults:
             self._seen_s = now_s
         if count == self._sent or now_s - self._seen_s < STUCK_S:
             return None
-        start = self._sent
-        self._sent = count
         # Once a caller has its result, it expects to see the call's writes to memmaps.
         PROCESS.write_memmaps()
+        if PROCESS.memmap_loss or PROCESS.memmap_conflict:
+            # The end of the batch reports that error.
+            return None
+        start = self._sent
+        self._sent = count
         part = OutputPart(count - start, pickle.dumps(([], self.results[start:count])), None)
         return BatchProgressed(self._attempt, self._attempt.first + start, part)

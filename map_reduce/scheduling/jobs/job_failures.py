@@ -195,6 +195,17 @@ def make_loss_limit_failure(task: Task, last: str) -> Failure:
     )
 
 
+def changed_skips(task: Task) -> Failure:
+    """Return the failure for a rerun whose output differs from the one that was reduced."""
+    return Failure(
+        BadRecordsError.__name__,
+        f"map task {task.index} ran again during a shuffle because its output was lost, and "
+        "different records failed the second time. Some keys were already reduced, so the result "
+        "would mix both runs. Run the job again, and pass retry= to a step that fails only "
+        "sometimes.",
+    )
+
+
 def _hint_for_node_failure(reason: str) -> str:
     if mentions_full_disk(reason):
         return "Submit the job again when the disks have room."

@@ -13,9 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from msgspec.structs import replace
-
-from map_reduce.messages import Failure, MapOutput, Source, Tally
+from map_reduce.messages import Failure, MapOutput, Source
 from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.jobs.commits import CommitBatcher
 from map_reduce.scheduling.jobs.job_failures import make_loss_limit_failure
@@ -24,18 +22,9 @@ from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.progress import ProgressCounter
 from map_reduce.scheduling.jobs.states import TaskState, TaskStep
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState, Task
-from map_reduce.util.user_warnings import join_warnings
 
 FETCHES_FAILED_MAX = 3
 """Number of failed fetches from a node after which all of its outputs count as lost."""
-
-CHANGED_SKIPS_WARNING = (
-    "changed bad records",
-    "a task ran again during a shuffle because its output was lost, and different records failed "
-    "the second time. So the result can be missing records that are not reported as bad, or "
-    "include records that are. Run the job again, and pass retry= to a step that fails only "
-    "sometimes",
-)
 
 
 class LossTracker:
@@ -109,19 +98,6 @@ class LossTracker:
                     task.avoid |= {node.member}
                 yield task
 
-    def flag_changed_skips(self, task: MapTask, output: MapOutput) -> MapOutput:
-        """Return a task's new output, with a warning if its lost output skipped other records.
-
-        Reduce tasks that have read the lost output are not repeated, so the result can mix both
-        outputs. Marking the tally as uncertain keeps such a result out of the cache.
-        """
-        if task.lost is None or not self._ledger.reduce_planned:
-            return output
-        if _have_same_skips(task.lost.tally, output.tally):
-            return output
-        warnings = join_warnings([CHANGED_SKIPS_WARNING], output.tally.warnings)
-        return replace(output, tally=replace(output.tally, warnings=warnings, uncertain=1))
-
     def discard_spooled_tasks(self, head: MapTask) -> None:
         """Remove the tasks that read the spool of a lost output. They must have no attempts."""
         for task in self._ledger.map_tasks(head.index, head.index + 1):
@@ -159,8 +135,11 @@ class LossTracker:
         self._progress.add(lost.counts)
 
 
-def _have_same_skips(lost: Tally, new: Tally) -> bool:
-    """Return whether two outputs omit the same records. ``lost`` may list only its first ones."""
-    locations = {bad.where for bad in new.skipped}
-    is_listed = all(bad.where in locations for bad in lost.skipped)
-    return is_listed and lost.records_skipped == new.records_skipped
+def has_changed_skips(task: MapTask, output: MapOutput) -> bool:
+    """Return whether a task's new output omits other records than its lost output did."""
+    if task.lost is None:
+        return False
+    lost, new = task.lost.tally, output.tally
+    # The lost tally may list only its first records.
+    is_listed = {bad.where for bad in lost.skipped} <= {bad.where for bad in new.skipped}
+    return not is_listed or lost.records_skipped != new.records_skipped

@@ -154,7 +154,7 @@ from map_reduce.scheduling.jobs.events import (
     WorkRestored,
 )
 from map_reduce.scheduling.jobs.ledger import Ledger
-from map_reduce.scheduling.jobs.losses import LossTracker
+from map_reduce.scheduling.jobs.losses import LossTracker, has_changed_skips
 from map_reduce.scheduling.jobs.partitioning import (
     PARTITIONS_PER_SLOT,
     REDUCE_TASKS_PER_SLOT,
@@ -173,6 +173,7 @@ from map_reduce.scheduling.jobs.states import (
     LAST_STEP,
     JobPhase,
     JobStep,
+    TaskState,
     TaskStep,
     next_state,
 )
@@ -1054,7 +1055,10 @@ class JobScheduler:
         """Commit an attempt's output as the result of a task (rule 4)."""
         self.connectivity.record_output(attempt, task, output, self._now_s)
         if isinstance(task, MapTask) and isinstance(output, MapOutput):
-            output = self._losses.flag_changed_skips(task, output)
+            if has_changed_skips(task, output):
+                self._restart_reduce_tasks(task)
+                if self.ending is not None:
+                    return
             if output.spool:
                 queue_spooled_records(
                     task, output, self.divider, self.map_queue, self.nodes.slots_total
@@ -1076,6 +1080,15 @@ class JobScheduler:
             self._fail(failure)
         if (failure := check_partial_broadcast(self.ledger, output.counts)) is not None:
             self._fail(failure)
+
+    def _restart_reduce_tasks(self, changed: MapTask) -> None:
+        """Restart the reduce tasks that can have read a task's lost output, or fail if too late."""
+        tasks = [task for task in self.ledger.finals if isinstance(task, ReduceTask)]
+        if any(task.state is TaskState.COMMITTED for task in tasks):
+            self._fail(job_failures.changed_skips(changed))
+            return
+        for attempt in [attempt for task in tasks for attempt in task.attempts]:
+            self._abandon_lost_attempt(attempt, "a map output has changed", stop=True)
 
     def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
         task = attempt.task

@@ -183,8 +183,7 @@ def test_new_items_are_read_only_if_they_were_appended():
     reader = read_ahead(items)
     next(reader)
     items += [3, 4]
-    with pytest.warns(MapReduceWarning, match="has grown"):
-        assert [*reader] == [2, 3, 4]
+    assert [*reader] == [2, 3, 4]
     reader = read_ahead(items)
     next(reader)
     items.insert(1, 9)

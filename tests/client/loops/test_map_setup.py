@@ -17,7 +17,13 @@ from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.feeder import LoopInput
 from map_reduce.client.loops.threaded_input import ThreadedInput
 from map_reduce.client.pipeline.planning.seed_paths import create_first_seeder
-from map_reduce.errors import ClusterError, ConfigError, FunctionError, MapReduceWarning
+from map_reduce.errors import (
+    ClusterError,
+    ConfigError,
+    FunctionError,
+    InputChangedError,
+    MapReduceWarning,
+)
 from map_reduce.job import Skip
 from map_reduce.messages.calls import CallLimits
 
@@ -86,7 +92,7 @@ def test_loop_without_limits_sends_batches(fakes):
         avoided={"avoided"},
         untaken_bytes_max=map_loop.WAITING_BYTES_MAX,
     )
-    with pytest.warns(MapReduceWarning, match="was changed during the loop"):
+    with pytest.raises(InputChangedError, match="was changed during the loop"):
         loop.items.on_end(2)
     assert type(loop.items) is LoopInput
     assert type(set_up(fakes, [1], threaded=True).items) is ThreadedInput

@@ -6,13 +6,14 @@ import sys
 import warnings
 from functools import partial
 from itertools import repeat
+from threading import Event
 from types import SimpleNamespace
 
 import pytest
 from waiting import eventually
 
 from map_reduce import Options
-from map_reduce.errors import MapReduceWarning
+from map_reduce.errors import FunctionError
 
 np = pytest.importorskip("numpy")
 
@@ -85,7 +86,7 @@ def test_writes_through_memmap_views_of_any_layout_are_flushed(server, tmp_path,
     assert array.tolist() == expected.tolist()
 
 
-def test_concurrent_writes_to_same_memmap_element_warn(server, output, tmp_path):
+def test_concurrent_writes_to_same_memmap_element_fail(server, output, tmp_path):
     def use(scratch, number):
         scratch[0] = number
         (tmp_path / "began").touch()
@@ -93,14 +94,40 @@ def test_concurrent_writes_to_same_memmap_element_warn(server, output, tmp_path)
             eventually((tmp_path / "overtaken").exists)
         return scratch[0, 0]
 
-    with warnings.catch_warnings(record=True) as caught, server.executor() as pool:
-        warnings.simplefilter("always")
+    with server.executor() as pool:
         first = pool.submit(use, output, 1)
         eventually((tmp_path / "began").exists)
         assert pool.submit(use, output, 2).result(60) == 2
         (tmp_path / "overtaken").touch()
-        assert first.result(60) == 1
-    assert any("the same element" in str(warning.message) for warning in caught)
+        with pytest.raises(FunctionError, match="different values to the same element"):
+            first.result(60)
+        assert pool.submit(use, output, 3).result(60) == 3
+
+
+@pytest.mark.parametrize("limits", [{}, {"retry": 2}])
+@pytest.mark.parametrize("is_loop", [False, True])
+def test_overwritten_memmap_element_is_never_skipped(server, output, limits, is_loop):
+    def add(pair):
+        pair[0][0, 0] += pair[1]
+
+    items = [(output[:1, :1], 1), (output[:1, :1], 2)]
+    options = Options(on_bad_record="skip")
+    with pytest.raises(FunctionError, match="different values to the same element"):  # noqa: PT012
+        if is_loop:
+            list(server.map(add, items, options=options, **limits))
+        else:
+            server.read(items, options=options).map(add, **limits).collect()
+
+
+def test_retried_task_can_replace_its_own_memmap_writes(server, output, tmp_path):
+    def write_and_fail_once(row):
+        row[0] = 2 if (tmp_path / "failed").exists() else 1
+        if row[0] == 1:
+            (tmp_path / "failed").touch()
+            raise ConnectionError
+
+    server.read([output[0, :1]]).map(write_and_fail_once).collect()
+    assert output[0, 0] == 2
 
 
 def test_lost_memmap_update_warns(server, output):
@@ -133,12 +160,12 @@ def test_joblib_calls_memory_map_the_original_file(server, output, tmp_path):
         assert parallel([joblib.delayed(np.sum)(output)]) == [1]
 
 
-def test_memmap_of_replaced_file_is_readable_and_writes_warn(server, fill, output, tmp_path):
+def test_memmap_of_replaced_file_is_readable_and_writes_fail(server, fill, output, tmp_path):
     output[:] = 2
     (tmp_path / "output").unlink()
     (tmp_path / "output").write_bytes(other := bytes(2 * output.nbytes))
     assert list(server.map(lambda row: output[row, 0], [0])) == [2]
-    with pytest.warns(MapReduceWarning, match="do not reach the file"):
+    with pytest.raises(FunctionError, match="do not reach the file"):
         list(server.map(partial(fill, output), [0]))
     assert (tmp_path / "output").read_bytes() == other
 
@@ -153,13 +180,20 @@ def test_writes_to_copy_on_write_memmaps_and_results_do_not_change_file(
     assert not output.any()
 
 
+@pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
+@pytest.mark.parametrize(("blank", "limits"), [(-1, {}), (0, {"retry": 1})])
 @pytest.mark.parametrize("is_item", [False, True])
-def test_cached_loop_warns_that_cache_hits_skip_memmap_writes(server, fill, output, is_item):
-    arguments = (fill, [output], [0]) if is_item else (partial(fill, output), [0])
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        list(server.map(*arguments, options=Options(cache=True)))
-    assert any("write nothing" in str(warning.message) for warning in caught)
+def test_cached_rerun_repeats_writes_to_memmap(server, output, is_item, blank, limits):
+    def fill_slowly(array, row):
+        # Only slow calls are cached by item.
+        Event().wait(0.05)
+        array[row] = 1
+
+    arguments = (fill_slowly, [output], [0]) if is_item else (partial(fill_slowly, output), [0])
+    for _ in range(2):
+        output[:] = blank
+        list(server.map(*arguments, options=Options(cache=True), **limits))
+        assert output[0, 0] == 1
 
 
 MODULE = """

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.errors import MapReduceError
-from map_reduce.job import Job
+from map_reduce.job import Job, Options
 from map_reduce.pickling import managers
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import pickle_items
@@ -137,3 +137,13 @@ def test_pipe_connection_raises_only_if_worker_uses_it(server):
         check_refused(server, there, lambda end: end.fileno(), "a multiprocessing connection")
         settings = SimpleNamespace(end=there, factor=2)
         assert list(server.map(lambda n: n * settings.factor, [3])) == [6]
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:a run with the cache uses")
+def test_cache_notices_changed_contents_of_manager_object(server, manager):
+    rates = manager.dict()
+    for rate in (1, 2):
+        rates["eur"] = rate
+        results = server.map(lambda name: rates[name], ["eur"], options=Options(cache=True))
+        assert [*results] == [rate]

@@ -174,6 +174,13 @@ def test_dict_union_is_pruned_only_if_result_is_unaffected(read, sales, shops):
     assert " of " not in notes(copies.map(price, dedupe=True))[0]
 
 
+def test_dedupe_compares_columns_that_no_step_reads(sales):
+    def draw(row):
+        return row["city"], os.urandom(8)
+
+    assert len({*sales.map(draw, dedupe=True).collect()}) == len(SALES)
+
+
 @pytest.mark.long
 def test_pruning_does_not_change_seeded_random_numbers(read, sales, monkeypatch):
     seeded = read(sales, options=Options(seed=3)).filter(price).distinct("id")

@@ -170,6 +170,14 @@ def test_cache_key_covers_only_options_used_by_function(tmp_path):
 
 
 @pytest.mark.long
+def test_uncached_run_sends_state_that_command_changed_in_place(tmp_path):
+    uncached = SHOP["lib/shop/cli.py"].replace("cache=True", "cache=False")
+    write(tmp_path, SHOP | {"lib/shop/cli.py": uncached})
+    done = run(tmp_path, "bin/shop", "1", "7", "0")
+    assert (done.stdout, done.stderr) == ("(-5, 1, 3)\n", "")
+
+
+@pytest.mark.long
 def test_warning_is_raised_if_workers_miss_state_set_by_cli_tool(tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, "bin/shop", "1", "7", "0")
@@ -304,21 +312,55 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     ):
         print(*server.map(billing.use, [0]))
     with patch("builtins.open", wraps=open):
-        print(*server.map(billing.use, [0]))
+        print(*server.map(billing.read, [0]))
     with patch("builtins.open", mock_open(read_data="text")):
-        print(*server.map(billing.use, [0]), *server.read([0]).map(billing.read).collect())
+        print(*server.map(billing.use, [0]))
+        try:
+            server.read([0]).map(billing.read, default=None).collect()
+        except NameError as error:
+            print("builtins.open is a mock" in str(error))
 """,
 }
 
 
 @pytest.mark.long
-def test_mock_is_used_by_workers_or_triggers_warning(tmp_path):
+def test_mock_is_used_by_workers_or_is_an_error_when_called(tmp_path):
     write(tmp_path, MOCKS)
     done = run(tmp_path, "job.py")
     real = "('real', 'real', 'real')"
-    assert done.stdout.splitlines() == ["(1, 2, 3)", real, f"{real} import"]
-    assert "builtins.open is a mock" in done.stderr
-    assert "Traceback" not in done.stderr
+    assert done.stdout.splitlines() == ["(1, 2, 3)", "import", real, "True"]
+    assert not done.stderr
+
+
+ASSIGNMENTS = {
+    "lib/vendor-1.0.dist-info/METADATA": "Name: vendor\nVersion: 1.0\n",
+    "lib/vendor-1.0.dist-info/RECORD": "vendor.py,,\n",
+    "lib/vendor.py": "database = client = model = None",
+    "job.py": """
+import sqlite3, vendor
+from map_reduce import ServerInterface
+class Client:
+    def __init__(self): self.database = sqlite3.connect(":memory:")
+class Model:
+    def __reduce__(self): return int, ("unloadable",)
+vendor.database, vendor.client, vendor.model = sqlite3.connect(":memory:"), Client(), Model()
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    print(*server.map(lambda _: vendor.__name__, [0]))
+    for name in ("database", "client", "model"):
+        try:
+            print(*server.map(lambda name: bool(getattr(vendor, name)), [name], default="skipped"))
+        except NameError as error:
+            print(f"vendor.{name} could not be sent" in str(error))
+""",
+}
+
+
+@pytest.mark.long
+def test_unsent_assignment_to_installed_module_is_an_error_when_used(tmp_path):
+    write(tmp_path, ASSIGNMENTS)
+    done = run(tmp_path, "job.py")
+    assert done.stdout.split() == ["vendor", "True", "True", "True"]
+    assert "MapReduceWarning" not in done.stderr
 
 
 NUMBA = {

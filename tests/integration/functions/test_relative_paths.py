@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import glob
 import importlib
+import locale
 import os
 import shutil
 import sqlite3
 import sys
 import tarfile
 import tempfile
+import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date
 from pathlib import Path
 
 import pytest
@@ -126,7 +129,6 @@ def list_in_a_thread(_):
 USES = {
     "write": lambda name: Path(name).write_text(""),
     "exists": os.path.exists,
-    "glob": lambda name: glob.glob("*.csv"),
     "absolute": lambda name: os.path.abspath(name),
     "makedirs": lambda name: os.makedirs(f"{name}s/inner"),
     "archive": lambda name: tarfile.open(f"{name}.tar", "w").close(),
@@ -158,8 +160,29 @@ def test_a_job_without_relative_paths_gets_no_warning(cluster, unseen, settings)
 
 def test_error_on_other_machine_names_working_folder_once(cluster, unseen, home):
     with pytest.raises(MapError, match="No such file") as raised:
-        run(cluster, lambda _: Path("rate.txt").read_text())
+        run(cluster, lambda _: Path("absent.txt").read_text())
     assert str(raised.value).count(f"relative paths start at {home}, because") == 1
+
+
+NEEDS = {
+    "exists": lambda _: os.path.exists("rate.txt"),
+    "write": lambda _: Path("./rate.txt").write_text("6"),
+    "glob": lambda _: glob.glob("*.txt"),
+}
+
+
+@pytest.mark.parametrize("need", NEEDS)
+def test_file_that_only_the_script_has_is_an_error(cluster, unseen, home, need):
+    with pytest.raises(MapError, match="files there that this node does not have") as raised:
+        run(cluster, NEEDS[need], default=None)
+    assert str(raised.value).count(f"relative paths start at {home}, because") == 1
+    assert not (home / "rate.txt").exists()
+
+
+def test_function_can_read_the_nodes_own_copy_of_a_file(cluster, unseen, home):
+    for folder in (Path(), home):
+        (folder / "copy.txt").write_text("7")
+    assert run(cluster, lambda _: Path("copy.txt").read_text())[0] == "7"
 
 
 def test_jobs_run_after_scripts_working_folder_is_deleted(cluster, project):
@@ -171,14 +194,30 @@ def test_jobs_run_after_scripts_working_folder_is_deleted(cluster, project):
     assert "the script's working folder was deleted" in text
 
 
-def test_locale_that_worker_cannot_apply_is_reported_to_script(cluster, monkeypatch):
+LOCALE_USES = {
+    "number": lambda _: locale.atof("1,5"),
+    "order": lambda _: sorted("ba", key=locale.strxfrm),
+    "month": lambda _: date(2026, 3, 1).strftime("%B"),
+}
+
+
+@pytest.fixture
+def missing_locale(monkeypatch):
     capture = process_settings.capture_settings
     monkeypatch.setattr(
         process_settings,
         "capture_settings",
         lambda dumps, **options: capture(dumps, **options) | {"locale": "xx_XX"},
     )
-    _, [text] = run(cluster, abs)
+
+
+def test_function_that_does_not_need_missing_locale_runs(cluster, missing_locale):
+    result, [text] = run(cluster, lambda _: f"{date(*time.strptime('3', '%m')[:3]):%Y-%m}")
+    assert result == "1900-03"
     assert "does not have the script's locale, xx_XX" in text
-    with pytest.raises(MapError, match="does not have the script's locale"):
-        run(cluster, lambda item: 1 / item)
+
+
+@pytest.mark.parametrize("use", LOCALE_USES)
+def test_function_that_needs_missing_locale_fails(cluster, missing_locale, use):
+    with pytest.raises(MapError, match="is used, but a node does not have the script's locale"):
+        run(cluster, LOCALE_USES[use], default=None)

@@ -296,7 +296,7 @@ def run_all_with_bad_lines(cluster, lines):
 @pytest.mark.parametrize(
     ("before", "after"), [([3], []), ([], [3]), ([3], [4]), ([3], [3]), ([], [])]
 )
-def test_rerun_during_reduce_phase_warns_if_it_skips_other_records(before, after):
+def test_rerun_during_reduce_phase_fails_if_it_skips_other_records(before, after):
     spec = replace(job(items(0), items(1)), rules=TaskRules(skips=True, skips_max=10))
     cluster = FakeCluster(scheduler_of(spec))
     cluster.join(A)
@@ -308,11 +308,23 @@ def test_rerun_during_reduce_phase_warns_if_it_skips_other_records(before, after
     run_all_with_bad_lines(cluster, after)
     cluster.settle()
 
-    tally = cluster.ending.tally
-    expected = [] if before == after else ["changed bad records"]
+    failure = cluster.ending.failure
+    assert (failure is None) == (before == after)
+    assert failure is None or "different records failed the second time" in failure.message
+
+
+def test_rerun_can_skip_other_records_until_a_reduce_task_has_finished():
+    spec = replace(job(items(0), items(1)), rules=TaskRules(skips=True, skips_max=10))
+    cluster = FakeCluster(scheduler_of(spec))
+    cluster.join(A)
+    run_all_with_bad_lines(cluster, [3])
+    cluster.take_all()
+    cluster.crash(A)
+    cluster.join(B)
+    run_all_with_bad_lines(cluster, [4])
+    cluster.settle()
     assert cluster.ending.failure is None
-    assert [subject for subject, _ in tally.warnings] == expected
-    assert bool(tally.uncertain) == bool(expected)
+    assert {bad.where for bad in cluster.ending.tally.skipped} == {"line 4"}
 
 
 def test_new_master_keeps_reduce_partitioning_despite_more_slots():

@@ -163,10 +163,6 @@ class _Pruner:
     @cached_property
     def _row_union_steps(self) -> dict[Step, RowUnion]:
         """The map steps that merge rows into a new row, and so pass their columns through."""
-        operations = (step.item_operation for step in self._steps)
-        if any(isinstance(op, plan.CallItems) and op.policy.dedupe for op in operations):
-            # With fewer columns, more items would be equal and would share a call.
-            return {}
         if all(_find_union(step) is None for step in self._steps):
             # Finding the columns would list the input's files.
             return {}
@@ -263,7 +259,10 @@ class _Pruner:
         if step.argument_columns is not None:
             return [step.argument_columns]
         operation = step.item_operation
-        is_call = type(operation) is plan.CallItems and not operation.batch_size
+        # dedupe compares whole items: with fewer columns, different rows would share a call.
+        is_call = type(operation) is plan.CallItems and not (
+            operation.batch_size or operation.policy.dedupe
+        )
         takes_items = type(operation) in (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
         return [step.function if is_call or takes_items else None]
 

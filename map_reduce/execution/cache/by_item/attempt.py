@@ -21,6 +21,7 @@ from map_reduce.messages.cache import CachedFunction, ItemCachePlan
 from map_reduce.messages.entry_names import USED_IDS_PREFIX
 from map_reduce.messages.item_cache import RESULTS_FILE, RUN_IDS_FILE, NewResults, UseRecord
 from map_reduce.messages.work import MapOutput, Outcome, ReduceOutput
+from map_reduce.pickling import PROCESS
 from map_reduce.plan import plan
 from map_reduce.util.user_warnings import join_warnings
 
@@ -146,7 +147,7 @@ class AttemptItemCache:
             name = memo.cached.name
             if memo.has_state(is_exact=True):
                 log.losses.add(name, STATE, log.losses.saved_s.pop(name, 0.0))
-            else:
+            elif PROCESS.can_cache_results():
                 new = NewResults(memo.cached.key, memo.list_tokens(), results)
                 self._hand_over(RESULTS_FILE + os.urandom(8).hex(), new)
         log.new.clear()
