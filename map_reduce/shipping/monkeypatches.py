@@ -337,6 +337,8 @@ def added_builtins() -> dict[str, Any]:
         if _BUILTINS.get(name, _BUILTINS) is not value
         and not name.startswith("__")
         and name not in console_names
+        # Workers need the real function (``pickling/mocked_open.py``).
+        and not (name == "open" and is_mock(value))
     }
 
 

@@ -25,12 +25,15 @@ def read_ahead(items: Iterable[Any]) -> Iterator[Any]:
     """Return an iterator that reads a collection or cursor before the loop body can modify it."""
     if is_standard_collection(items) and isinstance(items, list | dict | set | deque | MappingView):
         return _read_copy(items)
-    return _read_cursor(read_on_demand(items)) if _is_cursor(items) else iter(items)
+    return _read_cursor(read_on_demand(items)) if _is_cursor(items) else read_on_demand(items)
 
 
 def read_on_demand(items: Iterable[Any]) -> Iterator[Any]:
     """Return an iterator over the items. A cursor's iterator fails if it runs another statement."""
-    return _read_query(items, items.description) if _is_cursor(items) else iter(items)  # type: ignore[attr-defined]
+    source = _unwrap(items)
+    return (
+        _read_query(iter(items), source, source.description) if _is_cursor(source) else iter(items)
+    )
 
 
 def watch_for_missed_items(
@@ -43,13 +46,13 @@ def watch_for_missed_items(
     Args:
         reads_ahead: whether the loop uses :func:`read_ahead`.
     """
-    inputs = [
-        source.iterable if _is_instance(source, "tqdm", "tqdm") else source for source in inputs
-    ]
+    # read_ahead() copies only the lists that are not wrapped.
+    iterated = [_unwrap(one) for one in inputs if not (reads_ahead and type(one) is list)]
+    inputs = [*map(_unwrap, inputs)]
     if not all(map(has_exact_length, inputs)):
         return lambda count: None
     length = count_items(inputs) or 0
-    copies = [(one, one.copy()) for one in inputs if type(one) is list and not reads_ahead]
+    copies = [(one, one.copy()) for one in iterated if type(one) is list]
 
     def check(count: int) -> None:
         # A list's iterator skips an item whenever an earlier one is removed. Removing the last
@@ -67,9 +70,13 @@ def watch_for_missed_items(
     return check
 
 
-def _read_query(cursor: Any, columns: object) -> Iterator[Any]:
+def _unwrap(source: Any) -> Any:
+    return source.iterable if _is_instance(source, "tqdm", "tqdm") else source
+
+
+def _read_query(rows: Iterator[Any], cursor: Any, columns: object) -> Iterator[Any]:
     while cursor.description is columns:
-        if (row := next(cursor, _END)) is _END:
+        if (row := next(rows, _END)) is _END:
             return
         yield row
     raise InputChangedError(

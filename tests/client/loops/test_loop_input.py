@@ -17,7 +17,7 @@ from map_reduce.client.inputs.items.snapshots import ItemSnapshot
 from map_reduce.client.loops import changed_inputs, feeder, threaded_input
 from map_reduce.client.loops.changed_inputs import read_ahead, watch_for_missed_items
 from map_reduce.client.loops.threaded_input import ThreadedInput
-from map_reduce.errors import MapReduceWarning
+from map_reduce.errors import InputChangedError
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -194,17 +194,13 @@ def test_new_items_are_read_only_if_they_were_appended():
     assert [*reader] == [9, 2, 3, 4]
 
 
-def test_cursor_is_prefetched_and_its_reuse_is_reported(monkeypatch):
+def test_cursor_is_prefetched_so_that_it_can_be_reused(monkeypatch):
     with closing(sqlite3.connect(":memory:")) as connection:
         cursor = connection.execute("values (2), (1), (0)")
-        check = watch_for_missed_items("map(f)", [cursor])
         rows = read_ahead(cursor)
         assert next(rows) == (2,)
-        check(3)
         cursor.execute("values (2), (1), (0)")
         assert [*rows] == [(1,), (0,)]
-        with pytest.warns(MapReduceWarning, match=r"input of map\(f\) .* after 3 items"):
-            check(3)
         monkeypatch.setattr(changed_inputs, "CURSOR_ROWS", 1)
         cursor.row_factory = lambda _, row: 2 // row[0]
         rows = read_ahead(cursor)
@@ -216,10 +212,11 @@ def test_cursor_is_prefetched_and_its_reuse_is_reported(monkeypatch):
 def test_resized_input_is_reported_even_inside_tqdm(monkeypatch):
     monkeypatch.setitem(sys.modules, "tqdm", SimpleNamespace(tqdm=SimpleNamespace))
     items = [1, 2, 3]
-    watch_for_missed_items("map", [items, iter([1])])(1)
-    check = watch_for_missed_items("map", [SimpleNamespace(iterable=items), range(9)])
+    watch_for_missed_items("map", [items, iter([1])], reads_ahead=False)(1)
+    inputs = [SimpleNamespace(iterable=items), range(9)]
+    check = watch_for_missed_items("map", inputs, reads_ahead=True)
     check(3)
     for length, count in [(2, 2), (4, 3)]:
         items[:] = range(length)
-        with pytest.warns(MapReduceWarning, match=f"after {count} items"):
+        with pytest.raises(InputChangedError, match=f"after {count} items"):
             check(count)

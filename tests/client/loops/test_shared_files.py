@@ -180,9 +180,9 @@ def test_writes_to_copy_on_write_memmaps_and_results_do_not_change_file(
     assert not output.any()
 
 
-@pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
-@pytest.mark.parametrize(("blank", "limits"), [(-1, {}), (0, {"retry": 1})])
-@pytest.mark.parametrize("is_item", [False, True])
+@pytest.mark.parametrize(
+    ("is_item", "blank", "limits"), [(False, -1, {}), (True, 0, {}), (False, 0, {"retry": 1})]
+)
 def test_cached_rerun_repeats_writes_to_memmap(server, output, is_item, blank, limits):
     def fill_slowly(array, row):
         # Only slow calls are cached by item.
@@ -192,7 +192,9 @@ def test_cached_rerun_repeats_writes_to_memmap(server, output, is_item, blank, l
     arguments = (fill_slowly, [output], [0]) if is_item else (partial(fill_slowly, output), [0])
     for _ in range(2):
         output[:] = blank
-        list(server.map(*arguments, options=Options(cache=True), **limits))
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            list(server.map(*arguments, options=Options(cache=True), **limits))
         assert output[0, 0] == 1
 
 

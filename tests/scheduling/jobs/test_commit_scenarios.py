@@ -291,6 +291,8 @@ def run_all_with_bad_lines(cluster, lines):
     for at, attempt in cluster.running():
         ended = cluster.end(at, attempt)
         cluster.feed(replace(ended, outcome=replace(ended.outcome, tally=tally)))
+        if cluster.ending is not None:
+            return
 
 
 @pytest.mark.parametrize(
