@@ -24,7 +24,7 @@ def stored(request, tmp_path):
 @pytest.fixture
 def send(tmp_path, monkeypatch):
     """Return a function that loads an array from a mapped file, as a worker does."""
-    for name in ("is_worker", "write_memmaps", "with_current_memmaps"):
+    for name in ("is_worker", "write_memmaps", "with_current_memmaps", "has_written_memmaps"):
         monkeypatch.setattr(PROCESS, name, getattr(PROCESS, name))
     monkeypatch.setattr(memmaps, "_watched", [])
     monkeypatch.setattr(memmaps, "REFRESH_TIME_FRACTION", 1e-12)

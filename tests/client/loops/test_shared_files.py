@@ -6,11 +6,10 @@ import sys
 import warnings
 from functools import partial
 from itertools import repeat
-from threading import Event
 from types import SimpleNamespace
 
 import pytest
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce import Options
 from map_reduce.errors import FunctionError
@@ -186,7 +185,7 @@ def test_writes_to_copy_on_write_memmaps_and_results_do_not_change_file(
 def test_cached_rerun_repeats_writes_to_memmap(server, output, is_item, blank, limits):
     def fill_slowly(array, row):
         # Only slow calls are cached by item.
-        Event().wait(0.05)
+        take_time(0.05)
         array[row] = 1
 
     arguments = (fill_slowly, [output], [0]) if is_item else (partial(fill_slowly, output), [0])

@@ -233,7 +233,7 @@ def test_policy_determines_rate_chunk_size_and_number_of_jobs(monkeypatch):
         windows.map_in_windows(runner, step, inputs, 3, "options", False)
         mapper.assert_called_with(abs, retry=1)
         loop.assert_called_with(ANY, "options", 3, rate, is_one_job=is_one_job)
-        loop.return_value.results.assert_called_with(inputs, chunk_items, ANY, False)
+        loop.return_value.results.assert_called_with(inputs, chunk_items, ANY, False, ANY)
     handle = loop.call_args.args[0]("data", "own options", True)
     pipeline.read.assert_called_with(runner, "data", "own options")
     pipeline.Pipeline.assert_called_with(runner, StageProgress("name"), "own options")
