@@ -315,18 +315,25 @@ def test_rerun_during_reduce_phase_fails_if_it_skips_other_records(before, after
     assert failure is None or "different records failed the second time" in failure.message
 
 
-def test_rerun_can_skip_other_records_until_a_reduce_task_has_finished():
+def test_rerun_that_skips_other_records_restarts_running_reduce_tasks():
     spec = replace(job(items(0), items(1)), rules=TaskRules(skips=True, skips_max=10))
     cluster = FakeCluster(scheduler_of(spec))
     cluster.join(A)
+    cluster.join(B, slots=30)
     run_all_with_bad_lines(cluster, [3])
     cluster.take_all()
+    readers = {attempt for at, attempt in cluster.running() if at == B}
     cluster.crash(A)
-    cluster.join(B)
-    run_all_with_bad_lines(cluster, [4])
+    cluster.take_all()
+    reruns = [(at, attempt) for at, attempt in cluster.running() if attempt.phase == "map"]
+    assert readers
+    assert reruns
+    assert readers <= {attempt for _, attempt in cluster.running()}
+    for at, attempt in reruns:
+        cluster.feed(cluster.end(at, attempt))
+    assert readers.isdisjoint(attempt for _, attempt in cluster.running())
     cluster.settle()
     assert cluster.ending.failure is None
-    assert {bad.where for bad in cluster.ending.tally.skipped} == {"line 4"}
 
 
 def test_new_master_keeps_reduce_partitioning_despite_more_slots():
