@@ -291,12 +291,14 @@ def run_all_with_bad_lines(cluster, lines):
     for at, attempt in cluster.running():
         ended = cluster.end(at, attempt)
         cluster.feed(replace(ended, outcome=replace(ended.outcome, tally=tally)))
+        if cluster.ending is not None:
+            return
 
 
 @pytest.mark.parametrize(
     ("before", "after"), [([3], []), ([], [3]), ([3], [4]), ([3], [3]), ([], [])]
 )
-def test_rerun_during_reduce_phase_warns_if_it_skips_other_records(before, after):
+def test_rerun_during_reduce_phase_fails_if_it_skips_other_records(before, after):
     spec = replace(job(items(0), items(1)), rules=TaskRules(skips=True, skips_max=10))
     cluster = FakeCluster(scheduler_of(spec))
     cluster.join(A)
@@ -308,11 +310,30 @@ def test_rerun_during_reduce_phase_warns_if_it_skips_other_records(before, after
     run_all_with_bad_lines(cluster, after)
     cluster.settle()
 
-    tally = cluster.ending.tally
-    expected = [] if before == after else ["changed bad records"]
+    failure = cluster.ending.failure
+    assert (failure is None) == (before == after)
+    assert failure is None or "different records failed the second time" in failure.message
+
+
+def test_rerun_that_skips_other_records_restarts_running_reduce_tasks():
+    spec = replace(job(items(0), items(1)), rules=TaskRules(skips=True, skips_max=10))
+    cluster = FakeCluster(scheduler_of(spec))
+    cluster.join(A)
+    cluster.join(B, slots=30)
+    run_all_with_bad_lines(cluster, [3])
+    cluster.take_all()
+    readers = {attempt for at, attempt in cluster.running() if at == B}
+    cluster.crash(A)
+    cluster.take_all()
+    reruns = [(at, attempt) for at, attempt in cluster.running() if attempt.phase == "map"]
+    assert readers
+    assert reruns
+    assert readers <= {attempt for _, attempt in cluster.running()}
+    for at, attempt in reruns:
+        cluster.feed(cluster.end(at, attempt))
+    assert readers.isdisjoint(attempt for _, attempt in cluster.running())
+    cluster.settle()
     assert cluster.ending.failure is None
-    assert [subject for subject, _ in tally.warnings] == expected
-    assert bool(tally.uncertain) == bool(expected)
 
 
 def test_new_master_keeps_reduce_partitioning_despite_more_slots():
