@@ -11,7 +11,7 @@
 #define DEPTH_MAX 32
 #define SHARED_MAX 64
 
-/* The results of _choose_rule() in execution/pipeline/pair_functions.py. */
+/* The results of _choose_rule() in execution/pipeline/value_copies.py. */
 enum { IMMUTABLE, RECORD, CUSTOM, OTHER };
 
 typedef struct {

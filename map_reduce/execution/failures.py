@@ -131,6 +131,7 @@ class UserCodeFailure(Exception):
         is_whole: as in ``StepFailure``.
         is_additional_item: whether another item of the same batch of calls was skipped earlier.
         is_separated: whether the other items of the same record or key were kept.
+        is_value: whether that item is a value of a fold or an aggregate.
         is_final: whether the record has used up the retries that the job allows.
         culprit: if the failure is inconclusive, the earlier one that can have broken the worker.
         call: the ``Suspect.call`` of the failure, once the attempt has determined it.
@@ -164,6 +165,7 @@ class UserCodeFailure(Exception):
         self.is_whole = False
         self.is_additional_item = False
         self.is_separated = False
+        self.is_value = False
         self.is_final = isinstance(original, KnownCrash)
         self.culprit: UserCodeFailure | None = None
         self.call = ""

@@ -204,6 +204,10 @@ OTHER_STEPS = StepFigures("other", 0, "other steps")
 """Catch-all entry for the time of the steps beyond ``STEPS_MAX``."""
 
 
+VALUES_PHASE = "values"
+"""The ``LevelCount.phase`` of the values that a fold or an aggregate has lost."""
+
+
 class LevelCount(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The items that a phase's n-th ``flat_map``, ``map_batches`` or join has produced.
 
@@ -265,8 +269,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         unread_records: their estimated number of records, apart from one bad record for each file.
         has_printed: whether a node has printed lines that the user only sees on request.
         defaults: how many of the skipped records were replaced by the ``default=`` value.
-        extra_failed: the additional items of batches that failed as a whole. Each such batch is one
-            of ``records_skipped``.
+        extra_failed: the additional items of batches that failed as a whole, and of a fold's or an
+            aggregate's skipped keys. Each batch or key is also counted as one record or key.
         file_readers: the number of tasks whose items name files that no cache entry's note lists.
             A run that caches by item does not reuse their stage, since it cannot check these files.
         clean_ups: a (node, log id) pair for the workers that need a clean-up. The id is "" unless

@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 from functools import partial, reduce
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import item_steps
 import plain_steps
@@ -104,15 +104,43 @@ def reduce_with_combiner(case: Case, table: Table) -> Table:
     return case.derive(table, call, pairs, PAIR, is_ordered=False)
 
 
-def draw_fold(case: Case, table: Table) -> tuple[str, str, list[Any]]:
-    """Return an expression of ``item``, a function that folds its values, and an initial value."""
+class Fold(NamedTuple):
+    """A random fold. ``value`` is an expression of ``item``, and ``function`` folds its values."""
+
+    value: str
+    function: str
+    initial: Any
+    keyword: str = ""
+
+
+def draw_fold(case: Case, table: Table) -> Fold:
     cell = f"item[{case.choose(table.columns)!r}]"
+    number = f"(2 + is_odd({cell}))"
     # Many items share each vector, which the function must not be allowed to change.
-    choices = [(f"VECTORS[is_odd({cell})]", "add_in_place", [0, 0, 7])]
+    associative = [
+        Fold(f"VECTORS[is_odd({cell})]", "add_in_place", [0, 0, 7]),
+        Fold(number, "lambda a, b: a + b", 7),
+        Fold(number, "lambda a, b: a | b", 8),
+        Fold(number, "max", 0),
+    ]
+    others = []
     if table.is_ordered:
-        choices.append((f"[{cell}]", "extend_in_place", ["start"]))
-        choices.append((f"[{cell}]", "lambda left, right: (left + right)[-5:]", []))
-    return case.choose(choices)
+        associative += [
+            Fold(f"[{cell}]", "extend_in_place", ["start"]),
+            Fold(f"[{cell}]", "lambda left, right: (left + right)[-5:]", []),
+            Fold(f"str({number})", "lambda a, b: b + a", "start"),
+        ]
+        others = [
+            Fold(number, "lambda total, n: (31 * total + n * n) % 1000003", 7),
+            Fold(number, "lambda a, b: a - b", 7),
+            Fold(f"VECTORS[is_odd({cell})]", "mix_in_place", [0, 0, 7]),
+        ]
+    if others and case.happens(0.4):
+        return case.choose(others)
+    keyword = case.choose(
+        ["", "", ", associative=True", ", associative=True", ", associative=False"]
+    )
+    return case.choose(associative)._replace(keyword=keyword)
 
 
 def fold(function: str, values: list[Any]) -> Any:
@@ -121,11 +149,12 @@ def fold(function: str, values: list[Any]) -> Any:
 
 def fold_by_key(case: Case, table: Table) -> Table:
     column = case.choose_column(table, table.is_key)
-    value, function, _ = draw_fold(case, table)
+    value, function, _, keyword = draw_fold(case, table)
     code = f"lambda item: (item[{column!r}], {value})"
     groups = plain_steps.group_values(map(evaluate(code), table.items))
     pairs = [(key, fold(function, values)) for key, values in groups]
-    return case.derive(table, f"map({code}).fold_by_key({function})", pairs, PAIR, is_ordered=False)
+    call = f"map({code}).fold_by_key({function}{keyword})"
+    return case.derive(table, call, pairs, PAIR, is_ordered=False)
 
 
 def sort(case: Case, table: Table) -> Table:

@@ -52,10 +52,14 @@ def top(case: Case, table: Table) -> Action:
 
 
 def reduce(case: Case, table: Table) -> Action:
-    value, function, initial = draw_fold(case, table)
+    value, function, initial, keyword = draw_fold(case, table)
     code = f"lambda item: {value}"
-    folded = fold(function, [initial, *map(evaluate(code), table.items)])
-    return Action(f"[{table.name}.map({code}).reduce({function}, initial={initial})]", [folded])
+    values = [*map(evaluate(code), table.items)]
+    if not values or case.happens(0.5):
+        values.insert(0, initial)
+        keyword += f", initial={initial!r}"
+    call = f"[{table.name}.map({code}).reduce({function}{keyword})]"
+    return Action(call, [fold(function, values)])
 
 
 def write(case: Case, table: Table) -> Action:

@@ -28,6 +28,12 @@ def add_in_place(total, vector):
         total[index] += number
     return total
 """,
+    "mix_in_place": """\
+def mix_in_place(total, vector):
+    for index, number in enumerate(vector):
+        total[index] = (31 * total[index] + number) % 1000003
+    return total
+""",
     "extend_in_place": """\
 def extend_in_place(values, more):
     values += more

@@ -48,7 +48,7 @@ from map_reduce.execution.failures import (
     to_failed_outcome,
 )
 from map_reduce.execution.operations import fusion, result_reader
-from map_reduce.execution.pipeline import folding, pair_functions
+from map_reduce.execution.pipeline import associativity, folding
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS, exceptions
@@ -346,7 +346,7 @@ def test_signature_hint_is_given_only_for_functions_of_jobs():
         (ReduceError, error_text, lambda key, values: key + "", False),
         (ReduceError, error_text, lambda key, values: fail(TypeError("list")), False),
         (ReduceError, folding, lambda a, b: a + b, False),
-        (CombineError, pair_functions, lambda a, b: a + b, False),
+        (CombineError, associativity, lambda a, b: a + b, False),
         (FunctionError, error_text, lambda item: 0, False),
     ]:
         in_library = FunctionType(call.__code__.replace(co_filename=module.__file__), {})

@@ -15,9 +15,10 @@ import pytest
 from shuffle_fakes import store_pairs
 
 from map_reduce.execution.operations import keys
-from map_reduce.execution.pipeline import folding, rows, sorting, spreading
+from map_reduce.execution.pipeline import rows, sorting, spreading
+from map_reduce.execution.pipeline.folding import FoldValues
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.execution.pipeline.pair_functions import FoldValues, MapValue
+from map_reduce.execution.pipeline.pair_functions import MapValue
 from map_reduce.execution.shuffle.keys import are_plain
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.util.column_names import AnySpellingRow
@@ -173,8 +174,8 @@ def test_folds_work_on_deep_copies():
             assert copied[0] is not inner
     assert FoldValues(iadd)("k", [(1,), ("a",)]) == (1, "a")
     assert FoldValues(iadd)("k", [inner, {0: 2}.values(), inner]) == [1, 2, 1]
-    assert folding.fold(iadd, (inner,), "k", [[2], [3]]) == [1, 2, 3]
-    assert folding.fold(iadd, (), "k", "ab") == "ab"
+    assert FoldValues(iadd, (inner,))("k", [[2], [3]]) == [1, 2, 3]
+    assert FoldValues(iadd)("k", "ab") == "ab"
     assert fold("k", [inner]) == [1]
 
 

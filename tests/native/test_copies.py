@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from map_reduce.execution.pipeline.pair_functions import _choose_rule
+from map_reduce.execution.pipeline.value_copies import _choose_rule
 from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="needs the C extension")

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from map_reduce.client.inputs.items.snapshots import restore, take_snapshots
-from map_reduce.execution.pipeline.pair_functions import FoldValues
+from map_reduce.execution.pipeline.folding import FoldValues
 from map_reduce.fingerprints import fingerprint_code, fingerprint_items
 from map_reduce.job import Cache
 from map_reduce.pickling import installed_constants

@@ -45,7 +45,14 @@ def save_after(step: Any, server: ServerInterface, work: Workload, path: Path) -
 
 def sort_and_subtract(server: ServerInterface, work: Workload, path: Path) -> Any:
     """Subtraction is not associative, so it detects any change in the order of a float sum."""
-    return sort(server, work).map(work.item.getter("amount")).reduce(operator.sub)
+    amounts = sort(server, work).map(work.item.getter("amount"))
+
+    def subtract(_: Any, values: list[float]) -> float:
+        return reduce(operator.sub, values)
+
+    # The action ``reduce`` has a combiner only in releases up to 0.11.0.
+    pairs = amounts.map(lambda amount: (0, amount))
+    return pairs.reduce_by_key(subtract, combine=subtract).collect()
 
 
 RUNS = {name: operation.run for name, operation in OPERATIONS.items()} | {

@@ -111,6 +111,7 @@ class JobControl(StoredInput):
         self._combines = combines
         self._inferred_types = submitted.inferred_types
         self._suggests_per_item = submitted.suggests_per_item
+        self._folds = submitted.folds
         self._outlives = outlives
         self._job = job
         # Makes a concurrent call of result() wait for the first one.
@@ -584,6 +585,11 @@ class JobControl(StoredInput):
                 from map_reduce.client.reporting import per_item_hint
 
                 per_item_hint.print_per_item_hint(per_item_hint.measure_mapping(status, time_s))
+            if self._folds and status.failure is None:
+                from map_reduce.client.reporting.fold_hint import describe_slow_fold
+
+                if hint := describe_slow_fold(self._folds, status):
+                    self._print_summary_line(hint)
         else:
             self._summarize(status, time_s)
         if log.isEnabledFor(logging.INFO) and not bar.is_due(time_s):

@@ -112,6 +112,7 @@ if TYPE_CHECKING:
     from map_reduce.client.reporting.idle_slots import IdleWatch
     from map_reduce.job import Options
     from map_reduce.messages.cache import ItemCachePlan
+    from map_reduce.plan.labels import StepLabel
     from map_reduce.plan.plan import PipelinePlan
 
 log = logging.getLogger(__name__)
@@ -152,6 +153,7 @@ class SubmittedJob(NamedTuple):
         evictions: watches for cache evictions, if the job writes to the cache.
         file_watch: tracks the files that a cached job's items name.
         suggests_per_item: whether the job repeats work that ``Cache(per_item=True)`` could reuse.
+        folds: as for ``describe_slow_fold``.
     """
 
     job_id: str
@@ -161,6 +163,7 @@ class SubmittedJob(NamedTuple):
     idle_watch: IdleWatch | None = None
     file_watch: FileWatch | None = None
     suggests_per_item: bool = False
+    folds: tuple[tuple[int, StepLabel], ...] = ()
 
 
 class PipelineStages(NamedTuple):

@@ -26,8 +26,8 @@ _AS_RDD_JOIN = ".map(lambda pair: ((pair[0] or pair[1])[0], tuple(p and p[1] for
 _RANDOM_ORDER = "map(lambda item: (random.random(), item)).sort(0).map(lambda pair: pair[1])"
 
 _NAMES = {
-    "reduceByKey": "fold_by_key(function)",
-    "foldByKey": "fold_by_key(function)  # it takes no zero value",
+    "reduceByKey": "fold_by_key(function, associative=True)",
+    "foldByKey": "fold_by_key(function, associative=True)  # it takes no zero value",
     "CombinePerKey": "reduce_by_key(lambda key, values: function(values))",
     "aggregateByKey combineByKey": "reduce_by_key(reducers.mean) or "
     "reduce_by_key(lambda key, values: functools.reduce(function, values, initial))",

@@ -1,4 +1,4 @@
-"""Folds the items of a pipeline into one value. Each task folds its own part, like a combiner.
+"""Builds the steps of ``reduce`` and ``fold_by_key`` (``execution/pipeline/folding.py``).
 
 ``reduce`` and ``fold_by_key`` take a function of two values, and ``reduce_by_key`` a function of a
 key and its values. They are easy to confuse, so all three are checked here.
@@ -11,22 +11,27 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce import reducers
 from map_reduce.analysis import bytecode
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.errors import FunctionError, InputError, JobError
+from map_reduce.errors import ConfigError, FunctionError, InputError, JobError, shown
 from map_reduce.execution.diagnostics.error_text import has_operand_parameter_names
 from map_reduce.execution.pipeline import folding
-from map_reduce.execution.pipeline.pair_functions import copy_value
+from map_reduce.execution.pipeline.associativity import FoldIfAssociative, find_operation
+from map_reduce.execution.pipeline.value_copies import copy_value
 from map_reduce.plan import plan
 from map_reduce.util.user_warnings import warn
 
 _NUMPY_FUNCTION_TYPES = ("ufunc", "_ArrayFunctionDispatcher")
 
 
-def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps.Step:
+def add_fold(
+    last: steps.Step, function: Any, initial: tuple[Any, ...], associative: bool | None
+) -> steps.Step:
     """Return a step that yields one pair with the folded value, or nothing for an empty input.
 
     Raises:
@@ -34,10 +39,23 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
     """
     name = name_call("reduce", function)
     place = find_user_line()
-    check_fold_function("reduce", function)
+    fold = folding.FoldValues(function, initial, has_keys=False, associative=associative)
+    combine = choose_combiner("reduce", fold)
     pairs = steps.ItemStep(name, place, (last,), plan.MapItems(folding.with_one_key))
-    whole, part = (partial(folding.fold, function, first) for first in (initial, ()))
-    return steps.ReduceStep(name, place, (pairs,), whole, part, is_part=True)
+    return steps.ReduceStep(name, place, (pairs,), fold, combine, is_part=True)
+
+
+def choose_combiner(method: str, fold: folding.FoldValues) -> Any:
+    """Check a fold's arguments, and return its combiner, or None if it must be sequential."""
+    _check_fold_function(method, fold.function)
+    if fold.associative is None:
+        operation = find_operation(fold.function)
+        return operation and FoldIfAssociative(fold.function, operation, fold.initial)
+    if type(fold.associative) is not bool:
+        raise ConfigError(
+            f"associative of {method} must be True or False, got {shown(fold.associative)}"
+        )
+    return replace(fold, initial=()) if fold.associative else None
 
 
 def await_fold_result(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]) -> Any:
@@ -46,8 +64,8 @@ def await_fold_result(handle: PipelineHandle[tuple[str, Any]], initial: tuple[An
         return pairs[0][1]
     if handle._monitor.status(tally=True).tally.keys_skipped:
         raise JobError(
-            "the function of reduce failed, and on_bad_record cannot skip part of its "
-            f"result: {[*handle.bad_records()][-1].error}"
+            "the function of reduce failed, and on_bad_record cannot blame a single item: "
+            f"{[*handle.bad_records()][-1].error}"
         )
     if not initial:
         raise InputError(
@@ -56,7 +74,7 @@ def await_fold_result(handle: PipelineHandle[tuple[str, Any]], initial: tuple[An
     return copy_value(initial[0])
 
 
-def check_fold_function(method: str, function: Any) -> None:
+def _check_fold_function(method: str, function: Any) -> None:
     """Raise FunctionError unless ``function`` takes two values."""
     if hint := _find_fold_hint(method, function):
         raise FunctionError(
@@ -73,8 +91,7 @@ def reject_fold_function(function: Any) -> None:
     """
     hint = (
         "is called with a key and the list of its values, not with two values. Use one of "
-        "map_reduce.reducers, or write lambda key, values: functools.reduce(function, values). "
-        "If the function is associative, simply write fold_by_key(function)"
+        "map_reduce.reducers, or write fold_by_key(function)"
     )
     name = name_call("reduce_by_key", function)
     if getattr(function, "__module__", "") == "_operator" and function.__name__ != "call":

@@ -55,7 +55,8 @@ def _count(tally: Tally) -> str:
     verb = "was" if records + tally.keys_skipped == 1 else "were"
     copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
     equal = f" ({copies:,} for being equal to a failed item)" if copies else ""
-    batches = ", including all items of the failed batches," if tally.extra_failed else ""
+    failed = "batches or keys" if tally.keys_skipped else "batches"
+    batches = f", including all items of the failed {failed}," if tally.extra_failed else ""
     return f"{' and '.join(parts)}{equal}{batches} {verb}"
 
 

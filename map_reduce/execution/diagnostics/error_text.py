@@ -42,8 +42,7 @@ _STEP_FILES = {
     for name in ("fusion.py", "result_reader.py")
 }
 _FOLDING_FILES = {
-    os.path.join(_EXECUTION_FOLDER, "pipeline", name)
-    for name in ("folding.py", "pair_functions.py", "restorable_item.py")
+    os.path.join(_EXECUTION_FOLDER, "pipeline", name) for name in ("folding.py", "associativity.py")
 }
 _RELAY_MODULES = (
     "pickle",

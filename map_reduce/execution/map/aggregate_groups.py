@@ -20,6 +20,7 @@ from map_reduce.execution.map import column_groups
 from map_reduce.execution.map.collectors.contract import Collector
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.readers.columns.cells import AggregateFields
+from map_reduce.reducers.bad_values import SkippingFiguresReducer
 from map_reduce.reducers.columns import condense_aggregates, condense_to_plain_parts
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.util.native import compiled
@@ -84,5 +85,16 @@ class AggregateGrouper(column_groups.ColumnGrouper):
             return None
         assert isinstance(reducer, FiguresReducer)
         groups = self._groups
+        if isinstance(reducer, SkippingFiguresReducer) and self._can_have_bad_rows(reducer):
+            return None
         parts = condense_to_plain_parts(reducer, keys, groups) if self._allows_plain_parts else None
         return zip(keys, parts or condense_aggregates(reducer, keys, groups), strict=True)
+
+    def _can_have_bad_rows(self, reducer: SkippingFiguresReducer) -> bool:
+        """Return whether a column that must be numeric has a value that is not a plain number."""
+        for position, skips_none in reducer.numeric_inputs:
+            self._groups.choose(position, skips_none)
+            # The total of a key with such a value is the list of its values.
+            if list in map(type, self._groups.totals()):
+                return True
+        return False

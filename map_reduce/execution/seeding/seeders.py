@@ -287,9 +287,18 @@ class SeededReduce(msgspec.Struct, frozen=True):
     seeder: Seeder
 
     def __call__(self, key: Any, values: Any) -> Any:
-        self.seeder.prepare(self.function, seed_path_of_key(key))
+        self.prepare(key)
         # Consume a lazy result now, before the generators are reseeded for the next key.
         return read_iterator(self.function(key, values))
+
+    def prepare(self, key: Any) -> None:
+        """Seed the generators for a key."""
+        self.seeder.prepare(self.function, seed_path_of_key(key))
+
+
+def without_seeding(reduce: Any) -> Any:
+    """Return the function that a :class:`SeededReduce` wraps, or any other function unchanged."""
+    return reduce.function if isinstance(reduce, SeededReduce) else reduce
 
 
 class WatchedFunction:

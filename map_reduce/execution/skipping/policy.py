@@ -21,9 +21,11 @@ confirmation (``unconfirmed_failures.py``). A failure in a broken worker skips n
 (``execution/diagnostics/worker_health.py``).
 
 After a ``flat_map``, a join or a batch, a single item fails independently of its record or key
-(``operations/record_steps.py``). Each such item counts as one bad record.
+(``operations/record_steps.py``). Each such item counts as one bad record. So does a
+bad value of a fold or an aggregate (``bad_values.py``), and each value of their skipped keys.
 
-If a combiner raises for some values, nothing is skipped, and reduce receives the values uncombined.
+If a combiner raises for some values, nothing is skipped, and reduce receives the values uncombined,
+as they were before the call.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ from map_reduce.execution.step_failures import KnownCrash
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
+    VALUES_PHASE,
     BadRecord,
     LevelCount,
     Skipping,
@@ -143,6 +146,7 @@ class BadRecordFilter:
         # Skipped records whose failures are unconfirmed do not count against the limit yet.
         self._unconfirmed = 0
         self._further_items = 0
+        self._items_of_keys = 0
         self._bad_items: Counter[tuple[str, int]] = Counter()
         self._unread_files = 0
         self._unread_bytes = 0
@@ -191,7 +195,7 @@ class BadRecordFilter:
         self._skipped["map" if is_item else phase] += 1
         self._further_items += is_item
         if isinstance(reason, UserCodeFailure) and reason.level:
-            self._bad_items[phase, reason.level] += 1
+            self._bad_items[VALUES_PHASE if reason.is_value else phase, reason.level] += 1
         if type(given.value) is UnreadableInput and not given.value.is_one_record:
             self._unread_files += 1
             self._unread_bytes += given.value.size_bytes
@@ -214,6 +218,12 @@ class BadRecordFilter:
                 "too many records and keys failed: more than on_bad_record allows. In this "
                 f"task:{format_bad_records(self._reported)}",
             )
+
+    def count_items_of_key(self, count: int) -> None:
+        """Count the items of a fold's or an aggregate's key that is about to be skipped."""
+        # The key itself is one bad record.
+        self._items_of_keys += max(0, count - 1)
+        self._bad_items[VALUES_PHASE, 1] += count
 
     def needs_second_try(self, record: tuple[str, int | str], failure: UserCodeFailure) -> bool:
         """Return whether to confirm the failure of a record or key by retrying it immediately."""
@@ -334,6 +344,7 @@ class BadRecordFilter:
             errors=rank_errors(self._errors),
             left_out=tuple(self._positions),
             further_items=self._further_items,
+            extra_failed=self._items_of_keys,
             levels=tuple(LevelCount(*key, bad=bad) for key, bad in self._bad_items.items()),
             unread_files=self._unread_files,
             unread_bytes=self._unread_bytes,

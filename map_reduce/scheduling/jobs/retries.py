@@ -47,6 +47,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import (
     BETWEEN_CALLS,
     UNCONFIRMED_FAILURES_MAX,
+    VALUES_PHASE,
     Failures,
     find_furthest_record,
 )
@@ -360,10 +361,15 @@ class RetryPolicy:
             ("map", mapped, records_skipped, records, "records"),
             ("reduce", reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
-            items = ((one.bad, one.items, "items") for one in tally.levels if one.phase == phase)
-            shares = (skipped, total, what), *items
+            levels = (one for one in tally.levels if one.phase == phase)
+            shares = (skipped, total, what), *((one.bad, one.items, "items") for one in levels)
             if is_complete and (excess := describe_excess(shares, rules.skips_share_max)):
                 return make_skip_limit_failure(excess, tally.shown().skipped)
+        # The lost values of a fold or an aggregate are a fraction of the items that were mapped.
+        lost = sum(one.bad for one in tally.levels if one.phase == VALUES_PHASE)
+        items = max([records, *(one.items for one in tally.levels if one.phase == "map")])
+        if reduced and (excess := describe_excess([(lost, items, "items")], rules.skips_share_max)):
+            return make_skip_limit_failure(excess, tally.shown().skipped)
         return None
 
     def _check_unread_input(self, ledger: Ledger) -> Failure | None:

@@ -101,9 +101,9 @@ def fold_late_decimals(server, source, score, out):
         score(line)
         return Decimal(line) / 7 if int(line) > 3000 else 0
 
-    return (
-        server.read(source).map(to_amount).reduce(lambda total, amount: Decimal(total) / 2 + amount)
-    )
+    # The promise is false, so the result shows how the values were grouped.
+    amounts = server.read(source).map(to_amount)
+    return amounts.reduce(lambda total, amount: Decimal(total) / 2 + amount, associative=True)
 
 
 def fold_all(server, source, score, out):

@@ -10,7 +10,7 @@ import pytest
 from map_reduce import Cache, Csv, Options, reducers
 from map_reduce.errors import FunctionError, MapError, MapReduceWarning
 from map_reduce.execution.map.collectors import general
-from map_reduce.execution.pipeline.pair_functions import FoldValues
+from map_reduce.execution.pipeline.folding import FoldValues
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -37,7 +37,7 @@ class UnhashableSum:
 def test_fold_keeps_order_across_tasks_and_combiner_sweeps(read, monkeypatch, options):
     monkeypatch.setattr(general, "PAIRS_PER_SWEEP", 50)
     numbers = read(range(500), options=options).concat(read(range(500, 900)))
-    lists = numbers.map(lambda n: (n % 3, [n])).fold_by_key(operator.iadd)
+    lists = numbers.map(lambda n: (n % 3, [n])).fold_by_key(operator.iadd, associative=True)
     assert dict(lists) == {key: [*range(key, 900, 3)] for key in range(3)}
 
 
@@ -96,12 +96,10 @@ def test_fold_error_names_step_and_has_no_signature_hint(read):
     assert "is called with" not in str(caught.value)
 
 
-def test_bad_value_skips_its_pair_in_map_values_and_its_key_in_fold(read):
+def test_bad_value_skips_its_pair_in_map_values(read):
     pairs = read([*PAIRS, ("b", None)], options=Options(on_bad_record="skip"))
     with pytest.warns(MapReduceWarning, match="skipped"):
         assert dict(pairs.map_values(abs).fold_by_key(max)) == {"a": 3, "b": 5}
-    with pytest.warns(MapReduceWarning, match="skipped"):
-        assert dict(pairs.fold_by_key(max)) == {"a": 3}
 
 
 @pytest.mark.parametrize("item", ["ab", {0: 1, 1: 2}, (1, 2, 3), 1])

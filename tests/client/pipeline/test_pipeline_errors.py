@@ -15,6 +15,7 @@ from waiting import hang, take_time
 from map_reduce import Csv, Options, origin, reducers
 from map_reduce.errors import (
     BadRecordsError,
+    CombineError,
     FunctionError,
     MapError,
     MapReduceError,
@@ -291,7 +292,7 @@ def test_bad_record_limit_applies_across_all_stages(read):
     assert "collect()" not in text
 
 
-def test_combiner_that_fails_after_changing_a_value_causes_a_warning(read):
+def test_combiner_that_fails_after_changing_a_value_does_not_change_the_result(read):
     def extend_first(key, lists):
         for other in lists[1:]:
             lists[0].extend(other)
@@ -301,8 +302,17 @@ def test_combiner_that_fails_after_changing_a_value_causes_a_warning(read):
         return sum(map(len, filter(None, lists)))
 
     pairs = read([("a", [1]), ("a", [2]), ("a", None)] * 20, options=allowing(1))
-    with pytest.warns(MapReduceWarning, match="the combiner failed for key 'a'.* in place"):
-        pairs.map(copy.deepcopy).reduce_by_key(count, combine=extend_first).collect()
+    assert pairs.map(copy.deepcopy).reduce_by_key(count, extend_first).collect() == [("a", 40)]
+
+
+def test_failed_combiner_that_has_consumed_an_iterator_fails_the_run(read):
+    def add_up(key, parts):
+        return [sum(map(sum, parts))]
+
+    parts = read([[1], [2], None] * 20, options=allowing(1))
+    pairs = parts.map(lambda part: ("a", part and (number for number in part)))
+    with pytest.raises(CombineError):
+        pairs.reduce_by_key(lambda key, parts: len(parts), add_up).collect()
 
 
 def test_take_and_top_skip_bad_records(read):

@@ -61,6 +61,8 @@ def flow(texts: Pipeline[str]) -> None:
     assert_type(texts.limit(3).persist(), Pipeline[str])
     assert_type(texts.reduce(lambda left, right: left + right), str)
     assert_type(texts.map(length).reduce(lambda left, right: left + right, initial=0), int)
+    assert_type(texts.reduce(lambda total, text: total + len(text), initial=0), int)
+    assert_type(texts.reduce(lambda left, right: left + right, associative=True), str)
 
 
 def ready_made_maps(texts: Pipeline[str], rows: Pipeline[Row]) -> None:

@@ -168,6 +168,7 @@ class _Planner(StageBuilder):
     ) -> None:
         super().__init__(is_stable)
         self._dedupes = dedupes
+        self._skips = skips
         self._isolates_write = skips or is_cached
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
@@ -268,7 +269,7 @@ class _Planner(StageBuilder):
                     flow = self.add(flow, step, plan.KeyItems(step.key, "count"))
                 return self.finish_stage(flow, step, plan.CountGroups())
             case steps.ReduceStep():
-                return self.finish_stage(flow, step, plan.ReduceGroups(step.reduce, step.combine))
+                return self.finish_stage(flow, step, self._plan_reduction(step))
             case steps.DistinctStep():
                 # The operation's purpose is part of cache keys, so the stable plan keeps the value
                 # that earlier releases used.
@@ -283,6 +284,13 @@ class _Planner(StageBuilder):
         return JoinPlanner(
             self, step, step in self._observable_orders, step in self._only_counted
         ).add_stages(*inputs)
+
+    def _plan_reduction(self, step: steps.ReduceStep) -> plan.ReduceGroups:
+        if not self._skips:
+            return plan.ReduceGroups(step.reduce, step.combine)
+        from map_reduce.client.pipeline.planning.skipped_values import keep_values_separate
+
+        return keep_values_separate(step)
 
     def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
         """Plan a ``rebalance`` step, which stores the items."""

@@ -39,7 +39,7 @@ from map_reduce.util.schema import Schema
 ROW_COUNT_DIGITS = 10
 """Number of extra digits that a sum of billions of values can need."""
 
-_OWN_FUNCTIONS = (counter, folding.fold, folding.with_one_key)
+_OWN_FUNCTIONS = (counter, folding.with_one_key)
 _COUNTING = (reducers.count, reducers.count_distinct)
 _ADDING = (reducers.sum, reducers.mean, reducers.stdev)
 _WITHOUT_TYPES = (files.Csv, files.JsonLines, files.JsonArray, files.Excel, files.TextRecords)

@@ -32,6 +32,7 @@ from map_reduce.execution.map.shuffle_forecast import estimate_mean_bytes
 from map_reduce.execution.shuffle.serialization import pickling_error
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.messages.work import MapWork
+from map_reduce.reducers.ready_made import MultiValueResult
 
 PAIR_S_MIN = 5e-6
 """Minimum mapping time per pair that justifies sending the pair uncombined."""
@@ -151,9 +152,10 @@ def _combine_each_split(combine: KeyFunction, key: Any, values: list[Any]) -> li
             continue
         own = [*chain.from_iterable(part.values for part in parts)]
         try:
-            combined.append(combine(key, own) if len(own) > 1 else own[0])
+            result = combine(key, own) if len(own) > 1 else own[0]
         except BaseException as error:
             raise combiner_failure(key, error) from error
+        combined += result if type(result) is MultiValueResult else [result]
     return combined
 
 
