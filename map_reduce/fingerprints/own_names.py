@@ -52,7 +52,7 @@ _NAMES_BY_SPELLING = {
     "execution.pipeline.equal_items": (
         "Occurrence TakeAnswer drop_position hand_out join_questions make_question split_answers"
     ),
-    "execution.pipeline.folding": "fold with_one_key",
+    "execution.pipeline.folding": "with_one_key",
     "execution.pipeline.fragments": "Fragment",
     "execution.pipeline.frames": "FrameRecord",
     "execution.pipeline.group_deferral": "DeferredItem",

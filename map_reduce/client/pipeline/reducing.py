@@ -91,7 +91,8 @@ def reject_fold_function(function: Any) -> None:
     """
     hint = (
         "is called with a key and the list of its values, not with two values. Use one of "
-        "map_reduce.reducers, or write fold_by_key(function)"
+        "map_reduce.reducers, or write lambda key, values: functools.reduce(function, values), or "
+        "simply fold_by_key(function)"
     )
     name = name_call("reduce_by_key", function)
     if getattr(function, "__module__", "") == "_operator" and function.__name__ != "call":

@@ -4,12 +4,12 @@ import functools
 import logging
 import math
 import operator
-import time
 from collections import Counter
 from decimal import Decimal
 from types import FunctionType
 
 import pytest
+from waiting import take_time
 
 from map_reduce import Options, reducers
 from map_reduce.client.reporting import fold_hint
@@ -200,7 +200,7 @@ def test_narrow_arrays_are_added_in_the_type_of_initial(read):
 @pytest.mark.workers
 def test_timeout_applies_to_each_call_of_a_fold(read):
     def add_slowly(total, number):
-        time.sleep(0.1)
+        take_time(0.1)
         return total + number
 
     assert read(range(40), options=Options(timeout_s=1.5)).reduce(add_slowly) == 780
