@@ -10,14 +10,15 @@ from __future__ import annotations
 import functools
 import gc
 import importlib
+import os
 import pickle
 import random
 import sys
 import types
-from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
-from map_reduce.analysis.bytecode import global_names
+from map_reduce.analysis.bytecode import global_names, inner_code
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_class, is_user_module
 from map_reduce.pickling.process_state import PROCESS
@@ -43,16 +44,6 @@ The next check can stop undoing draws as soon as it reaches that state.
 """
 
 
-class FoundGenerator(NamedTuple):
-    """A random generator that :func:`find_generators` has found.
-
-    ``is_one_of_many`` is true if it is in a list or table of generators, such as one per item.
-    """
-
-    generator: Any
-    is_one_of_many: bool = False
-
-
 def list_global_generators() -> dict[str, Any]:
     """Return the global generators of ``random`` and, if imported, NumPy, by module name."""
     found = {"random": vars(random)["_inst"]}
@@ -67,32 +58,43 @@ def _list_types() -> tuple[type, ...]:
     return random.Random, module.Generator, module.RandomState, module.BitGenerator
 
 
-def find_generators(root: Any) -> list[FoundGenerator]:
+def find_generators(root: Any) -> list[Any]:
     """Return the random generators reachable from an object, in the same order in every process.
 
     The search follows the user's code, and data of any type.
     """
-    found: list[FoundGenerator] = []
-    seen: dict[int, Any] = {id(value): value for value in list_global_generators().values()}
-    todo = [(root, False)]
-    kinds = _list_types()
+    shared = [*map(id, list_global_generators().values())]
+    return [value for value in _walk(root) if _is_generator(value) and id(value) not in shared]
+
+
+def is_used_by(function: Any) -> bool:
+    """Return whether the user's own code in a function refers to any random generator."""
+    for value in _walk(function):
+        if _is_generator(value):
+            return True
+        if type(value) is types.FunctionType and _is_user_function(value):
+            if any("random" in code.co_names for code in inner_code(value.__code__)):
+                return True
+    return False
+
+
+def _is_generator(value: Any) -> bool:
+    # The types are listed each time, because the search can import a module that imports NumPy.
+    kind = type(value)
+    return issubclass(kind, _list_types()) and not issubclass(kind, random.SystemRandom)
+
+
+def _walk(root: Any) -> Iterator[Any]:
+    """Yield the objects reachable from ``root`` that can be or contain a random generator."""
+    seen: dict[int, Any] = {}
+    todo = [root]
     while todo:
-        value, is_one_of_many = todo.pop()
-        if id(value) in seen:
+        if id(value := todo.pop()) in seen:
             continue
         seen[id(value)] = value
-        if not issubclass(type(value), kinds):
-            parts = [*filter(_can_contain_generators, _list_parts(value))]
-            # The search can import a user module, which can in turn import NumPy.
-            kinds = _list_types()
-            is_table = type(value) is list or (
-                type(value) is dict and not all(type(key) is str for key in value)
-            )
-            has_many = is_table and sum(issubclass(type(part), kinds) for part in parts) > 1
-            todo += ((part, has_many) for part in reversed(parts))
-        elif not isinstance(value, random.SystemRandom):
-            found.append(FoundGenerator(value, is_one_of_many))
-    return found
+        yield value
+        if not issubclass(type(value), _list_types()):
+            todo += reversed([*filter(_can_contain_generators, _list_parts(value))])
 
 
 def _can_contain_generators(value: Any) -> bool:
@@ -131,12 +133,16 @@ def _has_dict(kind: Any) -> bool:
     return type(next(descriptors, None)) is types.GetSetDescriptorType
 
 
+def _is_user_function(function: types.FunctionType) -> bool:
+    owner = owning_module(function.__globals__)
+    return owner is None or is_user_module(owner)
+
+
 def _list_used_globals(function: types.FunctionType) -> list[Any]:
     """Return the globals that a user function refers to, and the user modules it might import."""
     code = function.__code__
     namespace = function.__globals__
-    owner = owning_module(namespace)
-    if owner is not None and not is_user_module(owner):
+    if not _is_user_function(function):
         return []
     used = [namespace[name] for name in global_names(code) if name in namespace]
     for name in code.co_names:
@@ -195,13 +201,64 @@ def set_state(generator: Any, state: bytes) -> None:
 def is_seeded(generator: Any) -> bool:
     """Return whether a random generator was seeded explicitly, or False if that is unknown."""
     if isinstance(generator, random.Random):
-        return _has_short_seed(generator.getstate()[1][:_WORDS])
+        return _has_short_seed(random.Random.getstate(generator)[1][:_WORDS])
     bits = getattr(generator, "_bit_generator", generator)
     if not hasattr(bits, "_seed_seq"):
         return False
     # After a call to ``seed(…)``, the generator has no seed sequence.
     entropy = getattr(bits._seed_seq, "entropy", None)
-    return not (isinstance(entropy, int) and entropy >> 64)
+    # NumPy takes 128 bits from the operating system.
+    return not (isinstance(entropy, int) and 64 < entropy.bit_length() <= 128)
+
+
+def needs_new_seed(generator: Any) -> bool:
+    """Return whether the copies of a random generator should get seeds of their own.
+
+    NumPy's ``spawn`` and ``jumped`` make a stream for each item. Such streams are kept, because it
+    is unknown whether their parent had an explicit seed.
+    """
+    if hasattr(generator, "manual_seed"):
+        # PyTorch's default seed and its random seeds are longer than the usual explicit ones.
+        return bool(generator.initial_seed() >> 32)
+    if is_seeded(generator):
+        return False
+    if isinstance(generator, random.Random):
+        return True
+    bits = getattr(generator, "_bit_generator", generator)
+    sequence = getattr(bits, "_seed_seq", None)
+    return sequence is not None and not sequence.spawn_key and _follows_seed_sequence(bits)
+
+
+def _follows_seed_sequence(bits: Any) -> bool:
+    """Return whether a bit generator's state comes from its own seed sequence.
+
+    It does not after ``jumped``, or after a saved state was assigned.
+    """
+    fresh = type(bits)(bits._seed_seq)
+    state = bits.state["state"]
+    if "inc" in state:
+        return bool(state["inc"] == fresh.state["state"]["inc"])
+    if "key" not in state:
+        return True
+    # Philox never changes its key, and a Mersenne Twister changes it once in each round.
+    for _ in range(_TWISTS_MAX):
+        if (state["key"] == fresh.state["state"]["key"]).all():
+            return True
+        fresh.random_raw(_WORDS, output=False)
+    return False
+
+
+def renew_seed(generator: Any) -> Any:
+    """Give a copied random generator a seed from the operating system, and return the generator."""
+    if hasattr(generator, "manual_seed"):
+        generator.seed()
+    elif isinstance(generator, random.Random):
+        # A subclass can have a `seed` method with other arguments.
+        random.Random.seed(generator)
+    else:
+        set_seed(generator, int.from_bytes(os.urandom(16), "big"))
+    PROCESS.new_generators.append(generator)
+    return generator
 
 
 def _has_short_seed(words: Sequence[int]) -> bool:

@@ -104,7 +104,7 @@ class ProcessState:
         self.generator_flags: Sequence[str] = ()
         """Flags that describe the script's random generators, for ``random_warnings.py``."""
         self.new_generators: list[Any] = []
-        """Freshly seeded random generators that replace the script's global variables."""
+        """The script's random generators that got a new seed in this process."""
         self.lost_seeds: list[Any] = []
         """The freshly seeded random generators whose originals the script had seeded explicitly."""
         self._rng_checks: JobLocal[list[Callable[[], None]]] = JobLocal(list)

@@ -229,6 +229,8 @@ class CallSeeder(Protocol):
 
     def prepare(self, function: Any, place: str) -> None: ...
 
+    def find_concurrent_draw(self) -> Exception | None: ...
+
 
 class MapPlaced(MapItems, frozen=True):
     """A :class:`MapItems` for items that carry seed paths. ``seeder`` seeds the function's calls.

@@ -53,6 +53,7 @@ from map_reduce.shipping.modules import ModuleSources, UsedModules
 from map_reduce.shipping.process_objects import (
     list_generator_types,
     process_object_reducers,
+    reduce_copied_generator,
     reduce_thread_local,
     reseed_generator,
 )
@@ -910,8 +911,6 @@ class _TrackingPickler(ArrayPickler):
         kind = type(value)
         self._builder.markers.register_if_marker(value)
         self._builder.named_modules.add(_get_module_name(value))
-        if issubclass(kind, self._generator_types):
-            self._builder.generator_flags.add("copied")
         if (reducer := self._process_reducers.get(kind)) is not None:
             return reducer(value)
         if kind.__name__ == "CPUDispatcher" and kind.__module__ == "numba.core.registry":
@@ -927,7 +926,11 @@ class _TrackingPickler(ArrayPickler):
             owners = [type(part) is dict and owning_module(part) for part in value]
             if any(owners):
                 return kind, tuple(map(self._replace_module_globals, value, owners))
-        return super().reducer_override(value)
+        reduced = super().reducer_override(value)
+        # An installed module's own generator is pickled by name, and is not copied.
+        if reduced is NotImplemented and issubclass(kind, self._generator_types):
+            return reduce_copied_generator(value)
+        return reduced
 
     def _replace_module_globals(self, value: Any, owner: types.ModuleType | bool | None) -> Any:
         """Replace a module's globals dict by a reference to the module's namespace on the node.

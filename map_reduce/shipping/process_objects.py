@@ -26,8 +26,12 @@ _GENERATORS = frozenset(
 
 
 def list_generator_types() -> tuple[type, ...]:
-    """Return the already imported random generator types that ``Options(seed=)`` seeds."""
-    names = {"random": ("Random",), "numpy.random": ("Generator", "RandomState", "BitGenerator")}
+    """Return the random generator types that are already imported."""
+    names = {
+        "random": ("Random",),
+        "numpy.random": ("Generator", "RandomState", "BitGenerator"),
+        "torch": ("Generator",),
+    }
     kinds = (
         getattr(sys.modules.get(module), name, None) for module in names for name in names[module]
     )
@@ -38,8 +42,7 @@ def reseed_generator(value: Any) -> DeferredCall | None:
     """Return a deferred call that creates a freshly seeded generator of the same type as ``value``.
 
     Otherwise all workers would draw the same numbers. Returns None if ``value`` is not a random
-    generator. This applies only to global variables; generators in a list, such as one per item,
-    keep their seeds.
+    generator. This applies only to global variables, whose generators lose even an explicit seed.
     """
     kind = type(value)
     if (kind.__module__, kind.__name__) not in _GENERATORS:
@@ -47,6 +50,25 @@ def reseed_generator(value: Any) -> DeferredCall | None:
     if hasattr(value, "bit_generator"):
         return DeferredCall(rebuild.make_numpy_generator, (kind, type(value.bit_generator)))
     return DeferredCall(rebuild.make_seeded_generator, (kind,))
+
+
+def reduce_copied_generator(generator: Any) -> Any:
+    """Reduce a random generator, so that each copy gets a new seed unless it has an explicit one."""
+    from map_reduce.pickling import generators
+
+    if not generators.needs_new_seed(generator):
+        return NotImplemented
+    return generators.renew_seed, (_Reduced(generator.__reduce_ex__(PROTOCOL)),)
+
+
+class _Reduced:
+    """Pickles as the object whose ``__reduce__`` has returned ``reduced``."""
+
+    def __init__(self, reduced: Any) -> None:
+        self._reduced = reduced
+
+    def __reduce__(self) -> Any:
+        return self._reduced
 
 
 def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Any:

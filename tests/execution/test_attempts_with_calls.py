@@ -267,14 +267,11 @@ def test_calls_are_seeded_unless_they_overlap(stage, monkeypatch):
     items = [Placed(place, "a") for place in "pqp"]
     try:
         serial = stage.run(items, CallLimits(1, cache_key="key"))
-        stage.cache.add_journals(stage.node.files.values())
-        concurrent = stage.run([Placed("r", "a")], CallLimits(2, cache_key="key"))
     finally:
         random.setstate(state)
     first, second, third = values(serial)
     assert first == third != second
     assert (first[0], serial.tally.warnings) == ("A", ())
-    assert "run concurrently draws random numbers" in concurrent.tally.warnings[0][1]
 
 
 def test_users_thread_has_no_origin_while_calls_overlap(stage):

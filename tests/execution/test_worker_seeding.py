@@ -147,18 +147,18 @@ def test_generator_that_a_function_keeps_from_its_first_call_causes_a_warning(jo
     assert "creates a random generator in one call" in check_generators()
 
 
-def test_concurrent_calls_warn_about_any_of_their_generators(job):
+def test_concurrent_calls_fail_for_any_of_their_generators(job):
     carried, created = random.Random(1), random.Random(2)
     drawn = set()
     for generator in (created, carried, random, random):
-        with seeders.warn_on_concurrent_random_use(SEEDER, carried):
+        with seeders.watch_concurrent_calls(SEEDER, carried):
             state = random.getstate()
             with seeders.seeded_set_up("model") as values:
                 assert random.getstate() == state
                 values.append(created)
-            assert check_generators() == ""
+            assert SEEDER.find_concurrent_draw() is None
             drawn.add(generator.random())
-            assert "calls run concurrently" in check_generators()
+            assert "calls run concurrently" in str(SEEDER.find_concurrent_draw())
     assert len(drawn) == 4
     with seeders.seeded_set_up("model"):
         assert random.random() == expect("random", "the set-up model").random()
@@ -195,22 +195,18 @@ def test_monitor_can_allow_a_function_to_seed_an_unseeded_generator():
         assert check_generators() == expected
 
 
-def test_unseeded_job_warns_about_copied_generators_and_lost_seeds(job, monkeypatch):
+def test_unseeded_job_warns_about_lost_seeds(job, monkeypatch):
     # The real check is slow, and depends on the state that earlier tests have left.
     monkeypatch.setattr(generators, "is_seeded", lambda _: False)
-    copied, lost, new = map(random.Random, range(3))
+    lost = random.Random(1)
     PROCESS.lost_seeds = [lost]
-    PROCESS.new_generators = [new]
     for generator, note, expected in [
-        (copied, "copied", "has a copy"),
-        (copied, "variable", ""),
-        (new, "copied", ""),
         (lost, "variable", "global variable"),
         (random, "random", "random.seed(…)"),
-        (random, "copied", ""),
+        (random, "variable", ""),
     ]:
         PROCESS.rng_checks.clear()
-        random_warnings.watch_unseeded_job(lambda: (copied, new), [note])
+        random_warnings.watch_unseeded_job([note])
         generator.random()
         text = check_generators()
         assert expected in text if expected else not text

@@ -60,27 +60,18 @@ def test_search_follows_user_code_in_a_fixed_order(sandbox):
     """)
     found = generators.find_generators(main.f)
     generators._import_if_possible.cache_clear()
-    assert [entry.generator.name for entry in found] == [*"abcdefghijkl"]
+    assert [entry.name for entry in found] == [*"abcdefghijkl"]
 
 
-def test_only_lists_and_tables_hold_many_generators():
-    a, b = random.Random(0), default_rng(0)
-    for root, flags in [
-        ([a, b], [True, True]),
-        ({1: a, "b": b}, [True, True]),
-        ({"a": a, "b": b}, [False, False]),
-        ((a, b), [False, False]),
-        ([a, [b]], [False, False]),
-        ([*generators.list_global_generators().values()], []),
-    ]:
-        assert [entry.is_one_of_many for entry in generators.find_generators(root)] == flags
+def test_global_generators_are_not_among_those_of_a_function():
+    assert not generators.find_generators([*generators.list_global_generators().values()])
     assert [*generators.list_global_generators()] == ["random", "numpy.random"]
 
 
 @pytest.mark.parametrize("make", MAKERS.values(), ids=list(MAKERS))
 def test_generator_can_be_found_seeded_and_rewound(make):
     first, second = make(1), make(2)
-    assert generators.find_generators([first]) == [(first, False)]
+    assert generators.find_generators([first]) == [first]
     assert generators.is_seeded(first)
     draws = set()
     for seed in (0, 1 << 31, 1 << 63, 1 << 95, 1 << 127):

@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce import maps, reducers
-from map_reduce.client.inputs.kinds import FileInput, ItemInput, RingInput
+from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput
 from map_reduce.counters import PerTask, PlainSum
 from map_reduce.errors import ConfigError
-from map_reduce.execution.seeding.seeders import SeededMap, SeededReduce, Seeder, WatchedFunction
+from map_reduce.execution.seeding.seeders import (
+    SeededMap,
+    SeededRead,
+    SeededReduce,
+    Seeder,
+    WatchedFunction,
+)
 from map_reduce.job import Job
 from map_reduce.messages import BlockText
 from map_reduce.messages.splits import SourcePart, is_keyed
 from map_reduce.plan.places import InputPlaces
 from map_reduce.shipping.functions import recognise_sum
-from map_reduce.util.user_warnings import warn
 
 
 def seed_job(job: Job, sources: Sequence[Any]) -> Job:
@@ -42,6 +49,24 @@ def seed_job(job: Job, sources: Sequence[Any]) -> Job:
     if callable(sort_values):
         sort_values = WatchedFunction(sort_values, "sort_values")
     return replace(job, map=function, reduce=reduce, combine=combine, sort_values=sort_values)
+
+
+def seed_readers(converters: Converters, sources: Sequence[Any], seed: int) -> Converters:
+    """Return a job's converters, with the ``read`` function of each ``Source`` seeded."""
+    seeded: dict[int, Any] = dict(converters)
+    by_name: dict[str, list[int]] = {}
+    splits = (split for one in sources if isinstance(one, RingInput) for split in one.splits)
+    for number in dict.fromkeys(one.function for one in splits if isinstance(one, SourcePart)):
+        read = named = converters[number]
+        while isinstance(named, partial):
+            named = named.func
+        name = getattr(named, "__name__", type(named).__name__)
+        # Different functions with the same name, such as lambdas, need different numbers.
+        if id(read) not in (equally_named := by_name.setdefault(name, [])):
+            equally_named.append(id(read))
+        step = f"read {name} {equally_named.index(id(read))}"
+        seeded[number] = SeededRead(read, Seeder(seed, step))
+    return seeded
 
 
 def seed_reduce(reduce: Any, combine: Any, seeder: Seeder) -> tuple[Any, Any]:
@@ -72,13 +97,18 @@ def _is_keyed(source: Any) -> bool:
 
 
 def find_folder(source: Any) -> str:
-    """Return the deepest folder that contains all files of an input, with a trailing slash."""
+    """Return the deepest folder that contains all files of an input, with a trailing slash.
+
+    Raises:
+        ConfigError: the input names a file twice, whose records would have the same seed paths.
+    """
     if isinstance(source, FileInput):
         paths = [*map(source.name_of, source.paths)]
         if len(set(paths)) < len(paths):
-            warn(
-                "one input names a file twice, so both copies of a record get the same random "
-                "numbers. Pass the file as two inputs, as in [Files(path), Files(path)]"
+            twice = next(path for path, count in Counter(paths).items() if count > 1)
+            raise ConfigError(
+                f"one input names {twice} twice, so both copies of a record would get the same "
+                "random numbers. Pass the file as two inputs, as in [Files(path), Files(path)]"
             )
     else:
         splits = source.splits if isinstance(source, RingInput) else ()

@@ -242,10 +242,12 @@ def submit(
     chained = any(isinstance(source, RingInput) for source in sources)
     sent = job
     converters = collect_converters(sources)
-    if job.options.seed is not None and not stages:
+    if job.options.seed is not None:
         from map_reduce.client.inputs import seeding
 
-        sent = seeding.seed_job(job, sources)
+        converters = seeding.seed_readers(converters, sources, job.options.seed)
+        if not stages:
+            sent = seeding.seed_job(job, sources)
     submission = session.with_retries(
         lambda: _Submission(session, sent, loads or {}, chained, converters)
     )

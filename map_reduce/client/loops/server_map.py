@@ -30,6 +30,7 @@ from map_reduce.client.loops.functions import pickle_code
 from map_reduce.client.loops.run import LoopRun
 from map_reduce.client.loops.threaded_input import ThreadedInput
 from map_reduce.client.pipeline import arguments
+from map_reduce.client.pipeline.changed_variables import capture_variables, check_variables
 from map_reduce.client.reporting.failures import check_picklable
 from map_reduce.errors import ConfigError, FunctionError
 from map_reduce.execution.loops.function import LoopFunction
@@ -59,6 +60,8 @@ def map_items(
     """Validate the arguments eagerly, and return an iterator; see :meth:`ServerInterface.map`."""
     name = arguments.name_call("map", arguments.check_function("map", function, can_be_async=True))
     length = count_items(iterables)
+    place = arguments.find_user_line()
+    check = partial(check_variables, capture_variables(function), name, place)
     if len(iterables) > 1:
         iterables, arrays = _extract_repeated_arrays(iterables)
         function = spreading.spread(function, arrays)
@@ -81,11 +84,11 @@ def map_items(
             raise ConfigError(_describe_read_in_thread_error(name, function, has_calls_on_engine))
         from map_reduce.client.loops import windows
 
-        step = windows.MapStep(name, function, {**limits, "default": default}, policy)
+        step = windows.MapStep(name, function, {**limits, "default": default}, policy, check)
         return windows.map_in_windows(
             context.pipelines(), step, iterables, length, options, ordered
         )
-    label = StepLabel(1, f"step 1, {name} at {arguments.find_user_line()}")
+    label = StepLabel(1, f"step 1, {name} at {place}")
     retry = None if policy is None else policy.retry
     dedupes = False if policy is None else policy.dedupe
     loop = LoopFunction(function, label, retry, dedupes=dedupes)
@@ -106,7 +109,7 @@ def map_items(
     )
     loop_input.on_end = watch_for_missed_items(name, iterables)
     # The run starts when the first result is requested, and only if there is an item.
-    start = partial(_start, context.session, job, loop, policy, loop_input, default)
+    start = partial(_start, context.session, job, loop, policy, loop_input, default, check)
     return map_loop.MapLoop(context, job, loop_input, start, default).results(ordered)
 
 
@@ -164,8 +167,10 @@ def _start(
     policy: CallPolicy | None,
     items: LoopInput,
     default: Any,
+    check: Callable[[], None],
 ) -> map_loop.StartedRun:
     """Pickle the function, and start a run with the feeder for batches or for call streams."""
+    check()
     session.check_usable()
     # Start the workers while the function is being pickled. With the cache, do not start them yet,
     # because all results may be cached.

@@ -76,6 +76,7 @@ class MapStep(NamedTuple):
     function: Callable[..., Any]
     limits: Mapping[str, Any]
     policy: CallPolicy | None
+    check_variables: Callable[[], None]
 
 
 def map_in_windows(
@@ -87,7 +88,7 @@ def map_in_windows(
     ordered: bool,
 ) -> Iterator[Any]:
     """Validate the step eagerly, and return an iterator over the results."""
-    name, function, limits, policy = step
+    name, function, limits, policy, check_variables = step
     series = JobSeries()
 
     def build(data: ItemInput, options: Options) -> pipeline.Pipeline[Any]:
@@ -95,6 +96,7 @@ def map_in_windows(
         return pipeline.Pipeline(runner, replace(mapped._step, name=name), options)
 
     def start(data: ItemInput, options: Options, had_gpus: bool) -> PipelineHandle[Any]:
+        check_variables()
         with series.submitting():
             handle = build(data, options)._start_iteration_run(name, had_gpus=had_gpus)
         # Each window is a job, and would repeat the warning about idle workers.

@@ -24,7 +24,6 @@ from map_reduce.client.pipeline.runner import release_in_background
 from map_reduce.client.pipeline.sources import ITEM_BYTES
 from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
-from map_reduce.plan.plan import CallItems
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import warn
 
@@ -179,7 +178,7 @@ def _find_steps_with_pinned_seed_paths(
     """
     if options.seed is None or not options.cache:
         return set()
-    return steps.find_upstream(ordered, _is_call_without_version)
+    return steps.find_upstream(ordered, steps.is_call_without_version)
 
 
 def _find_limits_that_replace_jobs(
@@ -201,11 +200,6 @@ def _find_limits_that_replace_jobs(
             "same items in each run, add persist() after the limit"
         )
     return limits - kept
-
-
-def _is_call_without_version(step: steps.Step) -> bool:
-    operation = step.item_operation
-    return isinstance(operation, CallItems) and operation.policy.version is None
 
 
 def _count_consumers(ordered: list[steps.Step]) -> Counter[steps.Step]:

@@ -193,7 +193,7 @@ class AttemptCalls:
 
                 seeder = self._managed.seeder
                 function = self._managed.function
-                stack.enter_context(seeders.warn_on_concurrent_random_use(seeder, function))
+                stack.enter_context(seeders.watch_concurrent_calls(seeder, function))
             journals = None
             if self._local.journals:
                 journals = stack.enter_context(closing(JournalIndex(self._local.journals)))
@@ -342,6 +342,8 @@ class AttemptCalls:
             call.seed = seeder.name_call(record.place)
             if self._calls.limits.concurrency <= 1:
                 call.set_seeds = partial(seeder.prepare, self._managed.function, record.place)
+            else:
+                call.check_draws = seeder.find_concurrent_draw
         return call
 
     def _needs_call(self, call: RecordCall) -> bool:

@@ -44,6 +44,7 @@ class BatchCall(RecordCall):
     def select(self, parts: list[RecordCall]) -> BatchCall:
         """Return a new call for some of the batch's missing items. Its outcome applies to them."""
         call = BatchCall(self.number, self.origin, [], self.digest, set_seeds=self.set_seeds)
+        call.check_draws = self.check_draws
         call.has_origin = self.has_origin
         call.restrict_to(parts)
         return call

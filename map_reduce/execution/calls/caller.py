@@ -264,6 +264,8 @@ class CallRunner:
                 rule.record_changes(one, outline)
             for one, own in zip(tracked, stamps, strict=True):
                 one.files = describe_inputs(own)
+            if call.check_draws is not None and (drawn := call.check_draws()) is not None:
+                returned = None, drawn
             call.conclude(*returned)
             self._held.record_call(stamp, call.error)
             if number == second_try:

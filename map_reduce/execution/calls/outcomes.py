@@ -57,6 +57,7 @@ class RecordCall:
         answer_id: the id of the outcome's journal row, or 0 if it has no row.
         seed: determines the call's random numbers, if the job has a seed.
         set_seeds: seeds the generators for the call. It is set only if calls do not overlap.
+        check_draws: set instead if they do. It returns an error if they have drawn random numbers.
         length: the number of items, if the record is a batch.
         is_moved: whether the record comes from a node on which its calls could not connect.
         calls_made: the number of its calls so far, including those in replaced workers.
@@ -83,6 +84,7 @@ class RecordCall:
     answer_id: int = 0
     seed: str = ""
     set_seeds: Callable[[], None] | None = None
+    check_draws: Callable[[], Exception | None] | None = None
     length: int = 1
     is_moved: bool = False
     calls_made: int = 0

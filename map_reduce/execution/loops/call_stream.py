@@ -97,7 +97,7 @@ def run_call_stream(
             # Imported lazily, because few loops have a seed.
             from map_reduce.execution.seeding import seeders
 
-            stack.enter_context(seeders.warn_on_concurrent_random_use(loop.seeder, loop.function))
+            stack.enter_context(seeders.watch_concurrent_calls(loop.seeder, loop.function))
         journal_path = output.with_name("journal") if order.work.calls.limits.cache_key else None
         outbox = CallStreamOutbox(order.attempt, tracker, journal_path, counters, answer)
         answerer = ResponseBuilder(loop, order, output, tracker, node)
@@ -183,6 +183,8 @@ def _read_feed(
             call.set_seeds = partial(
                 loop.seeder.prepare, loop.function, loop.find_seed_path(number, call.item)
             )
+        elif loop.seeder is not None:
+            call.check_draws = loop.seeder.find_concurrent_draw
         # A call stream that traces crashes receives only one item at a time.
         if tracker.note is not None:
             where = f"item {number}, in {loop.label.text}"

@@ -1,4 +1,4 @@
-"""Warns if functions draw random numbers that are duplicated or not reproducible.
+"""Warns if functions draw random numbers that the script's seed does not make reproducible.
 
 At the end of each attempt, a :class:`RandomUseMonitor` compares the states of some generators with
 their states when the watch was created. So there is no per-item cost, and an unused generator
@@ -27,28 +27,42 @@ class RandomUseMonitor:
     Args:
         allows_seeding: whether to stay silent if a function seeds the generator itself. This can be
             detected only for a generator that had no explicit seed before.
+        ignored: the types of generators that are not watched.
     """
 
-    def __init__(self, watched: Iterable[Any], text: str, *, allows_seeding: bool = False) -> None:
+    def __init__(
+        self,
+        watched: Iterable[Any],
+        text: str = "",
+        *,
+        allows_seeding: bool = False,
+        ignored: tuple[type, ...] = (),
+    ) -> None:
         self._states: list[tuple[Any, bytes, bool]] = []
         self._text = text
         self._allows_seeding = allows_seeding
+        self._ignored = ignored
         self._has_seen = False
         self.add(watched)
 
     def add(self, watched: Iterable[Any]) -> None:
         """Watch additional generators, starting from their current states."""
         for generator in watched:
-            can_be_seeded = self._allows_seeding and not generators.is_seeded(generator)
-            self._states.append((generator, generators.get_state(generator), can_be_seeded))
+            if not isinstance(generator, self._ignored):
+                can_be_seeded = self._allows_seeding and not generators.is_seeded(generator)
+                self._states.append((generator, generators.get_state(generator), can_be_seeded))
 
-    def __call__(self) -> None:
+    def has_drawn(self) -> bool:
+        """Return whether numbers were drawn from any of the watched generators."""
         self._has_seen = self._has_seen or any(
             generators.get_state(generator) != state
             and not (can_be_seeded and generators.is_seeded(generator))
             for generator, state, can_be_seeded in self._states
         )
-        if self._has_seen:
+        return self._has_seen
+
+    def __call__(self) -> None:
+        if self.has_drawn():
             warn(self._text)
 
 
@@ -57,22 +71,13 @@ def _watch(watched: Iterable[Any], problem: str) -> None:
     PROCESS.rng_checks.append(RandomUseMonitor(watched, text, allows_seeding=True))
 
 
-def watch_unseeded_job(functions: Any, notes: Collection[str]) -> None:
+def watch_unseeded_job(notes: Collection[str]) -> None:
     """Watch the generators of a job without a seed, for the lifetime of this process.
 
     Args:
-        notes: contains "copied" if a generator was copied, "variable" if a generator in a global
-            variable has lost its seed, and the name of each module whose global generator has lost
-            its seed.
+        notes: contains "variable" if a generator in a global variable has lost its seed, and the
+            name of each module whose global generator has lost its seed.
     """
-    if "copied" in notes:
-        found = generators.find_generators(functions)
-        shared = [carried.generator for carried in found if not carried.is_one_of_many]
-        _watch(
-            (generator for generator in shared if generator not in PROCESS.new_generators),
-            "a random generator of the script. Each worker has a copy of it, so all workers draw "
-            "the same numbers",
-        )
     _watch(
         PROCESS.lost_seeds,
         "a random generator in a global variable. Its seed does not reach the workers, so each run "

@@ -15,14 +15,17 @@ from __future__ import annotations
 
 import importlib
 import os
+import random
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager, nullcontext
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from map_reduce.counters import origin
+from map_reduce.errors import FunctionError
 from map_reduce.execution.seeding.random_warnings import RandomUseMonitor
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
@@ -162,7 +165,7 @@ class SuspendedCall:
 
 def _find_named_generators(name: str, root: Any) -> NamedGenerators:
     found = generators.find_generators(root)
-    return {f"{name}#{number}": carried.generator for number, carried in enumerate(found)}
+    return {f"{name}#{number}": generator for number, generator in enumerate(found)}
 
 
 class Seeder(msgspec.Struct, frozen=True):
@@ -183,6 +186,18 @@ class Seeder(msgspec.Struct, frozen=True):
         own = _job_generators.get()
         own.start_call(self.seed, self.name_call(place), own.find_function_generators(function))
 
+    def find_concurrent_draw(self) -> FunctionError | None:
+        """Return an error if calls that run concurrently have drawn random numbers."""
+        watch = _job_generators.get().concurrent_watch
+        if watch is None or not watch.has_drawn():
+            return None
+        return FunctionError(
+            "the function draws random numbers while its calls run concurrently. These calls share "
+            "their generators, so Options(seed=) cannot make the numbers reproducible. Draw them "
+            "in an earlier step and pass them in the item, or set concurrency=1. For a delay, draw "
+            "from random.SystemRandom()"
+        )
+
 
 class HarmlessSeeder(Seeder, frozen=True):
     """A seeder for a function that uses no random generator itself (``analysis/harmless.py``).
@@ -199,8 +214,8 @@ class HarmlessSeeder(Seeder, frozen=True):
 
 
 @contextmanager
-def warn_on_concurrent_random_use(seeder: CallSeeder, function: Any) -> Iterator[None]:
-    """Warn if the concurrent calls in the ``with`` block draw random numbers in a seeded job.
+def watch_concurrent_calls(seeder: CallSeeder, function: Any) -> Iterator[None]:
+    """Watch the generators while calls run concurrently, for ``Seeder.find_concurrent_draw``.
 
     The generators get a random seed, so that no two workers draw the same numbers.
     """
@@ -209,17 +224,12 @@ def warn_on_concurrent_random_use(seeder: CallSeeder, function: Any) -> Iterator
         importlib.import_module("numpy.random")
     seeder.prepare(function, os.urandom(16).hex())
     own = _job_generators.get()
-    own.concurrent_watch = watch = RandomUseMonitor(
-        (own.carried | own.common).values(),
-        "a function whose calls run concurrently draws random numbers. These calls share their "
-        "generators, so Options(seed=) cannot make the numbers reproducible. Draw them in an "
-        "earlier step and pass them in the item, or set concurrency=1",
-    )
-    PROCESS.rng_checks.append(watch)
+    # Packages use `random` for the delays between their retries, on which no result depends.
+    ignored = () if generators.is_used_by(function) else (random.Random,)
+    own.concurrent_watch = RandomUseMonitor((own.carried | own.common).values(), ignored=ignored)
     try:
         yield
     finally:
-        PROCESS.rng_checks.remove(watch)
         own.concurrent_watch = None
 
 
@@ -290,6 +300,39 @@ class SeededReduce(msgspec.Struct, frozen=True):
         self.seeder.prepare(self.function, seed_path_of_key(key))
         # Consume a lazy result now, before the generators are reseeded for the next key.
         return read_iterator(self.function(key, values))
+
+
+class SeededRead(msgspec.Struct, frozen=True, dict=True):
+    """Wraps the ``read`` function of a ``Source``, and gives each part its own random numbers."""
+
+    function: Callable[[Any], Any]
+    seeder: Seeder
+    seeds_each_part = True
+
+    def __call__(self, name: str, part: Any) -> Any:
+        _job_generators.get().start_call(
+            self.seeder.seed, self.seeder.name_call(name), self._unseeded_generators
+        )
+        records = self.function(part)
+        return _suspend_after_each(records) if isinstance(records, Iterator) else records
+
+    @cached_property
+    def _unseeded_generators(self) -> NamedGenerators:
+        """The function's generators, except those with an explicit seed, such as one per part."""
+        return {
+            name: generator
+            for name, generator in _find_named_generators("", self.function).items()
+            if generator in PROCESS.new_generators or generators.needs_new_seed(generator)
+        }
+
+
+def _suspend_after_each(records: Iterator[Any]) -> Iterator[Any]:
+    """Yield the records, and keep the steps that run in between from changing their numbers."""
+    suspended = SuspendedCall()
+    with closing(records) if isinstance(records, Generator) else nullcontext():
+        for record in records:
+            with suspended:
+                yield record
 
 
 class WatchedFunction:

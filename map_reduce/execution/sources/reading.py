@@ -50,7 +50,9 @@ class PartRecords:
         self.crashes: Mapping[int, str] = {}
         self._split = split
         self._block = block
-        self._read = functions.converters[split.function]
+        read: Any = functions.converters[split.function]
+        # A `SeededRead` also takes the part's name. Its module is imported only with a seed.
+        self._read = partial(read, split.name) if hasattr(type(read), "seeds_each_part") else read
         self._tracker = tracker
         self._records: Generator[Any, None, None] | None = None
         self._number = 0

@@ -51,7 +51,7 @@ def test_rate_limit_delays_next_window(server, small_windows, monkeypatch):
     monkeypatch.setattr(windows, "time", Time)
     rate = {"rate": "500/s"}
     step = windows.MapStep(
-        "map", abs, rate, choose_policy(abs, None, "500/s", None, None, False, None)
+        "map", abs, rate, choose_policy(abs, None, "500/s", None, None, False, None), lambda: None
     )
     results = windows.map_in_windows(
         server._loops().pipelines(), step, [range(20)], 20, Options(), True

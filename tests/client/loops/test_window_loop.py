@@ -229,7 +229,7 @@ def test_policy_determines_rate_chunk_size_and_number_of_jobs(monkeypatch):
         (CallPolicy(rate_per_s=2), 2, False, 64),
         (CallPolicy(dedupe=True), 0, True, 64),
     ]:
-        step = MapStep("name", abs, {"retry": 1}, policy)
+        step = MapStep("name", abs, {"retry": 1}, policy, lambda: None)
         windows.map_in_windows(runner, step, inputs, 3, "options", False)
         mapper.assert_called_with(abs, retry=1)
         loop.assert_called_with(ANY, "options", 3, rate, is_one_job=is_one_job)

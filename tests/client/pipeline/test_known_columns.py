@@ -1,7 +1,6 @@
 """A pipeline's schema is propagated through its steps, without running the pipeline."""
 
 import re
-import warnings
 from collections.abc import Sized
 from datetime import date
 from decimal import Decimal
@@ -148,41 +147,6 @@ def test_len_and_indexing_of_pipeline_raise_with_hints(read):
     assert rows
     assert not isinstance(rows, Sized)
     assert Pipeline.__name__ == Pipeline.__qualname__ == "Pipeline"
-
-
-def list_warnings(action):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", MapReduceWarning)
-        action()
-    return [str(one.message) for one in caught if one.category is MapReduceWarning]
-
-
-def test_late_bound_loop_variable_warns_once(read):
-    def get(row):
-        return row[column]
-
-    rows = read(ROWS)
-    for column in ("id", "city", "amount"):
-        rows = rows.assign(**{f"{column}_copy": lambda row: get(row)})
-    [text] = list_warnings(rows.count)
-    assert "'column' has changed since assign('id_copy')" in text
-
-
-def test_late_bound_global_variable_warns_even_after_step_has_run(read):
-    script = {"__name__": "__main__", "numbers": read(range(9))}
-    loop = "for k in (2, 3):\n numbers = numbers.filter(lambda n: n % k)\n numbers.count()"
-    [text] = list_warnings(lambda: exec(loop, script))
-    assert "'k' has changed" in text
-
-
-def test_intentional_variable_changes_do_not_trigger_late_binding_warning(read):
-    least = 1
-    numbers = read(range(4)).filter(lambda n: n >= least)
-    assert numbers.count() == 3
-    least = 2
-    for k in (2, 3):
-        numbers = numbers.map(lambda n, k=k: n * k)
-    assert numbers.collect() == [12, 18]
 
 
 def test_save_lists_files_once_for_planning_and_sees_new_files_later(tmp_path, monkeypatch):

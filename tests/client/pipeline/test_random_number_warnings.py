@@ -1,4 +1,4 @@
-"""A job without a seed warns only if it uses a random generator in a likely unintended way."""
+"""A job without a seed warns only if it draws from a generator whose seed workers do not get."""
 
 import random
 
@@ -28,15 +28,6 @@ def unseeded_script():
     yield
     random.setstate(state)
     np.random.set_bit_generator(bits)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("make", [random.Random, np.random.default_rng, np.random.RandomState])
-def test_copied_random_generator_warns_only_if_used(read, make):
-    copied = make()
-    assert read(range(3)).map(lambda _: copied is None).count() == 3
-    with pytest.warns(MapReduceWarning, match=r"has a copy.*Options\(seed="):
-        read(range(3)).map(lambda _: copied.random()).collect()
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 import os
 import random
 import warnings
+from email.utils import make_msgid
 from functools import partial
 
 import numpy as np
@@ -14,6 +15,7 @@ from map_reduce import (
     Files,
     Options,
     ServerInterface,
+    Source,
     counter,
     maps,
     per_worker,
@@ -169,14 +171,100 @@ def test_sample_of_bare_path_is_the_same_for_two_steps_that_name_columns(read, t
 
 
 @pytest.mark.parametrize("step", [lambda items: items.sample(0.5), lambda items: items.map(draw)])
-def test_step_whose_numbers_change_because_of_similar_branch_warns(read, step):
-    numbers = read(range(9), options=SEED)
+def test_step_keeps_its_numbers_when_a_similar_branch_is_added(read, step):
+    numbers = read(range(40), options=SEED)
     second = step(numbers)
-    both = step(numbers).concat(second)
+    both = step(numbers).map(lambda n: [n]).concat(second)
     both.explain()
-    second.collect()
-    with pytest.warns(MapReduceWarning, match="other random numbers than in an earlier action"):
-        both.collect()
+    alone = second.collect()
+    together = both.collect()
+    assert together[-len(alone) :] == alone
+    assert together[: -len(alone)] != [[n] for n in alone]
+    assert both.collect() == together
+
+
+def test_cached_calls_whose_numbers_a_similar_branch_would_change_are_rejected(read):
+    def run(function):
+        numbers = read(range(3), options=Options(seed=42, cache=True))
+        second = numbers.map(function, retry=1)
+        second.collect()
+        return numbers.map(function, retry=1).concat(second).collect()
+
+    assert run(str) == [*"012012"]
+    with pytest.raises(ConfigError, match=r"other random numbers.*persist\(\)"):
+        run(draw)
+
+
+def test_reader_of_a_source_is_seeded_for_each_part(servers):
+    def simulate(count):
+        for _ in range(count):
+            yield random.random(), np.random.random(), unseeded.random()
+
+    unseeded = random.Random()
+    source = Source([3, 3], simulate)
+    records = servers[0].read(source, options=SEED).collect()
+    assert len({number for record in records for number in record}) == 18
+    with ServerInterface("inline") as inline:
+        for server in (servers[2], inline):
+            with_step = server.read(source, options=SEED).map(lambda one: (one, draw(one)))
+            assert [record for record, _ in with_step.collect()] == records
+    read = servers[1].read
+    assert read(source, options=SEED).take(4) == records[:4]
+    assert read(source, options=SEED).map(tuple, concurrency=2).collect() == records
+    assert read(source, options=Options(seed=1)).collect() != records
+    job = servers[1].startup(source, lambda _, one: [(one, 1)], reducers.sum, options=SEED)
+    assert set(job.result()) == set(records)
+
+
+def test_cached_records_of_a_source_depend_on_the_seed(read):
+    source = Source([0], lambda part: [random.random()], version=lambda part: 1)
+    first, second = (read(source, options=Options(seed=n, cache=True)).collect() for n in (1, 2))
+    assert first != second
+
+
+def test_readers_keep_their_explicit_seeds_and_differ_from_each_other(read):
+    own = [random.Random(0)]
+    assert read(Source([0], lambda part: [own[part].random()]), options=SEED).collect() == [
+        random.Random(0).random()
+    ]
+    sources = Source([0], lambda _: [random.random()]), Source([0], lambda _: [random.random()])
+    assert len(set(read([*sources], options=SEED).collect())) == 2
+
+
+@pytest.mark.parametrize("module", [random, np.random], ids=["random", "numpy"])
+def test_concurrent_calls_that_draw_stop_the_run(server, module):
+    options = Options(seed=1, on_bad_record="skip")
+    numbers = server.read(range(4), options=options)
+    for run in (
+        numbers.map(lambda _: module.random(), concurrency=2, retry=3).collect,
+        numbers.map_batches(lambda _: [module.random()], concurrency=2).collect,
+        lambda: [
+            *server.map(lambda _: module.random(), [1], concurrency=2, default=0, options=SEED)
+        ],
+    ):
+        with pytest.raises(MapError, match="its calls run concurrently"):
+            run()
+
+
+def test_concurrent_calls_can_use_random_delays_between_steps_that_draw(read):
+    def call(number):
+        # This package draws from `random`, as HTTP clients do before a retry.
+        make_msgid(domain="example")
+        return number
+
+    def run(function, **limits):
+        numbers = read(range(30), options=SEED).map(draw)
+        return numbers.map(function, **limits).map(draw).collect()
+
+    assert run(call, concurrency=4) == run(call, concurrency=1)
+    assert len(run(lambda _: random.SystemRandom().random(), concurrency=4)) == 30
+
+
+def test_input_that_names_a_file_twice_is_rejected_if_it_needs_seeds(read, letters):
+    assert read(Files([letters, letters]), options=SEED).count() == 6
+    with pytest.raises(ConfigError, match=r"letters.txt twice.*two inputs"):
+        read(Files([letters, letters]), options=SEED).map(draw).collect()
+    assert len(set(read([Files(letters), Files(letters)], options=SEED).map(draw).collect())) == 6
 
 
 def test_similar_branches_that_cannot_draw_do_not_warn(read):

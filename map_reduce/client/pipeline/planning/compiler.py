@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.changed_variables import warn_of_changed_variables
+from map_reduce.client.pipeline.changed_variables import check_variables
 from map_reduce.client.pipeline.planning.frames import with_frame_types
 from map_reduce.client.pipeline.planning.planner import (
     CallColumns,
@@ -90,6 +90,9 @@ def compile_plan(
     ordered = with_frame_types(steps.topological_order(last))
     last = ordered[-1]
     has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
+    if runs:
+        for step in steps.list_steps_to_run(ordered):
+            check_variables(step.variables, step.name, step.place)
     if runs and options.cache:
         from map_reduce.client.cache.outdated_work import check_outdated_work
         from map_reduce.client.pipeline.planning.costly_steps import name_costly_work
@@ -101,12 +104,10 @@ def compile_plan(
         from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results
 
         last = substitute_upstream_results(ordered, get_items, options)
-    if runs:
-        warn_of_changed_variables(last)
     if runs and options.seed is not None:
-        from map_reduce.client.pipeline.planning.seed_names import warn_of_changed_seeds
+        from map_reduce.client.pipeline.planning.seed_names import keep_seed_names
 
-        warn_of_changed_seeds(last, options.seed)
+        last = keep_seed_names(last, options)
     # make(reason) returns the stable plan, and make("") returns the tuned plan.
     make = partial(_run_passes, last, action, output, operations, runner, options, persists)
     if not options.cache:

@@ -1,0 +1,76 @@
+"""Finds the variables that a loop assigns, and the parts of variables that a function reads."""
+
+from __future__ import annotations
+
+import dis
+from functools import lru_cache
+from types import CodeType
+from typing import NamedTuple
+
+from map_reduce.analysis.bytecode import inner_code
+from map_reduce.analysis.statements import decode, is_subscript
+
+_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+_STORES = ("STORE_NAME", "STORE_GLOBAL", "STORE_DEREF")
+_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
+
+
+class CallSite(NamedTuple):
+    """A call in a code object.
+
+    Attributes:
+        offset: the offset of the call's instruction.
+        is_conditional: whether a condition precedes the call, within its loop if it is in one.
+        assigned_first: the globals and cells that the loop assigns only before the call.
+    """
+
+    offset: int
+    is_in_loop: bool
+    is_conditional: bool
+    assigned_first: frozenset[str]
+
+
+@lru_cache(maxsize=1024)
+def describe_call(code: CodeType, last_offset: int) -> CallSite:
+    """Describe the call that a frame is making, given its ``f_code`` and ``f_lasti``."""
+    steps = [*decode(code)]
+    # The offset can point into the inline cache that follows the instruction.
+    offset = max((step.offset for step in steps if step.offset <= last_offset), default=0)
+    loops = [
+        (step.argval, step.offset)
+        for step in steps
+        if step.opcode in _JUMPS and step.argval <= offset <= step.offset
+    ]
+    start = min((start for start, _ in loops), default=0)
+    end = max((end for _, end in loops), default=offset)
+    before = [step for step in steps if start <= step.offset < offset]
+    after = [step for step in steps if offset < step.offset <= end]
+    assigned = _list_assigned(before) - _list_assigned(after) if loops else frozenset()
+    return CallSite(offset, bool(loops), any("_IF_" in step.opname for step in before), assigned)
+
+
+def _list_assigned(steps: list[dis.Instruction]) -> frozenset[str]:
+    return frozenset(step.argval for step in steps if step.opname in _STORES)
+
+
+class Part(NamedTuple):
+    """An expression such as ``variable.name``, or ``variable["name"]`` if ``is_entry``."""
+
+    variable: str
+    name: str
+    is_entry: bool
+
+
+@lru_cache(maxsize=1024)
+def list_read_parts(code: CodeType) -> tuple[Part, ...]:
+    """Return the attributes and entries of globals and cells that the code reads by their names."""
+    found = []
+    for inner in inner_code(code):
+        steps = [step for step in decode(inner) if step.opname != "EXTENDED_ARG"]
+        for load, second, third in zip(steps, steps[1:], steps[2:], strict=False):
+            if load.opname not in _LOADS or type(second.argval) is not str:
+                continue
+            is_entry = second.opname == "LOAD_CONST" and is_subscript(third)
+            if is_entry or second.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+                found.append(Part(load.argval, second.argval, is_entry))
+    return tuple(found)
