@@ -72,9 +72,9 @@ def is_used_by(function: Any) -> bool:
     for value in _walk(function):
         if _is_generator(value):
             return True
-        if type(value) is types.FunctionType and _is_user_function(value):
-            if any("random" in code.co_names for code in inner_code(value.__code__)):
-                return True
+        is_own = type(value) is types.FunctionType and _is_user_function(value)
+        if is_own and any("random" in code.co_names for code in inner_code(value.__code__)):
+            return True
     return False
 
 
@@ -170,6 +170,8 @@ def set_seed(generator: Any, seed: int) -> None:
     """Reseed a random generator in place with a 128-bit seed."""
     if isinstance(generator, random.Random):
         generator.seed(seed)
+    elif hasattr(generator, "manual_seed"):
+        generator.manual_seed(seed % (1 << 64))
     elif not hasattr(generator, "get_state"):
         # Calling __init__ also resets the seed sequence that ``spawn`` uses.
         getattr(generator, "bit_generator", generator).__init__(seed)

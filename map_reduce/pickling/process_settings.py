@@ -9,8 +9,8 @@ logging configuration (``log_settings.py``). Only modules that the script has im
 The state of ``random`` and of NumPy's global generator is not copied, even if the script has seeded
 them. All workers would draw the same numbers, so a simulation split into twelve tasks would be the
 same simulation twelve times. For the same reason, a worker discards any seed that a module sets on
-import, and reseeds generators in global variables. ``Options(seed=)`` seeds the generators per item
-instead (``execution/seeding/seeders.py``).
+import, and reseeds generators in global variables and unseeded copies. ``Options(seed=)`` seeds the
+generators per item instead (``execution/seeding/seeders.py``).
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ def reseed_generator(value: Any) -> DeferredCall | None:
 
 
 def reduce_copied_generator(generator: Any) -> Any:
-    """Reduce a random generator, so that each copy gets a new seed unless it has an explicit one."""
+    """Reduce a random generator, so that each copy gets a new seed unless the user has set one."""
     from map_reduce.pickling import generators
 
     if not generators.needs_new_seed(generator):

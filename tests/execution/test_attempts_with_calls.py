@@ -256,7 +256,7 @@ def test_only_batch_that_fails_as_a_whole_reports_extra_items(stage):
     assert_fields(tally, extra_failed=2, records_skipped=1)
 
 
-def test_calls_are_seeded_unless_they_overlap(stage, monkeypatch):
+def test_serial_calls_are_seeded(stage, monkeypatch):
     async def draw(item):
         return item, random.random()
 

@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from msgspec.structs import replace
@@ -55,7 +56,10 @@ def seed_readers(converters: Converters, sources: Sequence[Any], seed: int) -> C
     """Return a job's converters, with the ``read`` function of each ``Source`` seeded."""
     seeded: dict[int, Any] = dict(converters)
     by_name: dict[str, list[int]] = {}
-    splits = (split for one in sources if isinstance(one, RingInput) for split in one.splits)
+    # A sample of an input, as for `take`, has pieces instead of splits.
+    splits = chain.from_iterable(
+        getattr(source, "splits", None) or getattr(source, "pieces", ()) for source in sources
+    )
     for number in dict.fromkeys(one.function for one in splits if isinstance(one, SourcePart)):
         read = named = converters[number]
         while isinstance(named, partial):

@@ -24,7 +24,7 @@ from map_reduce.client.cache.old_calls import check_old_calls
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
-from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.inputs.kinds import AnyInput, SourceInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.client.jobs.reusable_work import list_map_keys
@@ -368,6 +368,9 @@ class PipelineCache:
         if read.broadcasts:
             editions = " ".join(lineage.stages[number].edition for number in read.broadcasts)
             fingerprint = add_fingerprint_part(fingerprint, JOIN_PART, editions)
+        seed = self._options.seed
+        if seed is not None and not read.stage and type(self._inputs[read.source]) is SourceInput:
+            fingerprint = add_fingerprint_part(fingerprint, "the seed", str(seed))
         feed = CachedFeed(stage, index, fingerprint, (), (), code.combining)
         if not read.stage:
             splits, contents = sources[read.source]

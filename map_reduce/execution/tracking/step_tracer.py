@@ -12,6 +12,7 @@ mapped without batches (``skipping/single_pass.py``).
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 from map_reduce.execution.diagnostics.error_text import format_value
@@ -32,10 +33,12 @@ class StepTracer:
 
     Attributes:
         reducing_step: the step whose function is called for each key.
+        on_record: called with the position of each record or key, before its calls are counted.
     """
 
     def __init__(self, note: TraceRecord, phase: str, skipping: Skipping | None) -> None:
         self.reducing_step: StepLabel | None = None
+        self.on_record: Callable[[int], None] | None = None
         self._note = note
         self._phase = phase
         self._skips = skipping is not None
@@ -60,6 +63,8 @@ class StepTracer:
             self._calls.clear()
             self._call = call
             self._raised = 0, ""
+        if phase == self._phase and self.on_record is not None:
+            self.on_record(position)
         if phase == "reduce" and self.reducing_step is not None:
             where = f"{where}, in {self.reducing_step.text}"
         self._note(phase, position, where, record)

@@ -22,7 +22,7 @@ def run(request, server, tmp_path):
         names = {"server": server, "path": path, "numbers": server.read(range(10))}
         names["rows"] = server.read([{"a": 1, "b": 2}])
         names |= {one.__name__: one for one in (partial, Csv, Options, Source, SimpleNamespace)}
-        names["reducers"] = reducers
+        names |= {"reducers": reducers, "__name__": "script"}
         program = dedent(program)
         if request.param == "closures":
             body = "".join(f"    {line}\n" for line in program.splitlines())
@@ -46,8 +46,8 @@ def run(request, server, tmp_path):
         "numbers.map(lambda n: n % k).limit(3)",
         "rows.assign(c=lambda row: k)",
         "rows.with_column('c', lambda a: k, 'a')",
-        "rows.aggregate(c=reducers.sum(lambda row: k))",
-        "rows.map_groups(lambda key, group: [k], by='a')",
+        "rows.aggregate(c=(lambda row: k, reducers.sum))",
+        "rows.map_groups('a', lambda key, group: [k])",
         "server.read(Source([0], lambda part: [k]))",
         "server.read(Csv(path, types={'a': lambda text: k}))",
         "server.map(lambda n: n % k, range(3))",

@@ -260,6 +260,17 @@ def test_concurrent_calls_can_use_random_delays_between_steps_that_draw(read):
     assert len(run(lambda _: random.SystemRandom().random(), concurrency=4)) == 30
 
 
+def test_only_the_crashing_item_of_a_shuffled_record_is_skipped(read):
+    def check(batch):
+        return os._exit(1) if 7 in batch else batch
+
+    numbers = read([30], options=Options(on_bad_record="skip:1"))
+    shuffled = numbers.flat_map(lambda count: random.sample(range(count), count))
+    with pytest.warns(MapReduceWarning, match="1 bad record"):
+        kept = shuffled.map_batches(check, size=8).collect()
+    assert sorted(kept) == [number for number in range(30) if number != 7]
+
+
 def test_input_that_names_a_file_twice_is_rejected_if_it_needs_seeds(read, letters):
     assert read(Files([letters, letters]), options=SEED).count() == 6
     with pytest.raises(ConfigError, match=r"letters.txt twice.*two inputs"):
