@@ -109,4 +109,4 @@ def test_inline_search_follows_relative_import_of_loaded_module(sandbox):
     context.run(SCRIPT_JOB.set, ScriptJob())
     found = context.run(generators.find_generators, shop.a.f)
     generators._import_if_possible.cache_clear()
-    assert found == [(shop.b.G, False)]
+    assert found == [shop.b.G]

@@ -47,7 +47,7 @@ def run(request, server, tmp_path):
         "rows.assign(c=lambda row: k)",
         "rows.with_column('c', lambda a: k, 'a')",
         "rows.aggregate(c=(lambda row: k, reducers.sum))",
-        "rows.map_groups('a', lambda key, group: [k])",
+        "rows.map_groups('a', lambda group: [k])",
         "server.read(Source([0], lambda part: [k]))",
         "server.read(Csv(path, types={'a': lambda text: k}))",
         "server.map(lambda n: n % k, range(3))",

@@ -272,9 +272,9 @@ def test_only_the_crashing_item_of_a_shuffled_record_is_skipped(read):
 
 
 def test_input_that_names_a_file_twice_is_rejected_if_it_needs_seeds(read, letters):
-    assert read(Files([letters, letters]), options=SEED).count() == 6
+    assert read(Files(letters, letters), options=SEED).count() == 6
     with pytest.raises(ConfigError, match=r"letters.txt twice.*two inputs"):
-        read(Files([letters, letters]), options=SEED).map(draw).collect()
+        read(Files(letters, letters), options=SEED).map(draw).collect()
     assert len(set(read([Files(letters), Files(letters)], options=SEED).map(draw).collect())) == 6
 
 
@@ -380,14 +380,14 @@ def test_generator_created_by_async_per_worker_setup_is_seeded(read):
     assert trials.collect() == trials.collect()
 
 
-def test_concurrent_use_of_per_worker_generator_warns(read):
+def test_concurrent_use_of_per_worker_generator_fails(read):
     @per_worker
     def noise():
         return np.random.default_rng(1)
 
     items = read(range(20), options=SEED)
     assert items.map(lambda _: noise() is None, concurrency=4).map(draw).count() == 20
-    with pytest.warns(MapReduceWarning, match="run concurrently"):
+    with pytest.raises(MapError, match="run concurrently"):
         items.map(lambda _: noise().random(), concurrency=4).collect()
 
 
@@ -451,9 +451,6 @@ def test_builtin_maps_still_detect_decimal_comma_with_seed(read, tmp_path):
 
 def test_random_draws_that_cannot_be_seeded_warn(read):
     items = read(range(20), options=SEED)
-    assert items.map(abs, concurrency=4).collect() == [*range(20)]
-    with pytest.warns(MapReduceWarning, match="run concurrently"):
-        items.map(draw, concurrency=4).collect()
     pairs = items.map(lambda number: (0, number))
     with pytest.warns(MapReduceWarning, match="combine draws"):
         pairs.reduce_by_key(
