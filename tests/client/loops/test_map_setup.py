@@ -150,7 +150,7 @@ def test_loops_that_need_jobs_run_in_windows_and_cannot_read_in_a_thread(fakes, 
         assert set_up(fakes, [1, 2], **arguments) is None
         with pytest.raises(ConfigError, match=message):
             set_up(fakes, [1], threaded=True, **arguments)
-    step = ("map(echo)", echo, NO_LIMITS | arguments, ANY)
+    step = ("map(echo)", echo, NO_LIMITS | arguments, ANY, ANY)
     fakes.map_in_windows.assert_called_with(fakes.pipelines(), step, ([1, 2],), 2, ANY, False)
 
 
