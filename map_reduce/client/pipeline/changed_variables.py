@@ -220,6 +220,9 @@ def _list_variables(function: FunctionType) -> Iterator[_Variable]:
     yield from variables.values()
     for owner, name, is_entry in list_read_parts(code):
         value = variables[owner].read() if owner in variables else None
+        # An installed module's attributes, such as sys.stdout, are not the user's variables.
+        if type(value) is ModuleType and not is_user_module(value):
+            continue
         if not is_entry:
             if name in (attributes := _get_attributes(value)):
                 yield _Variable(attributes, name, f"{owner}.{name}")
@@ -268,10 +271,10 @@ class _Digester(pickle.Pickler):
 
 
 def _digest(value: Any) -> object:
-    """Return a token that is equal for values with the same contents."""
+    """Return a token that is equal only for values that are known to have the same contents."""
     digester = _Digester()
     try:
         digester.dump(value)
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
-        return id(value)
+        return object()
     return digester.hasher.digest()
