@@ -11,6 +11,7 @@ from planning import ACTION, make_runner, read
 from map_reduce import Cache, Csv, Options
 from map_reduce.client.cache import call_keys
 from map_reduce.client.pipeline.planning.compiler import compile_plan
+from map_reduce.errors import FunctionError
 from map_reduce.plan import plan
 from map_reduce.util.user_warnings import logged_warnings
 
@@ -138,14 +139,13 @@ def test_limit_causes_a_warning_only_in_a_cached_earlier_job_that_runs():
         assert ("steps before a limit" in dict(log.as_tuple())) == all(case)
 
 
-def test_changed_variable_causes_a_warning_only_if_the_plan_runs():
-    amount = 1
-    pipeline = ITEMS.map(lambda item: item + amount)
-    amount = 2
-    for runs in False, True:
-        with logged_warnings(raises=False) as log:
-            compile_pipeline(pipeline, settings={"runs": runs})
-        assert bool(log.as_tuple()) == runs
+def test_variable_of_a_later_round_is_rejected_only_if_the_plan_runs():
+    pipeline = ITEMS
+    for amount in (1, 2):
+        pipeline = pipeline.map(lambda item: item + amount)  # noqa: B023
+    compile_pipeline(pipeline, settings={"runs": False})
+    with pytest.raises(FunctionError, match="`amount` has changed"):
+        compile_pipeline(pipeline, settings={"runs": True})
 
 
 def test_batches_are_split_by_position_only_for_functions_with_results_of_version_0_3(monkeypatch):
