@@ -58,7 +58,7 @@ def seed_readers(converters: Converters, sources: Sequence[Any], seed: int) -> C
     by_name: dict[str, list[int]] = {}
     # A sample of an input, as for `take`, has pieces instead of splits.
     splits = chain.from_iterable(
-        getattr(source, "splits", None) or getattr(source, "pieces", ()) for source in sources
+        one.splits if isinstance(one, RingInput) else getattr(one, "pieces", ()) for one in sources
     )
     for number in dict.fromkeys(one.function for one in splits if isinstance(one, SourcePart)):
         read = named = converters[number]
