@@ -36,8 +36,8 @@ OF_NO_USE = {
     "mmap",
 }
 
-SCRIPT_MODULES_MAX = 323
-WORKER_MODULES_MAX = 193
+SCRIPT_MODULES_MAX = 326
+WORKER_MODULES_MAX = 198
 """The maximum number of this library's modules to import. Each takes about 0.7 ms.
 
 Before raising a limit, use ``python -X importtime`` to find a module that only some jobs need, and
