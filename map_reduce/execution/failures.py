@@ -99,6 +99,10 @@ class CallsMovedError(FunctionError):
         self.numbers = numbers
 
 
+class OrderDependenceError(FunctionError):
+    """A function's result provably depends on earlier items (``tracking/order_check.py``)."""
+
+
 class CallsHandedOverError(FunctionError):
     """Ends the calls of a record whose next call needs a new worker.
 
@@ -164,7 +168,8 @@ class UserCodeFailure(Exception):
         self.is_whole = False
         self.is_additional_item = False
         self.is_separated = False
-        self.is_final = isinstance(original, KnownCrash)
+        # A retry could miss the proof of an order dependence.
+        self.is_final = isinstance(original, KnownCrash | OrderDependenceError)
         self.culprit: UserCodeFailure | None = None
         self.call = ""
         self.record_number = -1

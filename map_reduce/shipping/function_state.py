@@ -7,39 +7,22 @@ installed packages is not detected.
 
 from __future__ import annotations
 
-import builtins
 import gc
 import sys
-from array import array
-from collections import Counter, UserDict, deque
+from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping
 from functools import partial, reduce
 from inspect import getattr_static
-from types import CodeType, FunctionType, MethodType, SimpleNamespace
+from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 from map_reduce.analysis.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
-from map_reduce.analysis.data_flow import DottedName, find_data_flow
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
 from map_reduce.shipping.monkeypatches import MUTATING_METHODS
 from map_reduce.shipping.used_names import iter_scopes
 
 PER_WORKER_MODULE = "map_reduce.workers.per_worker"
 """Name of the module that defines ``per_worker``. Most scripts never need to import it."""
-
-VISITS_MAX = 32
-"""Number of argument lists for which a function is analyzed. Recursion can reach millions."""
-
-_SEEDING_FUNCTIONS = ("seed", "manual_seed")
-_READING_BUILTINS = frozenset(dir(builtins)) - {
-    "delattr",
-    "eval",
-    "exec",
-    "getattr",
-    "setattr",
-    "vars",
-}
-_DATA_TYPES = (array, bytearray, deque, dict, list, set, SimpleNamespace, UserDict)
 
 
 def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
@@ -68,100 +51,6 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
         else:
             waiting += _list_wrapped(value)
     return False
-
-
-def can_change_data(work: object, *, is_strict: bool = False) -> bool:
-    """Return whether the functions seed a generator, or can change data that their calls share.
-
-    Unlike :func:`keeps_state`, this follows the data through local variables and into the arguments
-    of helper functions. The answer is only a guess, so no cache key may depend on it.
-
-    Args:
-        is_strict: whether data also counts as changed if it goes where this analysis cannot follow.
-    """
-    reached: list[tuple[Any, dict[int | str, Any]]] = [(work, {})]
-    seen = set()
-    visits: Counter[int] = Counter()
-    # This is a breadth-first search: the loop appends to the list that it iterates over.
-    for value, arguments in reached:
-        is_method = type(value) is MethodType
-        function, owner = (value.__func__, value.__self__) if is_method else (value, None)
-        if is_strict and _loses_track(function, owner, arguments):
-            return True
-        key = (id(function), id(owner), *arguments, *map(id, arguments.values()))
-        if key in seen or visits[id(function)] >= VISITS_MAX:
-            continue
-        seen.add(key)
-        visits[id(function)] += 1
-        if type(value) is partial:
-            reached.append((value.func, dict([*enumerate(value.args), *value.keywords.items()])))
-        if type(function) is not FunctionType or not _is_user_defined(function):
-            reached += ((wrapped, {}) for wrapped in _list_wrapped(value))
-            continue
-        variables = _bind(function, owner, arguments)
-        reached += ((one, {}) for one in _iter_named_values(function, variables) if callable(one))
-        flow = find_data_flow(function.__code__, MUTATING_METHODS)
-        resolve = partial(_resolve, function, variables)
-        if any(_is_data(resolve(name)) for name in flow.changed):
-            return True
-        for call in flow.calls:
-            if _seeds_shared_generator(call.function, variables):
-                return True
-            if _is_reading_builtin(call.function, function):
-                continue
-            values = [(parameter, resolve(name)) for parameter, name in call.arguments]
-            passed = {parameter: one for parameter, one in values if _is_data(one)}
-            reached.append((resolve(call.function), passed))
-    return False
-
-
-def _loses_track(function: Any, owner: object, arguments: dict[int | str, Any]) -> bool:
-    """Return whether a call passes data to unknown or installed code, or into ``*args``."""
-    passed = [name for name, value in arguments.items() if _is_data(value) and not callable(value)]
-    if type(function) is not FunctionType:
-        return bool(passed)
-    if not _is_user_defined(function):
-        return bool(passed) and str(function.__module__).partition(".")[0] != THIS_LIBRARY
-    code = function.__code__
-    positions = range(code.co_argcount - (owner is not None))
-    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    return not {*positions, *names}.issuperset(passed)
-
-
-def _is_reading_builtin(called: DottedName, caller: FunctionType) -> bool:
-    name, *attributes = called.parts
-    is_builtin = called.is_global and not attributes and name not in caller.__globals__
-    return is_builtin and name in _READING_BUILTINS
-
-
-def _seeds_shared_generator(called: DottedName, variables: dict[str, Any]) -> bool:
-    # The module can also be a local variable, if the function imports it.
-    is_shared = called.is_global or called.parts[0] in variables or "random" in called.parts
-    return is_shared and called.parts[-1] in _SEEDING_FUNCTIONS
-
-
-def _bind(function: FunctionType, owner: object, arguments: dict[int | str, Any]) -> dict[str, Any]:
-    """Return a call's known local variables, given its arguments by position or keyword."""
-    code = function.__code__
-    names = dict(enumerate(code.co_varnames[owner is not None : code.co_argcount]))
-    variables = {**_list_variables(function, owner), **(function.__kwdefaults__ or {})}
-    for parameter, value in arguments.items():
-        variables[names.get(parameter, "") if isinstance(parameter, int) else parameter] = value
-    return variables
-
-
-def _resolve(function: FunctionType, variables: dict[str, Any], name: DottedName) -> Any:
-    """Return the value of a name in a function, or None if it is unknown."""
-    first, *attributes = name.parts
-    scope = function.__globals__ if name.is_global else variables
-    return reduce(_look_up, attributes, scope.get(first))
-
-
-def _is_data(value: object) -> bool:
-    """Return whether a value is a mutable container, or an instance of a user-defined class."""
-    kind = type(value)
-    is_array = kind is getattr(sys.modules.get("numpy"), "ndarray", None)
-    return is_array or issubclass(kind, _DATA_TYPES) or _is_user_defined(kind)
 
 
 def list_user_code(work: object) -> tuple[list[CodeType], list[Any]]:

@@ -191,6 +191,10 @@ class _Value:
         PROCESS.containers_by_maker.pop(self.maker, None)
         self.clean_up_with(self._drop)
 
+    def peek(self) -> Any:
+        """Return the value if it exists, or else None."""
+        return self.future.result() if self._is_set_up() else None
+
     def _is_set_up(self) -> bool:
         return self.future.done() and self.future.exception() is None
 

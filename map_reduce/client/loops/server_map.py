@@ -89,6 +89,7 @@ def map_items(
     retry = None if policy is None else policy.retry
     dedupes = False if policy is None else policy.dedupe
     loop = LoopFunction(function, label, retry, dedupes=dedupes)
+    loop.checks_order = not options.divide_by_time
     loop.has_version = policy is not None and policy.version is not None
     if options.seed is not None:
         from map_reduce.client.pipeline.planning.seed_paths import create_first_seeder

@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -154,7 +154,7 @@ class WorkerHealth:
         handover: as in ``StartAttempt``.
         outgoing: the handover of a record that declares this worker broken, without its number.
         failures: the number of recorded failures.
-        per_worker_values: an object that references this worker's ``per_worker`` values.
+        per_worker_values: this worker's ``per_worker`` values (``workers/values.py``).
     """
 
     def __init__(self) -> None:
@@ -162,7 +162,7 @@ class WorkerHealth:
         self.handover: Handover | None = None
         self.outgoing = Handover(-1, is_declared=True)
         self.failures = 0
-        self.per_worker_values: object = None
+        self.per_worker_values: dict[Any, Any] = {}
         self._state = WorkerState.HEALTHY
         self._is_replaceable = False
         self._has_spare_calls = True

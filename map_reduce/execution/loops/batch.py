@@ -18,6 +18,7 @@ from map_reduce.execution.loops.function import LoopFunction, seed_path_of_item
 from map_reduce.execution.outputs.item_writers import ItemWriter
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.execution.tracking.early_results import EarlyResults
+from map_reduce.execution.tracking.order_check import find_check
 from map_reduce.execution.tracking.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import MapWork, StartAttempt
@@ -38,7 +39,7 @@ def select_for_batch(
     """Return the functions for an attempt that processes a batch of a loop's items."""
     if tracker.note is not None:
         tracker.note = partial(_trace_with_label, tracker.note, loop.label)
-    function = loop.function if loop.seeder is None else partial(_call_seeded, loop, tracker)
+    function = _prepare_function(loop, tracker)
     limit = _ResultLimit(tracker)
     mapper = _ItemMap(function, loop.label, limit)
     if isinstance(order.work, MapWork) and order.work.sends_early_results:
@@ -124,6 +125,13 @@ class _ItemMap(PerTask):
             countdown = countdown - 1 or self._limit.measure(result)
             yield None, result
         self._countdown = countdown
+
+
+def _prepare_function(loop: LoopFunction, tracker: ProgressTracker) -> Callable[[Any], Any]:
+    """Return the loop's function, with its seeding and its order check."""
+    function = loop.function if loop.seeder is None else partial(_call_seeded, loop, tracker)
+    check = find_check(loop.function) if loop.checks_order else None
+    return function if check is None else check.wrap(function, function)
 
 
 def _call_seeded(loop: LoopFunction, tracker: ProgressTracker, item: Any) -> Any:

@@ -21,6 +21,8 @@ class LoopFunction:
         dedupes: whether equal items share a call.
 
     Attributes:
+        checks_order: whether results that depend on earlier items are an error. They are not for
+            ``Pool`` and the executor, whose calls can share their worker's state on purpose.
         has_version: whether the cache identifies the function by a version instead of by its code.
         marker_tokens: the tokens of the markers that a worker had loaded before the first item,
             which the function can therefore reference (``migrations/item_digests.py``).
@@ -40,6 +42,7 @@ class LoopFunction:
         self.retry = retry
         self.seeder = seeder
         self.dedupes = dedupes
+        self.checks_order = False
         self.has_version = False
         self.marker_tokens: frozenset[str] | None = None
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from operator import length_hint
+from types import FunctionType
 from typing import Any
 
 from map_reduce.util.native import compiled
+
+UNCHECKED = "unchecked function"
+"""The attribute in which a step's wrapper keeps the step's own function."""
 
 
 class _WatchedRows:
@@ -53,7 +57,9 @@ class RowNarrower:
     """Decodes only the columns that a filter function reads, if the filter drops most rows."""
 
     def __init__(self, function: Any) -> None:
-        self._function = function
+        # The order check's wrapper reads no columns itself (``pipeline/checked_steps.py``).
+        is_plain = type(function) is FunctionType
+        self._function = vars(function).get(UNCHECKED, function) if is_plain else function
         self._names: set[Any] | None = None
         self._rows = 0
         self._has_narrowed = False

@@ -51,6 +51,7 @@ class StageTask(NamedTuple):
         labels_without_origin: receives the labels of the steps whose items have no origin, although
             the task's records have one.
         part_size: measures the saved rows, if parts of a ``Source`` can share files.
+        checks_order: whether a step whose results depend on earlier items is an error.
     """
 
     stage: int
@@ -71,6 +72,7 @@ class StageTask(NamedTuple):
     count_keys: Callable[[], int] = int
     labels_without_origin: set[int] | None = None
     part_size: PartSizeMeter | None = None
+    checks_order: bool = False
 
 
 class StagedFunctions:

@@ -1,10 +1,7 @@
-"""Observes whether steps or a map function keep state in a worker, so that tasks are not shared.
+"""Observes whether steps or a map function change their data in a worker, by comparing snapshots.
 
-The script finds direct changes in the bytecode (``shipping/function_state.py``). This module finds
-the others, such as those through a helper function, an alias or a lookup in a ``defaultdict``. It
-takes a snapshot of the steps' data before the worker's first call, and another before it shares.
-It also follows the data through the code, because the first change can come later. If that misses
-a late change, the task is already divided, so the worker can only warn.
+A worker whose steps have changed their data stops sharing its tasks, caches no results by item, and
+checks whether the results depend on earlier items (``order_check.py``).
 
 A snapshot starts at the steps, and follows the variables and attributes that the user's code names.
 It also follows the contents of containers, as far as the limits below allow. The objects of
@@ -13,19 +10,19 @@ installed packages and the caches of :mod:`functools` are omitted, because they 
 Invariants:
 
 - A snapshot runs no user code, so it accesses objects only through the methods of built-in types.
-- A snapshot keeps only scalars alive, so that finalizers run at their usual time.
+- A snapshot keeps only scalars and random generators alive, so that finalizers run on time.
 """
 
 from __future__ import annotations
 
 import gc
+import opcode
 import sys
 import time
 import zlib
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from functools import cache, cached_property, partial
 from itertools import islice
 from types import (
@@ -41,9 +38,9 @@ from types import (
 from typing import Any
 
 from map_reduce.analysis.bytecode import find_imports, inner_code
+from map_reduce.pickling.generators import get_state
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
-from map_reduce.shipping.function_state import can_change_data
-from map_reduce.util.user_warnings import warn
+from map_reduce.shipping.function_state import PER_WORKER_MODULE
 
 CONTAINER_VALUES_MAX = 4096
 """Number of a container's first values that a snapshot records, in addition to its length."""
@@ -51,14 +48,17 @@ CONTAINER_VALUES_MAX = 4096
 NAMED_VALUES_MAX = 1 << 22
 """Number of a named container's first values that a checksum covers."""
 
-CACHED_VALUES_MAX = 64
-"""Number of the first values in a cache of :mod:`functools` that are inspected."""
-
 BUFFER_BYTES = 1 << 16
 """Number of an array's bytes that are copied at a time, and that a checksum covers in any case."""
 
 NAMED_BYTES_MAX = 64 << 20
 """Number of a named array's first bytes that a checksum covers."""
+
+QUICK_DIVISOR = 64
+"""Divisor of the limits for named data in the snapshots of the order check, which every loop takes.
+
+It reduces the time for a checksum from up to 100 ms to about 2 ms.
+"""
 
 COST_MAX = 30_000
 """Cost at which a snapshot stops following the contents of containers. A recorded value costs 1."""
@@ -69,13 +69,10 @@ OBJECT_COST = 30
 PAUSE_FACTOR = 20
 """Minimum time between two comparisons, as a multiple of the first one's duration."""
 
-_LATE_STATE = (
-    "a step changed a global variable, a closure or an attribute after idle workers had taken over "
-    "part of its task. Each worker has its own copy of that data, so the result can be wrong if it "
-    "depends on earlier items. To keep such a task in one worker, store the data in a per_worker "
-    "value. If it does not matter which worker gets which items, as for a memo, use "
-    "functools.cache, or pass options=Options(divide_by_time=True) to read() or startup()"
+_STORES = frozenset(
+    opcode.opmap[name] for name in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME")
 )
+"""The instructions by which code without any mutable data can acquire some."""
 
 _SCALAR_IDS = frozenset(map(id, (NoneType, bool, int, float, complex, str, bytes)))
 """The ids of the scalar types. Hashing a class could run the code of its metaclass."""
@@ -108,21 +105,16 @@ _get_class_variables = vars(type)["__dict__"].__get__
 
 
 class StateWatch:
-    """Compares the steps' data with a snapshot. Create the watch before the steps' first call.
+    """Compares the steps' data with a snapshot. Create the watch before the steps' first call."""
 
-    Args:
-        is_cautious: whether probable state counts too. See ``_Snapshot.is_suspect``.
-    """
-
-    def __init__(self, steps: tuple[object, ...], *, is_cautious: bool = True) -> None:
+    def __init__(self, steps: tuple[object, ...]) -> None:
         self._steps = steps
-        self._first = _Snapshot(steps)
-        self._is_cautious = is_cautious
-        self._has_state = self._first.implies_state or (is_cautious and self._first.is_suspect)
+        self._first = Snapshot(steps)
+        self._has_state = self._first.is_incomplete
         self._next_check_s = 0.0
 
     def has_state(self, *, is_exact: bool = False) -> bool:
-        """Return whether the steps have changed their data, or are expected to change it.
+        """Return whether the steps have changed their data, or have data that cannot be compared.
 
         This is safe to call while another thread runs the steps.
 
@@ -131,69 +123,45 @@ class StateWatch:
         """
         if self._has_state or (time.monotonic() < self._next_check_s and not is_exact):
             return self._has_state
-        if self._is_cautious and self._can_change_data:
-            return True
         start_s = time.thread_time()
-        current = _Snapshot(self._steps)
-        if current.differs_from(self._first) or (self._is_cautious and current.is_suspect):
+        if Snapshot(self._steps).differs_from(self._first):
             self._has_state = True
         self._next_check_s = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start_s)
         return self._has_state
-
-    def might_have_state(self, *, is_exact: bool = False) -> bool:
-        """Like :meth:`has_state`, but also suspect a late change that the code hides.
-
-        That is the case if the data looks like unused state, or is passed to code that cannot be
-        analyzed. This check is for work that programs can expect to run in one worker.
-        """
-        is_suspect = self._first.has_unused_state or self._might_change_data
-        return is_suspect or self.has_state(is_exact=is_exact)
-
-    @cached_property
-    def _might_change_data(self) -> bool:
-        return can_change_data(self._steps, is_strict=True)
-
-    @cached_property
-    def _can_change_data(self) -> bool:
-        return can_change_data(self._steps)
 
     def can_reach(self, value: object) -> bool:
         """Return whether an object is part of the steps' data."""
         return self._first.contains(value)
 
-    @contextmanager
-    def warning_if_shared(self, is_shared: bool, has_shared: Callable[[], bool]) -> Iterator[None]:
-        """Warn if the steps change their data while the block maps a part of a shared task.
 
-        Args:
-            is_shared: whether the task was shared before the block.
-            has_shared: returns whether the block itself has released records to idle slots.
-        """
-        # This worker can have state from other tasks and stages, but then it shares nothing itself.
-        before = _Snapshot(self._steps) if is_shared else self._first
-        yield
-        if (is_shared or has_shared()) and _Snapshot(self._steps).differs_from(before):
-            self._has_state = True
-            warn(_LATE_STATE)
-
-
-class _Snapshot:
+class Snapshot:
     """A summary of the objects that some steps can reach.
 
     An object is *named* if the steps reach it through variables and attributes alone. Named objects
     are inspected first, and regardless of the cost.
 
+    Args:
+        per_worker_values: the existing values, by their function. If given, the snapshot is for the
+            order check. It then also covers state that does not prevent sharing: these values,
+            those of cached functions without parameters, and random generators.
+
     Attributes:
-        implies_state: whether the steps have state even if the first records leave it unchanged.
-            That is an iterator, or a named empty ``defaultdict``, which any lookup fills.
-        is_suspect: whether the steps probably have state that a comparison would miss. They have an
-            empty or a cached set and call ``add`` or ``update``, or have a cached random generator.
-        has_unused_state: whether they reach a random generator, or a mutable container that is
-            empty or holds only values such as 0 and None. A lookup table rarely looks like that.
+        is_incomplete: whether some data cannot be compared, such as the position of an iterator.
+        can_change: whether a later snapshot could differ.
+        names: the globals and attributes that the user's code names.
+        generators: each random generator and its state, by id.
     """
 
-    def __init__(self, steps: tuple[object, ...]) -> None:
-        self.implies_state = self.is_suspect = self.has_unused_state = False
+    def __init__(
+        self, steps: tuple[object, ...], *, per_worker_values: Mapping[Any, Any] | None = None
+    ) -> None:
+        self.is_incomplete = self.can_change = False
+        self.names: set[str] = set()
+        self.generators: dict[int, tuple[Any, bytes]] = {}
+        self._is_for_check = per_worker_values is not None
+        self._per_worker_values = {id(key): one for key, one in (per_worker_values or {}).items()}
+        self._divisor = QUICK_DIVISOR if self._is_for_check else 1
+        self._dict_lengths: dict[int, int] = {}
         # The summaries of containers and instances, and of functions, classes and modules, by id.
         self._data: dict[int, object] = {}
         self._definitions: dict[int, object] = {}
@@ -201,27 +169,32 @@ class _Snapshot:
         self._contents: deque[Any] = deque()
         self._seen: set[int] = set()
         self._cost = 0
-        self._has_open_set = False
-        # The names in the code so far, and the values of the attributes with other names.
-        self._names: set[str] = set()
+        # The values of the attributes that no code has named so far.
         self._unnamed: defaultdict[str, list[Any]] = defaultdict(list)
         try:
             self._inspect_all()
         except RuntimeError:
             # Another thread has resized a container during its iteration.
-            self.implies_state = True
-        self.is_suspect |= self._has_open_set and not self._names.isdisjoint(("add", "update"))
+            self.is_incomplete = True
+        self.can_change |= bool(self.is_incomplete or self._data or self.generators)
+        self._per_worker_values.clear()
         self._contents.clear()
         self._named.clear()
         self._unnamed.clear()
 
-    def differs_from(self, earlier: _Snapshot) -> bool:
-        """Return whether the data has changed. An import that adds only code is not a change."""
-        return (
-            self.implies_state
-            or self._data != earlier._data
-            or any(self._definitions.get(key) != old for key, old in earlier._definitions.items())
-        )
+    def differs_from(self, earlier: Snapshot) -> bool:
+        """Return whether the data has changed, or cannot be compared."""
+        return self.is_incomplete or self.has_other_data(earlier)
+
+    def has_other_data(self, earlier: Snapshot) -> bool:
+        """Return whether a change is visible. An import that adds only code is not a change."""
+        old = earlier._definitions.items()
+        return self._data != earlier._data or any(self._definitions.get(k) != v for k, v in old)
+
+    def has_longer_dict(self, earlier: Snapshot) -> bool:
+        """Return whether a dict has gained entries, as a memo does."""
+        old = earlier._dict_lengths
+        return any(length > old.get(key, 0) for key, length in self._dict_lengths.items())
 
     def contains(self, value: object) -> bool:
         return id(value) in self._seen
@@ -253,27 +226,31 @@ class _Snapshot:
             self._named += (value.func, *value.args, *value.keywords.values())
         elif module == "functools":
             self._named.append(wrapped := _read_attributes(value).get("__wrapped__"))
-            if type(wrapped) is FunctionType:
-                self._inspect_cached_values(value)
+            is_getter = type(wrapped) is FunctionType and not wrapped.__code__.co_argcount
+            if is_getter and self._is_for_check:
+                self._follow_cached_value(value)
         elif module == "builtins" and kind in _DELEGATES:
             self._named += (getattr(value, name) for name in _DELEGATES[kind])
         elif module in ("builtins", "itertools") and "__next__" in _get_class_variables(kind):
-            self.implies_state = True
+            self.is_incomplete = True
+        elif (module, _get_name(kind)) in _RANDOM_GENERATORS:
+            if self._is_for_check and is_named:
+                self.generators[id(value)] = value, get_state(value)
         elif kind is bytearray or kind is array or _is_mutable_numpy_array(value):
             self._cost += min(sys.getsizeof(value), BUFFER_BYTES) // 64
-            bytes_max = NAMED_BYTES_MAX if is_named else BUFFER_BYTES
+            bytes_max = NAMED_BYTES_MAX // self._divisor if is_named else BUFFER_BYTES
             self._data[id(value)] = _summarize_array(value, bytes_max)
         else:
             self._inspect_data(value, is_named)
 
-    def _inspect_cached_values(self, function: object) -> None:
-        """Look for a set or a random generator among the first values in a function's cache."""
-        held = gc.get_referents(function)[:CACHED_VALUES_MAX]
-        for cache_dict in [one for one in held if type(one) is dict]:
-            held += islice(cache_dict.values(), CACHED_VALUES_MAX)
-        kinds = [*map(type, held)]
-        self._has_open_set |= any(kind is set for kind in kinds)
-        self.is_suspect |= any(map(_is_random_generator, kinds))
+    def _follow_cached_value(self, function: object) -> None:
+        """Follow the value of a cached function without parameters, which acts like a global."""
+        self.can_change = True
+        for held in gc.get_referents(function):
+            if type(held) is not dict:
+                self._named.append(held)
+            elif () in held:
+                self._named.append(held[()])
 
     def _inspect_function(self, function: FunctionType) -> None:
         self._follow_attributes(vars(function))
@@ -284,6 +261,7 @@ class _Snapshot:
         codes = [*inner_code(function.__code__)]
         names = [name for code in codes for name in code.co_names]
         self._add_names(names)
+        self.can_change |= any(not _STORES.isdisjoint(code.co_code[::2]) for code in codes)
         variables = [namespace[name] for name in names if name in namespace]
         # Unlike cell_contents, this does not raise if a cell is empty.
         variables += gc.get_referents(*(function.__closure__ or ()))
@@ -314,6 +292,9 @@ class _Snapshot:
 
     def _follow_library_object(self, value: object) -> None:
         """Follow the fields of a step or wrapper, except for the library's own containers."""
+        if _get_module_name(type(value)) == PER_WORKER_MODULE:
+            self.can_change = True
+            self._named.append(self._per_worker_values.get(id(value)))
         fields = [*gc.get_referents(value), *_read_attributes(value).values()]
         for field in fields[:CONTAINER_VALUES_MAX]:
             if type(field) is tuple:
@@ -330,14 +311,10 @@ class _Snapshot:
         if base is not None:
             length, values = _read_container(value, base)
         if is_named and length > CONTAINER_VALUES_MAX and base is not tuple:
-            checksum = _sum_ids(value, base)
-        self._has_open_set |= is_named and base is set and not length
-        if base is None:
-            self.has_unused_state |= is_named and _is_random_generator(kind)
-        elif base is not tuple:
-            self.has_unused_state |= _are_blank(values[:length])
+            checksum = _sum_ids(value, base, NAMED_VALUES_MAX // self._divisor)
+        if base is dict:
+            self._dict_lengths[id(value)] = length
         if kind is defaultdict:
-            self.implies_state |= is_named and not length
             self._named.append(value.default_factory)
         if _is_user_class(kind) or _get_module_name(kind) in _PLAIN_MODULES:
             attributes = _read_attributes(value)
@@ -361,25 +338,15 @@ class _Snapshot:
             if type(name) is not str:
                 continue
             is_implicit = _is_special(name) and name not in _CONSTRUCTORS and callable(value)
-            if is_implicit or name in self._names:
+            if is_implicit or name in self.names:
                 self._named.append(value)
             else:
                 self._unnamed[name].append(value)
 
     def _add_names(self, names: Iterable[str]) -> None:
         for name in names:
-            self._names.add(name)
+            self.names.add(name)
             self._named += self._unnamed.pop(name, ())
-
-
-def _is_random_generator(kind: type) -> bool:
-    names = ((_get_module_name(base), base.__name__) for base in _get_mro(kind))
-    return any(name in _RANDOM_GENERATORS for name in names)
-
-
-def _are_blank(values: list[Any]) -> bool:
-    """Return whether all values are scalars that are false, such as 0 and None."""
-    return not any(id(type(value)) not in _SCALAR_IDS or value for value in values)
 
 
 def _summarize(values: list[Any]) -> list[Any]:
@@ -399,10 +366,10 @@ def _read_container(container: Any, base: Any) -> tuple[int, list[Any]]:
     return length, [*values, *islice(dict.keys(container), 1)]
 
 
-def _sum_ids(container: Any, base: Any) -> int:
+def _sum_ids(container: Any, base: Any, count: int) -> int:
     """Return a checksum that changes if a value of the container is replaced."""
     values = dict.values(container) if base is dict else base.__iter__(container)
-    return sum(map(id, islice(values, NAMED_VALUES_MAX)))
+    return sum(map(id, islice(values, count)))
 
 
 def _is_mutable_numpy_array(value: Any) -> bool:
@@ -461,6 +428,11 @@ def _is_special(name: object) -> bool:
 def _get_module_name(kind: type) -> str:
     name = vars(type)["__module__"].__get__(kind)
     return name if type(name) is str else ""
+
+
+def _get_name(kind: type) -> str:
+    name: str = vars(type)["__name__"].__get__(kind)
+    return name
 
 
 def _is_user_class(kind: type) -> bool:

@@ -175,8 +175,7 @@ class ItemMemo:
     ) -> None:
         self.cached = cached
         self.digester = StageDigester()
-        # A wrong suspicion would repeat the calls, and a real change is noticed before a store.
-        self._state = StateWatch((function,), is_cautious=False)
+        self._state = StateWatch((function,))
         self._tokens = tokens
         self._credit_s = FIRST_LOOKUP_CREDIT_S if cached.has_results else FIRST_CREDIT_S
         self._has_watched = False
