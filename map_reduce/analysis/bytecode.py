@@ -154,6 +154,12 @@ def inner_code(code: types.CodeType) -> Iterator[types.CodeType]:
             yield from inner_code(constant)
 
 
+def can_store_outside(code: types.CodeType) -> bool:
+    """Return whether code assigns a global, a cell or an attribute, or imports a module."""
+    names = "STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME"
+    return any(dis.opmap[name] in code.co_code[::2] for name in names)
+
+
 def is_function_body(code: types.CodeType) -> bool:
     """Return whether a code object belongs to a function, rather than to a module or class body."""
     return bool(code.co_flags & _FUNCTION_FLAG)

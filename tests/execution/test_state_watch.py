@@ -4,7 +4,6 @@ import functools
 import heapq
 import itertools
 import logging
-import random
 import re
 import sys
 import types
@@ -20,7 +19,6 @@ from map_reduce.execution.pipeline.program import watch_state
 from map_reduce.execution.tracking import state_watch
 from map_reduce.execution.tracking.state_watch import StateWatch
 from map_reduce.plan import plan
-from map_reduce.util.user_warnings import logged_warnings
 
 SEEN = {"old"}
 
@@ -158,8 +156,6 @@ STATEFUL = {
 @pytest.mark.parametrize("name", STATEFUL)
 def test_changed_data_counts_as_state(name, monkeypatch):
     monkeypatch.setattr(state_watch, "PAUSE_FACTOR", 0)
-    # Test the comparison, although the code of most cases already shows their state.
-    monkeypatch.setattr(state_watch, "can_change_data", lambda steps: False)
     function = STATEFUL[name]()
     steps = watch(function)
     assert not steps.has_state()
@@ -170,14 +166,11 @@ def test_changed_data_counts_as_state(name, monkeypatch):
 @pytest.mark.parametrize(
     "function",
     [
-        defaultdict(int).__getitem__,
-        with_default(set()),
-        with_default({"old"}),
         itertools.count().__next__,
         defaultdict(itertools.count(1).__next__, old=0).__getitem__,
     ],
 )
-def test_data_that_is_likely_to_change_counts_as_state_in_advance(function):
+def test_iterator_counts_as_state_because_it_cannot_be_compared(function):
     assert watch(function).has_state()
 
 
@@ -204,53 +197,6 @@ def test_reading_and_memoizing_are_not_state(make_function):
 
 
 @pytest.mark.parametrize(
-    "data",
-    [[], {}, deque(), Counter(), [0], {"calls": 0, "last": None}, {"a": []}, random.Random(1)],
-    ids=lambda data: type(data).__name__,
-)
-def test_unused_data_might_be_state_wherever_it_goes(data):
-    steps = watch(lambda item: (item, data))
-    assert not steps.has_state()
-    assert steps.might_have_state()
-
-
-def apply(change, *arguments):
-    return change(*arguments)
-
-
-def push_with_import(data, item):
-    from heapq import heappush
-
-    heappush(data, item)
-
-
-@pytest.mark.parametrize(
-    "function",
-    [
-        closure([-1], heapq.heappushpop),
-        closure([-1], push_with_import),
-        closure([-1], lambda data, item: apply(increment, data, item)),
-        closure(np.ones(3), lambda data, item: np.maximum(data, item, out=data)),
-        closure(types.SimpleNamespace(n=1), lambda data, item: setattr(data, "n", item)),
-        functools.partial(heapq.heappush, [-1]),
-    ],
-)
-def test_data_that_the_analysis_cannot_follow_might_be_state(function):
-    steps = watch(function)
-    assert not steps.has_state()
-    assert steps.might_have_state()
-
-
-@pytest.mark.parametrize(
-    "data", [(), frozenset(), [0, 1], {"a": 0, "b": 2}, {"the"}, {"a": ["b"]}, re.compile("a")]
-)
-def test_lookup_table_is_not_unused_state(data):
-    assert not watch(
-        closure(data, lambda table, item: item in table or len(table))
-    ).might_have_state()
-
-
-@pytest.mark.parametrize(
     ("source", "expected"),
     [("LIMITS = 1, 2\ndef run(): return LIMITS", False), ("A = [0]\ndef run(): A.pop()", True)],
 )
@@ -267,47 +213,6 @@ def test_module_that_a_step_imports_is_observed(source, expected, tmp_path, monk
     has_state = steps.has_state()
     del sys.modules["late_helpers"]
     assert has_state is expected
-
-
-@pytest.mark.parametrize(
-    ("is_shared", "has_shared", "item", "warns"),
-    [
-        (True, False, 1, True),
-        (False, True, 1, True),
-        (False, False, 1, False),
-        (True, True, "old", False),
-    ],
-)
-def test_only_change_in_shared_task_causes_warning(is_shared, has_shared, item, warns):
-    function = with_default({"old"})
-    steps = watch(function)
-    with (
-        logged_warnings(raises=False) as log,
-        steps.warning_if_shared(is_shared, lambda: has_shared),
-    ):
-        function(item)
-    assert bool(log.as_tuple()) is warns
-
-
-@pytest.mark.parametrize("memoize", [functools.cache, functools.lru_cache])
-@pytest.mark.parametrize(
-    ("make", "is_state"), [(set, True), (random.Random, True), (dict, False), (frozenset, False)]
-)
-@pytest.mark.parametrize("arguments", [(), ("words",)])
-def test_cached_set_or_generator_counts_as_state(memoize, make, is_state, arguments):
-    load = functools.partial(memoize(lambda *_: make()), *arguments)
-    steps = watch(lambda item: load() if item else remember(item, load()))
-    load()
-    assert steps.has_state() is is_state
-
-
-def test_change_before_shared_task_causes_no_warning():
-    function = with_default({"old"})
-    steps = watch(function)
-    function(1)
-    with logged_warnings(raises=False) as log, steps.warning_if_shared(True, bool):
-        function(1)
-    assert not log.as_tuple()
 
 
 def test_snapshot_runs_no_user_code():
@@ -337,5 +242,5 @@ def test_snapshot_keeps_no_object_alive():
 
 
 def test_snapshot_of_large_table_inspects_few_objects():
-    snapshot = state_watch._Snapshot((Table(),))
+    snapshot = state_watch.Snapshot((Table(),))
     assert len(snapshot._data) < state_watch.COST_MAX / state_watch.OBJECT_COST

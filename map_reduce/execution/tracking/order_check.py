@@ -36,25 +36,38 @@ if TYPE_CHECKING:
 Function = Callable[..., Any]
 
 FREE_CPU_S, CPU_FRACTION = 0.25, 0.02
-"""The trials of a function can use this much CPU time, plus this fraction of the worker's."""
+"""The trials of a function can use this much CPU time, plus this fraction of the worker's.
 
-SNAPSHOT_GROWTH, FREE_SNAPSHOTS_S = 1.25, 0.01
-"""Growth of the number of calls between comparisons, until these have used this much CPU time."""
+A trial makes four calls for each item, so a short job tests calls of up to about 60 ms.
+"""
 
-SNAPSHOT_FRACTION = 0.002
+SNAPSHOT_GROWTH, FREE_SNAPSHOTS_S = 1.25, 0.005
+"""Growth of the number of calls between comparisons, until these have used this much CPU time.
+
+A comparison of a few variables takes 0.04 ms, so that is enough for any number of calls.
+"""
+
+SNAPSHOT_FRACTION = 0.005
 """Fraction of the time that further comparisons can use, for the sake of slow or many calls."""
 
 STRIDE_DIVISOR = 16
-"""Divisor of a task's calls so far that gives the number of calls that bypass the check."""
+"""Divisor of a task's calls so far that gives the number of calls that bypass the check.
+
+A call that the check sees takes about 3 µs longer, and one that bypasses it 0.05 µs.
+"""
 
 ROUNDS_MAX = 4
 """Maximum number of paused copies of a worker, well below ``reuse_check.CHILDREN_MAX``."""
 
 TRIAL_SIZES = (1, 4, 16, 64, 256)
-"""The numbers of recorded items at which a round has a trial."""
+"""The numbers of recorded items at which a round has a trial.
+
+The job can end at any item, and a small trial takes about 5 ms for its two forks. The last size
+covers rare changes, such as a heading in every hundredth row.
+"""
 
 ITEM_BYTES_MAX = 16 << 20
-"""Maximum size of a round's pickled items."""
+"""Maximum size of a round's pickled items: a few images, or a few batches of rows."""
 
 PAUSE_FACTOR = 8
 """Growth of the number of calls for which the check pauses after a round without a proof.
@@ -63,7 +76,10 @@ It is also the longest pause between comparisons.
 """
 
 RUN_CPU_S_MAX, TRIAL_S_MAX = 2.0, 10.0
-"""Limits for a trial that is much slower than the real calls: for each run, and in total."""
+"""Limits for a trial that is much slower than the real calls: for each run, and in total.
+
+A confirming run takes up to five times as long as a plain one, because of its profiler.
+"""
 
 _PROCESS_NAMES = frozenset(
     ("getpid", "current_process", "uuid1", "uuid4", "urandom", "token_hex", "token_urlsafe")
@@ -262,6 +278,8 @@ class OrderCheck:
             experiment = Trial(
                 lambda *arguments: outline(trial(*arguments)),
                 (self._root, [value.peek() for value in values.values()]),
+                # A set of few keys can be complete by now, and would then reveal nothing.
+                self._first.restore_sets,
                 {*filter(self._is_state, self._latest.generators)},
             )
             if (copy := start_copy(partial(_respond, experiment.find_proof, values))) is not None:
@@ -288,7 +306,7 @@ class OrderCheck:
         from map_reduce.execution.tracking.order_trial import PASSES
         from map_reduce.system.confined_copy import NoResultError
 
-        if self._detect_change():
+        if self._detect_change() or (not current.has_had_trial and self._first.has_grown_set()):
             cost_s = PASSES * current.cpu_s
             if self._trials_s + cost_s > FREE_CPU_S + CPU_FRACTION * time.thread_time():
                 self._end_round(current, pauses=True)

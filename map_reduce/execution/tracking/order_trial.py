@@ -42,11 +42,13 @@ class Trial(NamedTuple):
     Attributes:
         call: calls the function with an item's arguments, and returns the outline of the result.
         root: an object that refers to everything that the function uses.
+        prepare: is called at the start of each run.
         seeded: the ids of the random generators that are state. Draws from others are a doubt.
     """
 
     call: Callable[..., Outline]
     root: object
+    prepare: Callable[[], None]
     seeded: Collection[int]
 
     def find_proof(self, items: list[bytes], has_memo: bool, cpu_s_max: float) -> str | None:
@@ -84,6 +86,7 @@ class Trial(NamedTuple):
         # A log record would read the clock, and its handler would end the run.
         logging.disable(sys.maxsize)
         sys.stdout = sys.stderr = io.StringIO()
+        self.prepare()
         # All arguments stay alive, because a memo can use their ids as keys.
         calls = [pickle.loads(items[index]) for index in order]
         return [self.call(*arguments) for arguments in calls]
@@ -121,8 +124,9 @@ def _exit_on_hidden_input(known: set[int], frame: FrameType, event: str, called:
         is_unknown_generator = issubclass(type(owner), random.Random) and id(owner) not in known
         if is_unknown_generator or getattr(called, "__name__", "") in _CLOCKS:
             os._exit(1)
-    elif event == "call" and frame.f_code is origin.__code__ and frame.f_back is not None:
-        if not frame.f_back.f_globals.get("__name__", "").startswith(f"{THIS_LIBRARY}."):
+    elif event == "call" and frame.f_code is origin.__code__:
+        caller = (frame.f_back or frame).f_globals.get("__name__", "")
+        if not caller.startswith(f"{THIS_LIBRARY}."):
             os._exit(1)
 
 

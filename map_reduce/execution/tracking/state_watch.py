@@ -16,9 +16,9 @@ Invariants:
 from __future__ import annotations
 
 import gc
-import opcode
 import sys
 import time
+import weakref
 import zlib
 from array import array
 from collections import defaultdict, deque
@@ -37,7 +37,7 @@ from types import (
 )
 from typing import Any
 
-from map_reduce.analysis.bytecode import find_imports, inner_code
+from map_reduce.analysis.bytecode import can_store_outside, find_imports, inner_code
 from map_reduce.pickling.generators import get_state
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
 from map_reduce.shipping.function_state import PER_WORKER_MODULE
@@ -54,10 +54,10 @@ BUFFER_BYTES = 1 << 16
 NAMED_BYTES_MAX = 64 << 20
 """Number of a named array's first bytes that a checksum covers."""
 
-QUICK_DIVISOR = 64
-"""Divisor of the limits for named data in the snapshots of the order check, which every loop takes.
+QUICK_DIVISOR, QUICK_COST_MAX = 256, 4000
+"""Divisor of the two limits above, and cost limit, for the frequent snapshots of the order check.
 
-It reduces the time for a checksum from up to 100 ms to about 2 ms.
+With these, a snapshot of a table with a million entries or of 100,000 rows takes about 2 ms.
 """
 
 COST_MAX = 30_000
@@ -68,11 +68,6 @@ OBJECT_COST = 30
 
 PAUSE_FACTOR = 20
 """Minimum time between two comparisons, as a multiple of the first one's duration."""
-
-_STORES = frozenset(
-    opcode.opmap[name] for name in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME")
-)
-"""The instructions by which code without any mutable data can acquire some."""
 
 _SCALAR_IDS = frozenset(map(id, (NoneType, bool, int, float, complex, str, bytes)))
 """The ids of the scalar types. Hashing a class could run the code of its metaclass."""
@@ -162,6 +157,7 @@ class Snapshot:
         self._per_worker_values = {id(key): one for key, one in (per_worker_values or {}).items()}
         self._divisor = QUICK_DIVISOR if self._is_for_check else 1
         self._dict_lengths: dict[int, int] = {}
+        self._sets: list[tuple[weakref.ref[set[Any]], list[Any]]] = []
         # The summaries of containers and instances, and of functions, classes and modules, by id.
         self._data: dict[int, object] = {}
         self._definitions: dict[int, object] = {}
@@ -196,11 +192,23 @@ class Snapshot:
         old = earlier._dict_lengths
         return any(length > old.get(key, 0) for key, length in self._dict_lengths.items())
 
+    def has_grown_set(self) -> bool:
+        """Return whether a set that :meth:`restore_sets` covers has grown since this snapshot."""
+        return any(len(reference() or ()) > len(values) for reference, values in self._sets)
+
+    def restore_sets(self) -> None:
+        """Give the small, named sets of scalars the contents that they had at this snapshot."""
+        for reference, values in self._sets:
+            if (current := reference()) is not None:
+                current.clear()
+                current.update(values)
+
     def contains(self, value: object) -> bool:
         return id(value) in self._seen
 
     def _inspect_all(self) -> None:
-        while self._named or (self._contents and self._cost < COST_MAX):
+        cost_max = QUICK_COST_MAX if self._is_for_check else COST_MAX
+        while self._named or (self._contents and self._cost < cost_max):
             is_named = bool(self._named)
             value = (self._named if is_named else self._contents).popleft()
             if id(type(value)) not in _SCALAR_IDS and id(value) not in self._seen:
@@ -261,7 +269,7 @@ class Snapshot:
         codes = [*inner_code(function.__code__)]
         names = [name for code in codes for name in code.co_names]
         self._add_names(names)
-        self.can_change |= any(not _STORES.isdisjoint(code.co_code[::2]) for code in codes)
+        self.can_change |= any(map(can_store_outside, codes))
         variables = [namespace[name] for name in names if name in namespace]
         # Unlike cell_contents, this does not raise if a cell is empty.
         variables += gc.get_referents(*(function.__closure__ or ()))
@@ -328,6 +336,8 @@ class Snapshot:
         summary = _summarize(values)
         if summary is not values:
             self._contents += values
+        elif kind is set and is_named and length == len(values):
+            self._sets.append((weakref.ref(value), values))
         # A tuple cannot change, so one that an import has added is not state.
         records = self._definitions if kind is tuple else self._data
         records[id(value)] = length, summary, checksum

@@ -1,5 +1,6 @@
 """Whether a pipeline's tasks can be divided, and the reason that the client reports."""
 
+import itertools
 from collections import defaultdict
 
 import pytest
@@ -24,7 +25,7 @@ from map_reduce.plan.plan import StoreItems, WriteFiles
 
 ITEMS = read([1, 2]).map(abs)
 STATEFUL = ITEMS.map(lambda item, seen=[]: seen.append(item))
-FILLING = ITEMS.map(defaultdict(int).__getitem__)
+FILLING = ITEMS.map(defaultdict(itertools.count().__next__).__getitem__)
 COMBINED = ITEMS.count_by().reduce_by_key(lambda key, values: 0, lambda key, values: 0)
 COLLECT, LOOP, PERSIST = {"is_for_script": True}, {"has_loop": True}, {}
 

@@ -2,13 +2,13 @@
 
 import heapq
 import os
-import warnings
 from decimal import Decimal
 
 import pytest
 from waiting import take_time
 
-from map_reduce import Options, ServerInterface, reducers
+from map_reduce import ServerInterface, reducers
+from map_reduce.errors import MapError
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.slow
@@ -37,37 +37,6 @@ def test_last_running_task_shares_its_work_with_idle_node(sorts, tmp_path):
             numbers = numbers.sort(lambda number: 0)
         assert numbers.map(work).collect() == [*range(ITEMS)]
     assert len(os.listdir(tmp_path)) > 1
-
-
-@pytest.mark.parametrize("divide_by_time", [False, True])
-def test_state_that_changes_after_sharing_causes_one_warning(divide_by_time, tmp_path):
-    seen = []
-    pids = tmp_path / "pids"
-    pids.mkdir()
-
-    def work(number):
-        """Be slow until a second process takes some items, and only then change the list."""
-        if number % 100 == 99:
-            (pids / str(os.getpid())).touch()
-            if len(os.listdir(pids)) == 1:
-                take_time(0.012)
-            else:
-                # The code of an installed function is not analyzed.
-                heapq.heappush(seen, number)
-        return number
-
-    source = tmp_path / "numbers.txt"
-    source.write_text("".join(f"{number}\n" for number in range(ITEMS // 4)))
-    options = Options(divide_by_time=divide_by_time)
-    with (
-        ServerInterface(slots=2, quiet=True) as server,
-        warnings.catch_warnings(record=True) as caught,
-    ):
-        warnings.simplefilter("always")
-        server.read(source, options=options).map(int).map(work).save(tmp_path / "out.jsonl.gz")
-    assert len(os.listdir(pids)) > 1
-    about_state = [one for one in caught if "after idle workers had taken over" in str(one.message)]
-    assert len(about_state) == (0 if divide_by_time else 1)
 
 
 def save_totals(server, source, score, out):
@@ -160,7 +129,7 @@ def test_shared_steps_give_the_result_of_a_single_worker(run, tmp_path):
 
 
 @pytest.mark.parametrize("run", [save_totals, run_job, fold_all])
-def test_late_change_that_the_code_hides_gives_the_result_of_a_single_worker(run, tmp_path):
+def test_state_that_starts_after_sharing_stops_the_run(run, tmp_path):
     heap = []
 
     def score(line):
@@ -171,11 +140,8 @@ def test_late_change_that_the_code_hides_gives_the_result_of_a_single_worker(run
             heapq.heappush(heap, 0)
         return 0, len(heap)
 
-    def score_without_state(line):
-        return 0, max(0, int(line) - ITEMS // 8 + 1)
-
     source = tmp_path / "numbers.txt"
     source.write_text("".join(f"{number}\n" for number in range(ITEMS // 4)))
     with ServerInterface(slots=2, quiet=True) as server:
-        expected = run(server, source, score_without_state, tmp_path / "expected")
-        assert run(server, source, score, tmp_path / "actual") == expected
+        with pytest.raises(MapError, match="depends on the items before it"):
+            run(server, source, score, tmp_path / "out")

@@ -18,6 +18,7 @@ from store_servers import closing_store_connections, s3_server
 from waiting import take_time
 
 from map_reduce import JsonLines, Options, Parquet, ServerInterface, Source, reducers
+from map_reduce.errors import MapError
 from map_reduce.client.inputs.shared_parts import merge_shared_parts, store_inline_pieces
 from map_reduce.client.pipeline.planning import task_division
 from map_reduce.client.results.file_cutting import cut_files
@@ -160,10 +161,11 @@ def test_cached_rerun_writes_the_files_of_the_shared_run(name, server, numbers, 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("first", "seen"), [(0, {-1}), (ROWS // 2, set())])
-def test_step_that_passes_a_set_to_a_helper_is_not_shared(first, seen, server, numbers, slow):
+def test_step_that_passes_a_set_to_a_helper_stops_the_run(first, seen, server, numbers, slow):
     rows = server.read(numbers).map(slow)
     unique = rows.filter(lambda row: row["n"] >= first and is_new(seen, row["k"]))
-    assert unique.persist().count() == 3
+    with pytest.raises(MapError, match="depends on the items before it"):
+        unique.persist().count()
 
 
 @pytest.mark.long
