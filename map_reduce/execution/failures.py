@@ -159,6 +159,8 @@ class UserCodeFailure(Exception):
         self.kind = kind
         self.where = where
         self.headline = original.error if isinstance(original, KnownCrash) else headline
+        if isinstance(original, OrderDependenceError):
+            self.headline = str(original)
         self.original = original
         self.location = location
         self.unpicklable = unpicklable

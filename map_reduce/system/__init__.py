@@ -28,6 +28,7 @@ _WITHOUT_LINUX = (
     f"on {NAME}, each worker is a new interpreter, so many small jobs take longer than on Linux",
     f"on {NAME}, the memory limit is checked several times a second, so one call of native code "
     "can exceed it; no worker is killed before the machine runs out of memory",
+    f"on {NAME}, a run does not notice that a function's results depend on earlier items",
 )
 _ON_WINDOWS = ("on Windows, nothing limits the size and number of the files that workers write",)
 LIMITATIONS = () if IS_LINUX else (*_WITHOUT_LINUX, *_ON_WINDOWS * IS_WINDOWS)
