@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.operations.keys import key_function
 from map_reduce.execution.operations.lazy_rows import UNCHECKED
 from map_reduce.execution.operations.result_reader import iterate_results
+from map_reduce.execution.pipeline.frame_functions import OnFrames
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.tracking.order_check import find_check
 from map_reduce.plan import plan
@@ -24,6 +27,10 @@ def check_order(operation: Any, function: ItemFunction, task: StageTask) -> Item
         return function
     if isinstance(operation, _EXEMPT) or (check := find_check(operation)) is None:
         return function
+    if isinstance(function, OnFrames):
+        # Building a frame needs Arrow's threads, which the copy lacks, so record the frames.
+        inner = check.wrap(function.function, operation.function.function)
+        return replace(function, function=inner)
     expands = isinstance(operation, plan.FlatMapItems | plan.MapBatches)
     call = function.direct if isinstance(function, plan.PlanFunction) else function
     checked = check.wrap(call, _make_trial(operation, expands=expands), expands=expands)

@@ -5,7 +5,7 @@ A memo changes its data just like a set of seen keys, so only an experiment can 
 
 1. It compares the function's data with a snapshot, at growing intervals (``state_watch.py``).
 2. After a change, it forks a paused copy of itself, and records the items that it processes next.
-3. Whenever the number of these items has quadrupled, the copy tries them (``order_trial.py``).
+3. A few times while these items accumulate, the copy tries them (``order_trial.py``).
 
 A trial runs during a step's call, so its proof fails the task before the task has any output. A
 round can span tasks, because a task can have a single item.
@@ -13,6 +13,7 @@ round can span tasks, because a task can have a single item.
 
 from __future__ import annotations
 
+import pickle
 import sys
 import threading
 import time
@@ -21,6 +22,7 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import OrderDependenceError
 from map_reduce.execution.shuffle.serialization import dumps_without_consuming
@@ -48,7 +50,7 @@ A comparison of a few variables takes 0.04 ms, so that is enough for any number 
 """
 
 SNAPSHOT_FRACTION = 0.005
-"""Fraction of the time that further comparisons can use, for the sake of slow or many calls."""
+"""Fraction of the CPU time that further comparisons can use, for the sake of slow or many calls."""
 
 STRIDE_DIVISOR = 16
 """Divisor of a task's calls so far that gives the number of calls that bypass the check.
@@ -59,10 +61,10 @@ A call that the check sees takes about 3 µs longer, and one that bypasses it 0.
 ROUNDS_MAX = 4
 """Maximum number of paused copies of a worker, well below ``reuse_check.CHILDREN_MAX``."""
 
-TRIAL_SIZES = (1, 4, 16, 64, 256)
+TRIAL_SIZES = (1, 4, 32, 256)
 """The numbers of recorded items at which a round has a trial.
 
-The job can end at any item, and a small trial takes about 5 ms for its two forks. The last size
+The job can end at any item, and a small trial takes about 10 ms for its two forks. The last size
 covers rare changes, such as a heading in every hundredth row.
 """
 
@@ -214,16 +216,16 @@ class OrderCheck:
             current.cpu_s += cpu_s
             if len(current.items) in TRIAL_SIZES:
                 self._try_items(current)
-        elif self._is_comparison_due():
+        elif self._is_comparison_due(now_s):
             self._has_changed = self._detect_change()
             cost_s = time.thread_time() - now_s
             self._snapshots_s += cost_s
             growth = SNAPSHOT_GROWTH if self._snapshots_s < FREE_SNAPSHOTS_S else PAUSE_FACTOR
             self._compare_at = growth * self._calls
-            self._compare_at_s = time.monotonic() + cost_s / SNAPSHOT_FRACTION
+            self._compare_at_s = now_s + cost_s / SNAPSHOT_FRACTION
 
-    def _is_comparison_due(self) -> bool:
-        is_due = self._calls >= self._compare_at or time.monotonic() >= self._compare_at_s
+    def _is_comparison_due(self, now_s: float) -> bool:
+        is_due = self._calls >= self._compare_at or now_s >= self._compare_at_s
         return is_due and self._calls >= self._resume_at
 
     def _take_snapshot(self) -> Snapshot:
@@ -318,15 +320,15 @@ class OrderCheck:
             PROCESS.restart_timeout(TRIAL_S_MAX)
             try:
                 request = current.items, has_memo, RUN_CPU_S_MAX + cost_s
-                item = current.copy.request(request, TRIAL_S_MAX)
+                index = current.copy.request(request, TRIAL_S_MAX)
             except NoResultError:
                 self._end_round(current, pauses=True)
                 return
             finally:
                 PROCESS.restart_timeout(0.0)
-            if item is not None:
+            if index is not None:
                 self._end_round(current, pauses=True)
-                self._proof = _explain(item)
+                self._proof = _explain(format_value(pickle.loads(current.items[index])[-1]))
                 raise OrderDependenceError(self._proof)
         if len(current.items) == TRIAL_SIZES[-1]:
             self._end_round(current, pauses=current.has_had_trial)
@@ -341,10 +343,10 @@ class OrderCheck:
         self._resume_at = PAUSE_FACTOR * self._calls
 
 
-def _respond(find_proof: Function, values: dict[Any, Any], request: tuple[Any, ...]) -> str | None:
+def _respond(find_proof: Function, values: dict[Any, Any], request: tuple[Any, ...]) -> int | None:
     # A fork drops the per_worker values, but these cannot reach their connections here.
     HEALTH.per_worker_values.update(values)
-    proof: str | None = find_proof(*request)
+    proof: int | None = find_proof(*request)
     return proof
 
 

@@ -21,7 +21,6 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from map_reduce.counters import origin
-from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.tracking.result_outlines import Outline, find_difference
 from map_reduce.pickling import PROCESS, generators
 from map_reduce.pickling.ownership import THIS_LIBRARY
@@ -51,8 +50,8 @@ class Trial(NamedTuple):
     prepare: Callable[[], None]
     seeded: Collection[int]
 
-    def find_proof(self, items: list[bytes], has_memo: bool, cpu_s_max: float) -> str | None:
-        """Describe an item whose result depends on the order, or return None if there is none.
+    def find_proof(self, items: list[bytes], has_memo: bool, cpu_s_max: float) -> int | None:
+        """Return the index of an item whose result depends on the order, or None.
 
         Args:
             items: the pickled arguments of each call.
@@ -77,10 +76,7 @@ class Trial(NamedTuple):
         repeated = run(self._run_watched, other, 1)
         if repeated[0] != second or run(self._run_watched, other, 2) != repeated:
             return None
-        if run(self._run_watched, forward, 3)[0] != first:
-            return None
-        description: str = run(_describe, other[found])
-        return description
+        return other[found] if run(self._run_watched, forward, 3)[0] == first else None
 
     def _run(self, items: list[bytes], order: Sequence[int]) -> list[Outline]:
         # A log record would read the clock, and its handler would end the run.
@@ -135,7 +131,3 @@ def _read_torch_states() -> list[Any]:
         return []
     own = [one for one in PROCESS.new_generators if isinstance(one, torch.Generator)]
     return [generator.get_state().tolist() for generator in (torch.default_generator, *own)]
-
-
-def _describe(items: list[bytes], index: int) -> str:
-    return format_value(pickle.loads(items[index])[-1])

@@ -103,7 +103,11 @@ def _has_exact_repr(value: Any) -> bool:
 
 
 def _convert_array(value: Any) -> Any:
-    """Return the first values of a NumPy array as a list, and numeric scalars in built-in types."""
+    """Convert the start of an array or a data frame, or a numeric scalar, to built-in types."""
+    if type(value) is getattr(sys.modules.get("pandas"), "DataFrame", None):
+        return [*value.head(SCALARS_MAX).itertuples(index=False, name=None)]
+    if type(value) is getattr(sys.modules.get("pyarrow"), "Table", None):
+        return value.slice(0, SCALARS_MAX).to_pylist()
     if type(value) is getattr(sys.modules.get("decimal"), "Decimal", None):
         return float(value)
     if (numpy := sys.modules.get("numpy")) is None:

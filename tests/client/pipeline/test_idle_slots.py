@@ -134,14 +134,16 @@ def test_state_that_starts_after_sharing_stops_the_run(run, tmp_path):
 
     def score(line):
         """Be slow enough for sharing, and change the heap only in the second half."""
-        if int(line) % 100 == 99:
-            take_time(0.004)
         if int(line) >= ITEMS // 8:
             heapq.heappush(heap, 0)
+        elif int(line) % 100 == 99:
+            take_time(0.004)
         return 0, len(heap)
 
     source = tmp_path / "numbers.txt"
     source.write_text("".join(f"{number}\n" for number in range(ITEMS // 4)))
-    with ServerInterface(slots=2, quiet=True) as server:
-        with pytest.raises(MapError, match="depends on the items before it"):
-            run(server, source, score, tmp_path / "out")
+    with (
+        ServerInterface(slots=2, quiet=True) as server,
+        pytest.raises(MapError, match="depends on the items before it"),
+    ):
+        run(server, source, score, tmp_path / "out")

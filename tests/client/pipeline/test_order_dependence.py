@@ -11,7 +11,7 @@ import pytest
 from stateful_functions import FAULTY, HARMLESS, VARYING, seen_set, with_progress
 
 from map_reduce import Options, ServerInterface, counter, per_worker, reducers
-from map_reduce.errors import MapError
+from map_reduce.errors import MapError, ReduceError
 from map_reduce.system import confined_copy
 
 pytestmark = [
@@ -23,17 +23,24 @@ WORDS = [f"w{number * 7 % 25}" for number in range(300)]
 PROOF = "depends on the items before it"
 
 
-@pytest.mark.parametrize("name", HARMLESS)
+def list_cases(names):
+    """Return the names as parameters. The everyday suite runs only the first."""
+    first, *others = names
+    return [first, *(pytest.param(name, marks=pytest.mark.long) for name in others)]
+
+
+@pytest.mark.filterwarnings("ignore:a function draws from")
+@pytest.mark.parametrize("name", list_cases(HARMLESS))
 def test_harmless_state_gives_the_results_of_a_loop(server, name):
     assert [*server.map(HARMLESS[name](), WORDS)] == [*map(HARMLESS[name](), WORDS)]
 
 
-@pytest.mark.parametrize("name", VARYING)
+@pytest.mark.parametrize("name", list_cases(VARYING))
 def test_results_that_vary_for_other_reasons_are_not_an_error(server, name):
     assert [word for word, _ in server.read(WORDS).map(VARYING[name]()).collect()] == WORDS
 
 
-@pytest.mark.parametrize("name", FAULTY)
+@pytest.mark.parametrize("name", list_cases(FAULTY))
 def test_dependence_on_earlier_items_stops_the_run(server, name):
     with pytest.raises(MapError, match=PROOF):
         server.read(WORDS).map(FAULTY[name]()).collect()
@@ -66,6 +73,12 @@ USES = {
     "seed": lambda server, f: read(server, seed=1).filter(f).count(),
     "generator": lambda server, f: read(server).flat_map(yield_new(f)).count(),
     "batches": lambda server, f: read(server).map_batches(keep_new(f), size=10).count(),
+    "frames": lambda server, f: (
+        read(server)
+        .map(as_row)
+        .map_batches(lambda frame: frame[[*map(f, frame["word"])]], size=10, format="pandas")
+        .count()
+    ),
     "before batches": lambda server, f: read(server, **SKIP).filter(f).map_batches(list).count(),
     "key": lambda server, f: read(server).count_by(f).collect(),
     "column": lambda server, f: (
@@ -83,9 +96,9 @@ USES = {
 }
 
 
-@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("use", list_cases(USES))
 def test_seen_set_stops_every_kind_of_run(server, use):
-    with pytest.raises(Exception, match=PROOF):
+    with pytest.raises((MapError, ReduceError), match=PROOF):
         USES[use](server, seen_set())
 
 
@@ -108,6 +121,7 @@ def test_error_names_step_item_and_remedies_and_is_not_retried(server, tmp_path)
     assert len(os.listdir(tmp_path)) <= 2
 
 
+@pytest.mark.long
 def test_reruns_with_the_cache_stop_too_and_inline_mode_gives_the_loops_result(server):
     for _ in range(3):
         with pytest.raises(MapError, match=PROOF):
@@ -116,12 +130,14 @@ def test_reruns_with_the_cache_stop_too_and_inline_mode_gives_the_loops_result(s
         assert read(inline, cache=True).filter(seen_set()).collect() == WORDS[:25]
 
 
+@pytest.mark.long
 def test_state_that_starts_late_stops_the_run(server):
     is_new = seen_set()
     with pytest.raises(MapError, match=PROOF):
         server.read(range(20_000)).filter(lambda n: n < 12_000 or is_new(n % 10)).count()
 
 
+@pytest.mark.long
 def test_steps_can_pass_data_through_a_variable(server):
     pending, done = {}, []
     words = server.read(WORDS).map(lambda word: pending.update({word: len(word)}) or word)
@@ -140,7 +156,7 @@ def test_executor_keeps_state_in_its_workers(server):
         assert len([*executor.map(lambda _: next(numbers), WORDS, chunksize=50)]) == len(WORDS)
 
 
-@pytest.mark.parametrize("kind", ["plain", "open file", "call limits", "async"])
+@pytest.mark.parametrize("kind", list_cases(["plain", "open file", "call limits", "async"]))
 def test_effects_happen_once(server, tmp_path, kind):
     path = tmp_path / "calls"
     descriptor = per_worker(lambda: os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT))
@@ -162,6 +178,7 @@ def test_effects_happen_once(server, tmp_path, kind):
     assert Counter(path.read_text().split()) == Counter(WORDS)
 
 
+@pytest.mark.long
 def test_mapped_file_is_written_once(server, tmp_path):
     np.zeros(200, "i8").tofile(tmp_path / "hits")
     hits = per_worker(lambda: np.memmap(tmp_path / "hits", "i8", "r+"))
@@ -169,13 +186,15 @@ def test_mapped_file_is_written_once(server, tmp_path):
     assert np.fromfile(tmp_path / "hits", "i8").tolist() == [1] * 200
 
 
-def test_output_and_counters_are_not_repeated(server, capfd):
+@pytest.mark.long
+def test_output_and_counters_are_not_repeated(capfd):
     @with_progress
     def report(word):
         print("got", word, flush=True)
         counter("words").add(1)
 
-    run = server.read(WORDS).map(report).start()
-    run.result()
-    assert run.counters["words"] == len(WORDS)
-    assert "".join(capfd.readouterr()).count("got w") <= len(WORDS)
+    with ServerInterface(slots=2) as server:
+        run = server.read(WORDS).map(report).start()
+        run.result()
+        assert run.counters["words"] == len(WORDS)
+    assert "".join(capfd.readouterr()).count("got w") == len(WORDS)

@@ -18,10 +18,10 @@ from store_servers import closing_store_connections, s3_server
 from waiting import take_time
 
 from map_reduce import JsonLines, Options, Parquet, ServerInterface, Source, reducers
-from map_reduce.errors import MapError
 from map_reduce.client.inputs.shared_parts import merge_shared_parts, store_inline_pieces
 from map_reduce.client.pipeline.planning import task_division
 from map_reduce.client.results.file_cutting import cut_files
+from map_reduce.errors import MapError
 from map_reduce.messages import BlockRef, OutputPart, PartSpan, get_split_bytes
 from map_reduce.testing import ChaosCluster
 from map_reduce.writers.file_limits import FileLimits
