@@ -29,7 +29,8 @@ def check_order(operation: Any, function: ItemFunction, task: StageTask) -> Item
         return function
     if isinstance(function, OnFrames):
         # Building a frame needs Arrow's threads, which the copy lacks, so record the frames.
-        inner = check.wrap(function.function, operation.function.function)
+        uncached: Any = getattr(operation, "function", None)
+        inner = check.wrap(function.function, uncached.function)
         return replace(function, function=inner)
     expands = isinstance(operation, plan.FlatMapItems | plan.MapBatches)
     call = function.direct if isinstance(function, plan.PlanFunction) else function
