@@ -55,7 +55,7 @@ SNAPSHOT_FRACTION = 0.005
 STRIDE_DIVISOR = 16
 """Divisor of a task's calls so far that gives the number of calls that bypass the check.
 
-A call that the check sees takes about 3 µs longer, and one that bypasses it 0.05 µs.
+A call that the check sees takes about 3 µs longer, and one that bypasses it 0.15 µs.
 """
 
 ROUNDS_MAX = 4
