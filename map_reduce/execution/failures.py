@@ -99,6 +99,10 @@ class CallsMovedError(FunctionError):
         self.numbers = numbers
 
 
+class OrderDependenceError(FunctionError):
+    """A function's result provably depends on earlier items (``tracking/order_check.py``)."""
+
+
 class CallsHandedOverError(FunctionError):
     """Ends the calls of a record whose next call needs a new worker.
 
@@ -156,6 +160,8 @@ class UserCodeFailure(Exception):
         self.kind = kind
         self.where = where
         self.headline = original.error if isinstance(original, KnownCrash) else headline
+        if isinstance(original, OrderDependenceError):
+            self.headline = str(original)
         self.original = original
         self.location = location
         self.unpicklable = unpicklable
@@ -166,7 +172,8 @@ class UserCodeFailure(Exception):
         self.is_additional_item = False
         self.is_separated = False
         self.is_value = False
-        self.is_final = isinstance(original, KnownCrash)
+        # A retry could miss the proof of an order dependence.
+        self.is_final = isinstance(original, KnownCrash | OrderDependenceError)
         self.culprit: UserCodeFailure | None = None
         self.call = ""
         self.record_number = -1
