@@ -94,7 +94,7 @@ class Trial(NamedTuple):
 
         These states depend on ``seed``, unless each call seeds the generator before it draws.
         """
-        found = [one.generator for one in generators.find_generators(self.root)]
+        found = generators.find_generators(self.root)
         found += generators.list_global_generators().values()
         unseeded = [generator for generator in found if id(generator) not in self.seeded]
         for generator in unseeded:
