@@ -134,7 +134,8 @@ class CounterError(UserCodeError):
 class FunctionError(UserCodeError):
     """A function is not callable, cannot be pickled, or cannot be unpickled on a node.
 
-    ``origin()`` raises it too, if it has no answer.
+    ``origin()`` raises it too, if it has no answer. So does a generator that changes an item in a
+    way that a later step would miss.
     """
 
 
@@ -184,7 +185,7 @@ class CredentialsError(InputUnreadableError):
 
 
 class InputChangedError(InputError):
-    """A file's size or modification time changed after the job was submitted."""
+    """An input changed while the job needed it, as a file does if its size or time changes."""
 
 
 class InputEncodingError(InputError):

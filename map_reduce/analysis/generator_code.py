@@ -35,7 +35,6 @@ OBJECTS_MAX = 64
 _COPYING_FUNCTIONS = ("dict", "join", "len", "list", "set", "sorted", "sum", "tuple")
 _PATH_ENDS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "RETURN_V", "RAISE_", "RERAISE")
 _CREATIONS = ("BUILD_", "LIST_", "DICT_", "SET_", "MAP_ADD", "END_FOR", "LOAD_CONST")
-_ADDING_METHODS = ("add", "append", "appendleft", "extend", "insert", "setdefault", "update")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 
 
@@ -45,9 +44,10 @@ class GeneratorFacts(NamedTuple):
     Attributes:
         can_change: it can change the object of a variable that was assigned before that ``yield``,
             and that is connected with the item. Any call without a result counts as a change.
-        accumulates: it applies an operator such as ``+=`` to an entry or an attribute.
-        can_reuse: it can yield a changed object again, copy it, or pass it to other code.
-        can_abandon: it can change an object that its next ``yield`` does not repeat.
+        changes_directly: it does so with an assignment or a method, not in another function.
+        assigns: it does so with an assignment to an entry or an attribute.
+        has_own_use: it reads a changed object afterwards, or looks it up to yield it again.
+        can_recur: a changed object does not always come from a literal or a call.
         is_opaque: code that is not analyzed can refill its items. It yields one variable again and
             again, or it uses a class with ``__next__``.
         calls_kept: it makes its items from an object that it keeps, and that a call can change.
@@ -55,9 +55,10 @@ class GeneratorFacts(NamedTuple):
     """
 
     can_change: bool = False
-    accumulates: bool = False
-    can_reuse: bool = False
-    can_abandon: bool = False
+    changes_directly: bool = False
+    assigns: bool = False
+    has_own_use: bool = False
+    can_recur: bool = False
     is_opaque: bool = False
     calls_kept: bool = False
     yields_results: bool = False
@@ -65,12 +66,7 @@ class GeneratorFacts(NamedTuple):
     @property
     def can_complete(self) -> bool:
         """Whether a change after a ``yield`` can have no other purpose than completing the item."""
-        return self.can_change and not self.can_reuse
-
-    @property
-    def recycles(self) -> bool:
-        """Whether each change after a ``yield`` prepares the same object for the next one."""
-        return self.can_change and not self.can_abandon
+        return self.can_change and not (self.has_own_use or self.can_recur)
 
 
 def find_facts(iterator: Any) -> GeneratorFacts:
@@ -135,20 +131,28 @@ def _analyze(code: CodeType) -> GeneratorFacts:
     }
     yielded = set().union(*yields.values())
     connected = _find_connected(steps, yielded, effects)
-    changed = {name for at in effects for name in effects[at] & connected if at in reached[name]}
-    repeated = {name for at in yields for name in _find_members(steps, at) if at in reached[name]}
+    changes = {
+        at: {name for name in effects[at] & connected if at in reached[name]} for at in effects
+    }
+    changes = {at: names for at, names in changes.items() if names}
+    changed = set().union(*changes.values())
+    is_direct = any(_is_direct(steps, at) for at in changes)
     aliases = _find_aliases(steps, changed, yielded, effects)
     aliases |= _find_new_containers(steps, changed, reached)
     kept = {name for at, names in yields.items() for name in names if at in reached[name]}
+    # If the generator makes a change itself, a function that gets the object is its reader.
+    updates = {at: names for at, names in effects.items() if _is_direct(steps, at) or not is_direct}
     # The code of a nested function can read its variables at any time.
     is_read = not aliases.isdisjoint((*code.co_cellvars, *code.co_freevars)) or any(
-        _find_reads(steps, effects, name) & reached[name] for name in aliases
+        _find_reads(steps, updates, name) & reached[name] for name in aliases
     )
     return GeneratorFacts(
         can_change=bool(changed),
-        accumulates=any(is_accumulation(steps, at) for at in effects),
-        can_reuse=is_read or not _are_always_new(steps, (changed & yielded) or changed),
-        can_abandon=not changed <= repeated,
+        changes_directly=is_direct,
+        assigns=any(steps[at].opname != "POP_TOP" for at in changes),
+        has_own_use=is_read
+        or any(_yields_lookup(steps, at, yields[at] & changed) for at in yields),
+        can_recur=not _are_always_new(steps, (changed & yielded) or changed),
         is_opaque=any(_repeats_item(steps, at, reached) for at in yields),
         calls_kept=any(_is_called(steps, at, name) for name in kept for at in reached[name]),
         yields_results=any(_yields_result(steps, at) for at in yields),
@@ -219,25 +223,49 @@ def _find_new_containers(
     return containers & operands
 
 
-def _find_reads(steps: list[dis.Instruction], effects: dict[int, set[str]], name: str) -> set[int]:
-    """Return the loads of a variable, except in conditions and in additions to its own object."""
+def _find_reads(steps: list[dis.Instruction], updates: dict[int, set[str]], name: str) -> set[int]:
+    """Return the loads of a variable that can use the content of its object for something else."""
     reads = {at for at, step in enumerate(steps) if name in list_variables(step, "LOAD")}
     for at, step in enumerate(steps):
-        is_addition = effects.get(at) == {name} and _can_only_add(steps, at)
-        if is_addition or step.opname.startswith("POP_JUMP"):
+        is_alias = bool(list_variables(step, "STORE") and list_variables(steps[at - 1], "LOAD"))
+        # This finds ``yield sessions[user]``. Only a run shows whether that member recurs.
+        is_member = step.opname == "YIELD_VALUE" and is_subscript(steps[at - 1])
+        if name in updates.get(at, ()) or is_alias or is_member or "POP_JUMP" in step.opname:
             statement = list_statement(steps, at)
             if not any(list_variables(one, "STORE") for one in statement):
                 reads -= {*range(at - len(statement), at)}
     return reads
 
 
-def _can_only_add(steps: list[dis.Instruction], end: int) -> bool:
-    """Return whether an effect is an assignment, or a call of a method such as ``append``."""
+def _is_direct(steps: list[dis.Instruction], end: int) -> bool:
+    """Return whether an effect is an assignment, or a call of a variable's method."""
     if steps[end].opname != "POP_TOP":
         return True
-    statement = list_statement(steps, end)
-    is_method = bool(list_variables(statement[0], "LOAD"))
-    return is_method and any(one.argval in _ADDING_METHODS for one in statement)
+    return bool(list_variables(list_statement(steps, end)[0], "LOAD"))
+
+
+def _yields_lookup(steps: list[dis.Instruction], end: int, names: set[str]) -> bool:
+    """Return whether a ``yield`` always follows a lookup of one of the variables."""
+    for at in reversed(range(end)):
+        if steps[at].opcode in _JUMPS or steps[at].is_jump_target:
+            break
+        if not names.isdisjoint(list_variables(steps[at], "STORE")):
+            return _is_lookup(steps, at)
+    return False
+
+
+def _is_lookup(steps: list[dis.Instruction], store: int) -> bool:
+    """Return whether an assignment takes an existing member of a container."""
+    value = _list_assigned_value(steps, store)
+    if not value or not value[-1].opname.startswith("CALL"):
+        return bool(value) and is_subscript(value[-1])
+    return any(step.argval in LOOKUPS for step in value)
+
+
+def _list_assigned_value(steps: list[dis.Instruction], store: int) -> list[dis.Instruction]:
+    # The operator ``:=`` duplicates its value before it stores it.
+    end = store - 1 if steps[store - 1].opname in ("COPY", "DUP_TOP") else store
+    return list_statement([*steps[:end], steps[store]], end)
 
 
 def _find_connected(
@@ -268,12 +296,8 @@ def _are_always_new(steps: list[dis.Instruction], names: set[str]) -> bool:
     for at, step in enumerate(steps):
         if names.isdisjoint(list_variables(step, "STORE")):
             continue
-        # The operator ``:=`` duplicates its value before it stores it.
-        end = at - 1 if steps[at - 1].opname in ("COPY", "DUP_TOP") else at
-        source = steps[end - 1].opname
-        statement = list_statement([*steps[:end], step], end)
-        is_lookup = any(one.argval in LOOKUPS for one in statement)
-        if not (source.startswith(_CREATIONS) or (source.startswith("CALL") and not is_lookup)):
+        source = _list_assigned_value(steps, at)[-1].opname
+        if not source.startswith((*_CREATIONS, "CALL")) or _is_lookup(steps, at):
             return False
     return True
 
@@ -328,17 +352,6 @@ def _find_whole_operands(steps: list[dis.Instruction], end: int) -> set[str]:
         for step, second, third in zip(statement, statement[1:], statement[2:], strict=False)
         if second.opname not in ("LOAD_ATTR", "LOAD_METHOD") and not is_subscript(third)
         for name in list_variables(step, "LOAD")
-    }
-
-
-def _find_members(steps: list[dis.Instruction], end: int) -> set[str]:
-    """Return the variables that a ``yield`` passes on, either alone or inside a literal."""
-    start = end - len(list_statement(steps, end))
-    return {
-        name
-        for at in range(start, end)
-        for name in list_variables(steps[at], "LOAD")
-        if _find_consumer(steps, at, end).startswith(("BUILD_", "YIELD_"))
     }
 
 

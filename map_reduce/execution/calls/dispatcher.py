@@ -271,9 +271,6 @@ class Dispatcher(CallRunner):
         batch.size_bytes += subset.size_bytes
 
     def _deliver(self, call: RecordCall) -> None:
-        # A step with dedupe pickles each result, instead of holding it.
-        if call.error is None and not (call.is_restored or self._managed.dedupes):
-            self._results.add(call.result)
         rows = call.to_rows()
         for row in rows:
             self._journal.add(row)
@@ -281,6 +278,9 @@ class Dispatcher(CallRunner):
         if call.error is None and self._managed.changes is not None:
             good = (one for one in call.list_items() if type(one.result) is not FailedItem)
             call.error = self._managed.changes.find_lost_change(good)
+        # A step with dedupe pickles each result, instead of holding it.
+        if call.error is None and not (call.is_restored or self._managed.dedupes):
+            call.error = self._results.add(call.result)
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._fatal_number = max(self._fatal_number, call.number)
         if not isinstance(call.error, CallsMovedError | CallsHandedOverError):

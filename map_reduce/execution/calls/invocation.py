@@ -17,7 +17,7 @@ from typing import Any
 from map_reduce.calls import CONCURRENCY_MAX, is_async
 from map_reduce.errors import TaskTimeoutError
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.operations.changed_items import watch_generator
+from map_reduce.execution.operations.item_watch import watch_generator
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.util.record_clock import using_clock_pause
@@ -35,7 +35,7 @@ _loop_lock = threading.Lock()
 
 def read_result(result: Any) -> Any:
     """Return a call's result, with an iterator replaced by its items."""
-    return read_iterator(watch_generator(result, "a function with call limits"))
+    return read_iterator(watch_generator(result, "the function"))
 
 
 class CallTimeoutError(TaskTimeoutError, TimeoutError):

@@ -5,7 +5,7 @@ A call gets its own copy of the item, and a cached result needs no call at all. 
 The journal and the cache record each call's changes, because another run can have other steps.
 
 A stage holds the results of its calls until it stores them. So if a function reuses the object that
-it returns, later steps get that object's last state, although the cache has the right results.
+it returns, later steps would get that object's last state. That fails the run too.
 
 ``operations/outlines.py`` defines the comparison.
 """
@@ -20,7 +20,6 @@ from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.operations.outlines import differ, is_plain, read_content
 from map_reduce.execution.shuffle.serialization import SCALARS
-from map_reduce.util.user_warnings import warn
 
 RESULTS_WATCHED = 8
 """Number of an attempt's first results that are watched."""
@@ -122,7 +121,7 @@ class ChangeRule(NamedTuple):
 
 
 class ResultWatch:
-    """Warns if one of an attempt's first results has changed by the end of the next call."""
+    """Detects whether a function reuses the object that it returns."""
 
     def __init__(self, step: str) -> None:
         self._step = step
@@ -130,15 +129,18 @@ class ResultWatch:
         self._last: Any = None
         self._outline: list[Any] = []
 
-    def add(self, result: Any) -> None:
-        """Check the previous result, and watch this one."""
+    def add(self, result: Any) -> FunctionError | None:
+        """Watch a result, and return the error if the previous one has changed."""
         if has_changed(self._last, self._outline):
-            warn(
+            error = FunctionError(
                 f"{self._step}: the function changes an object after returning it. This step holds "
-                "its results, so later steps get that object in its last state. Return a copy, "
-                "such as copy.deepcopy(result)",
-                subject=f"changed results of {self._step}",
+                "its results, so later steps would get that object in its last state. Return a "
+                "copy, such as copy.deepcopy(result)"
             )
+            return reject_result(error)
         self._count += 1
-        self._last = result if self._count <= RESULTS_WATCHED else None
-        self._outline = outline_item(self._last)
+        # A result that was returned twice stays watched, because its change can come late.
+        is_watched = self._count <= RESULTS_WATCHED or (result is self._last and self._outline)
+        self._outline = outline_item(result) if is_watched else []
+        self._last = result
+        return None

@@ -7,6 +7,8 @@ import sys
 import time
 from typing import Any
 
+from map_reduce.execution.operations.outlines import has_plain_attributes
+
 ITEMS_AT_FIRST = 1 << 4
 """Number of items in the first chunk that is read from a generator."""
 
@@ -36,6 +38,10 @@ def estimate_bytes(item: Any) -> int:
     total = 1
     for _ in range(3):
         total += sum(sys.getsizeof(part, 0) for part in level)
-        containers = [part for part in level if isinstance(part, tuple | list | dict)]
+        containers = [part for part in level if _is_container(type(part))]
         level = gc.get_referents(*containers)[:32]
     return total
+
+
+def _is_container(kind: Any) -> bool:
+    return issubclass(kind, tuple | list | dict) or has_plain_attributes(kind)

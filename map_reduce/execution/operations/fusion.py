@@ -10,7 +10,7 @@ step (``execution/current_step.py``).
 
 A chain has two parts. Its *steps* finish each item before they take the next. Its *holder* is
 everything from the first operation that keeps items, such as a batch, a join or the stage's output.
-``result_reader.py`` passes the items of a user's generator to both parts.
+So the steps run at each ``yield`` of a user's generator, as in a nested loop.
 """
 
 from __future__ import annotations
@@ -19,20 +19,24 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, islice, repeat
+from types import GeneratorType
 from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
+from map_reduce.errors import FunctionError
 from map_reduce.execution.current_step import with_step_label
 from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.operations.item_watch import ItemWatch
+from map_reduce.execution.operations.item_window import Consumer
 from map_reduce.execution.operations.lazy_rows import LAZY_ROW_TYPES, RowNarrower, skip_by_key
 from map_reduce.execution.operations.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.operations.result_reader import (
-    InterruptedCall,
-    PairLimit,
-    ResultReader,
+    is_lazy,
+    iterate_results,
+    read_chunks,
     to_arrow_rows,
 )
-from map_reduce.execution.operations.step_runner import LaterSteps
+from map_reduce.execution.step_failures import StepFailure
 from map_reduce.plan.labels import StepLabel
 from map_reduce.util.running_task import running_task
 
@@ -52,10 +56,11 @@ class ItemChain(NamedTuple):
         join_at: the index of that join among the steps.
         batcher: the batcher of the first step, if :func:`prepend_batch_step` created that step.
         steps, holder: the two parts of ``many``. Both are None if the whole chain is a holder.
-        steps_hold: whether ``steps`` includes an operation that keeps items, because frames bypass
-            the holder.
+        inner_watches: a list if ``steps`` includes the holder, because frames bypass it. The
+            holder's items pass through the functions in this list.
         drops_items: whether the holder only counts its items.
-        limit: the limit of the task. It must be set on each chain that :func:`expand` extends.
+        limit: the number of pairs that the task needs. It must be set on each chain that
+            :func:`expand` extends.
     """
 
     many: ItemStream
@@ -68,8 +73,8 @@ class ItemChain(NamedTuple):
     steps: ItemStream | None = None
     holder: ItemStream | None = None
     drops_items: bool = False
-    limit: PairLimit | None = None
-    steps_hold: bool = False
+    limit: int | None = None
+    inner_watches: list[ItemStream] | None = None
 
     def get_holder(self) -> ItemStream:
         """Return the part of the chain that follows its steps."""
@@ -77,13 +82,13 @@ class ItemChain(NamedTuple):
 
     def as_holder(self) -> ItemChain:
         """Return the same chain, marked as one whose first operation keeps its items."""
-        return self._replace(steps=None, holder=None, drops_items=False, steps_hold=False)
+        return self._replace(steps=None, holder=None, drops_items=False, inner_watches=None)
 
     def with_watch(self, watch: ItemStream) -> ItemStream:
         """Return a variant of ``many`` that passes the holder's items through ``watch``."""
         if self.drops_items:
             return self.many
-        if self.steps_hold:
+        if self.inner_watches is not None:
             return lambda items: self.many(watch(items))
         steps = self.steps or iter
         holder = self.get_holder()
@@ -130,7 +135,7 @@ def _prepend_step(
         steps=own if later is None else lambda items: later(own(items)),
         holder=rest.get_holder(),
         drops_items=rest.drops_items,
-        steps_hold=rest.steps_hold,
+        inner_watches=rest.inner_watches,
     )
 
 
@@ -250,57 +255,74 @@ def expand(
     function: ItemFunction,
     label: StepLabel,
     rest: ItemChain,
-    can_repeat: Callable[[Iterable[Any]], bool] | None = None,
+    find_columns: Callable[[], set[Any] | None] = lambda: None,
 ) -> ItemChain:
     """Prepend a step that replaces each item with all the items that the function returns.
 
     Args:
-        can_repeat: as in ``LaterSteps``, for the steps of ``rest``.
+        find_columns: as in ``Consumer``, for the steps of ``rest``.
     """
     count = StepCount(label)
     counts = (count, *rest.counts)
-    later_steps = None if rest.steps is None else LaterSteps(rest.steps, rest.counts)
-    if later_steps is not None and can_repeat is not None and not rest.steps_hold:
-        later_steps = later_steps._replace(can_repeat=can_repeat)
-    reader = ResultReader(count, steps=later_steps, is_held=not rest.drops_items, limit=rest.limit)
-    chunks = partial(with_step_label(label, _expand), function, reader, count)
+    later = rest.steps
+    is_held = not rest.drops_items
+    watch = ItemWatch("the function", Consumer(later is not None, is_held, find_columns))
+    chunks = partial(with_step_label(label, _expand), function, watch if is_held else None, count)
     flatten = chain.from_iterable
     if rest.frame is not None:
         run_frame = rest.frame
+        watches: list[ItemStream] = []
 
         def run_with_frames(items: Iterable[Any]) -> Iterator[ItemPairs]:
             remaining = iter(items)
             frames = list[Any]()
             while True:
-                yield rest.many(flatten(chunks(remaining, frames, [])))
+                results: Iterator[Any] = flatten(chunks(remaining, frames, None))
+                for pass_through in watches:
+                    results = pass_through(results)
+                yield rest.many(results)
                 if not frames:
                     return
                 count.items_out += len(frames[0])
                 yield run_frame(frames.pop())
 
         def many(items: Iterable[Any]) -> Iterator[Any]:
-            return chain.from_iterable(run_with_frames(items))
+            return flatten(run_with_frames(items))
 
         # Frames bypass the holder, so an earlier generator has to run this whole chain.
-        holds = not rest.drops_items
-        return ItemChain(many, rest.end, None, counts, steps=many, holder=iter, steps_hold=holds)
+        inner = watches if is_held else None
+        return ItemChain(
+            many,
+            rest.end,
+            None,
+            counts,
+            steps=many,
+            holder=iter,
+            drops_items=not is_held,
+            inner_watches=inner,
+        )
 
-    later = rest.steps
     holder = rest.get_holder()
-    expand_lazily = partial(with_step_label(label, _expand_lazily), function, reader, count)
+    expand_lazily = partial(with_step_label(label, _expand_lazily), function, watch, count)
+    if rest.inner_watches is not None:
+        rest.inner_watches.append(watch.hold_all)
+    limit = None if rest.limit is None else _LimitWatch(rest.limit, watch, label)
 
     def run_with_steps(items: Iterable[Any]) -> Iterator[Iterable[Any]]:
         assert later is not None
         remaining = iter(items)
-        interrupted: list[InterruptedCall] = []
-        yield reader.count_results(later(flatten(chunks(remaining, None, interrupted))))
+        interrupted: list[tuple[Any, Any]] = []
+        # Lists need no watch, so they take a faster path until the first generator.
+        results = later(flatten(chunks(remaining, None, interrupted)))
+        yield results if limit is None else limit.count(results)
         if interrupted:
-            yield from expand_lazily(interrupted.pop(), remaining)
+            results = later(expand_lazily(interrupted, remaining))
+            if is_held and rest.inner_watches is None:
+                results = watch.hold_all(results)
+            yield results if limit is None else limit.count(results)
 
     def steps(items: Iterable[Any]) -> Iterator[Any]:
-        if later is None:
-            return flatten(chunks(items, None, []))
-        return chain.from_iterable(run_with_steps(items))
+        return flatten(chunks(items, None, None) if later is None else run_with_steps(items))
 
     return ItemChain(
         lambda items: holder(steps(items)),
@@ -310,25 +332,46 @@ def expand(
         steps=steps,
         holder=holder,
         drops_items=rest.drops_items,
-        steps_hold=rest.steps_hold,
+        inner_watches=rest.inner_watches,
     )
+
+
+class _LimitWatch:
+    """Checks the item at which a task with a limit can stop a generator."""
+
+    def __init__(self, limit: int, watch: ItemWatch, label: StepLabel) -> None:
+        self._needed = limit
+        self._check = with_step_label(label, ItemWatch.check_last_item)
+        self._watch = watch
+        self._label = label
+
+    def count(self, results: Iterable[Any]) -> Iterator[Any]:
+        """Yield the steps' results, and count them toward the limit."""
+        for result in results:
+            self._needed -= 1
+            if self._needed <= 0:
+                try:
+                    self._check(self._watch)
+                except FunctionError as error:
+                    raise StepFailure(self._label, result, error) from error
+            yield result
 
 
 def _expand(
     function: ItemFunction,
-    reader: ResultReader,
+    watch: ItemWatch | None,
     count: StepCount,
     items: Iterable[Any],
     frames: list[Any] | None,
-    interrupted: list[InterruptedCall],
+    interrupted: list[tuple[Any, Any]] | None,
 ) -> Iterator[list[Any]]:
     """Yield all items that the function returns for each item, in chunks.
 
     Args:
         frames: if it is a list, stop at the first result that can stay in Arrow format, and append
             that result.
-        interrupted: receives the call at which this function stops, because later steps have to
-            see its results one at a time.
+        interrupted: if it is a list, stop at the first generator, whose items later steps have to
+            see one at a time. Append its item and the generator.
     """
     passed = 0
     count.get_pending = lambda: passed
@@ -348,15 +391,16 @@ def _expand(
             if type(results) is list:
                 passed += len(results)
                 yield results
+            elif interrupted is not None and is_lazy(results):
+                interrupted.append((item, results))
+                return
             elif frames is None or (rows := to_arrow_rows(results, count, item)) is None:
-                for some in reader.read(results, item, interrupted):
+                for some in read_chunks(results, item, count, watch):
                     passed += len(some)
                     yield some
                     # Drop this reference, or the reader would assume that the user's generator
                     # still holds the items.
                     del some
-                if interrupted:
-                    return
             elif rows:
                 frames.append(rows)
                 return
@@ -367,28 +411,54 @@ def _expand(
 
 def _expand_lazily(
     function: ItemFunction,
-    reader: ResultReader,
+    watch: ItemWatch,
     count: StepCount,
-    interrupted: InterruptedCall,
+    interrupted: list[tuple[Any, Any]],
     items: Iterator[Any],
-) -> Iterator[Iterable[Any]]:
-    """Finish the interrupted call, expand the other items, and yield the later steps' results."""
-    yield reader.read_through_steps(*interrupted)
-    del interrupted
+) -> Iterator[Any]:
+    """Yield the results of the interrupted call and of the other items, one at a time."""
+    passed = 0
+    count.get_pending = lambda: passed
+    # The interrupted call can still need its counters for a rollback.
+    counters_before = count.counters_before
     counters = count.watch_counters()
-    for item in items:
-        count.has_moved = True
-        if counters:
-            count.counters_before = counters.copy()
-        try:
-            results = function(item)
-        except BaseException as error:  # noqa: BLE001  skip re-raises or records it
-            if count.is_leading and running_task().hand_over_record(error):
-                return
-            count.skip(item, error)
-            continue
-        count.generator_s = 0.0
-        yield reader.read_through_steps(results, item)
+    count.counters_before = counters_before
+    try:
+        for item in chain([interrupted[0][0]], items):
+            if interrupted:
+                _, results = interrupted.pop()
+            else:
+                count.has_moved = True
+                if counters:
+                    count.counters_before = counters.copy()
+                try:
+                    results = function(item)
+                except BaseException as error:  # noqa: BLE001  skip re-raises or records it
+                    if count.is_leading and running_task().hand_over_record(error):
+                        return
+                    count.skip(item, error)
+                    continue
+            before = passed
+            count.generator_s = 0.0
+            try:
+                if type(results) is GeneratorType:
+                    results = watch.watch(results)
+                elif is_lazy(results):
+                    results = watch.watch(iterate_results(results))
+                else:
+                    results = iterate_results(results)
+                for result in results:
+                    passed += 1
+                    yield result
+            except GeneratorExit:
+                raise
+            except BaseException as error:  # noqa: BLE001  skip re-raises or records it
+                count.skip(item, error, has_results=passed > before)
+            count.generator_s = None
+    finally:
+        count.generator_s = None
+        count.items_out += passed
+        passed = 0
 
 
 class Lookup(NamedTuple):
@@ -423,8 +493,7 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
         if (unchecked := lookup.count_unchecked()) == 0:
             return quick(join, lookup, count, items)
         remaining = iter(items)
-        reader = ResultReader(count)
-        checked = general(join, reader, count, islice(remaining, unchecked), None, [])
+        checked = general(join, None, count, islice(remaining, unchecked), None, None)
         return chain(chain.from_iterable(checked), quick(join, lookup, count, remaining))
 
     return _prepend_step(step, label, rest)._replace(lookup=lookup)
@@ -502,7 +571,7 @@ def prepend_batch_step(
     """Prepend a step that calls the function for each batch from ``fill``, and a final one."""
     expanded = expand(function, label, rest)
     fill = with_step_label(label, fill)
-    run = partial(_run_batch_without_origin, expanded.one)
+    run = _BatchRun(expanded.one)
     batcher = Batcher(size, get_held, fill, run, expanded.counts, bytes_max)
 
     def end() -> ItemPairs:
@@ -523,13 +592,21 @@ def make_terminal_chain(rest: ItemChain) -> ItemChain:
     return ItemChain(iter, frame=None if rest.frame is None else lambda rows: (rows,))
 
 
-def _run_batch_without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:
-    """Return the pairs for a batch, with ``origin()`` disabled because a batch has many records."""
+class _BatchRun:
+    """Returns the pairs for a batch, with ``origin()`` disabled because it has many records."""
 
-    def iter_item_lists() -> Iterator[list[Any]]:
+    def __init__(self, run: Callable[[list[Any]], ItemPairs]) -> None:
+        self._run = run
+        # The results of later steps can be large, so the first chunk is short.
+        self._length = 2
+
+    def __call__(self, batch: list[Any]) -> ItemPairs:
+        return chain.from_iterable(self._iter_chunks(batch))
+
+    def _iter_chunks(self, batch: list[Any]) -> Iterator[list[Any]]:
         # Call ``run`` lazily, because it can itself call user functions.
-        pairs = chain.from_iterable(map(run, [batch]))
-        length = ITEMS_AT_FIRST
+        pairs = chain.from_iterable(map(self._run, [batch]))
+        length = self._length
         while True:
             start_s = time.perf_counter()
             with providing_origins(lambda: None):
@@ -537,7 +614,6 @@ def _run_batch_without_origin(run: Callable[[list[Any]], ItemPairs], batch: list
             if len(some) < length:
                 break
             length = choose_length(some, start_s)
+            self._length = min(length, ITEMS_AT_FIRST)
             yield some
         yield some
-
-    return chain.from_iterable(iter_item_lists())

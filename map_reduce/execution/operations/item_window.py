@@ -1,177 +1,265 @@
-"""Determines what a generator has done to its latest items after yielding them.
+"""Compares the latest items of one generator with their state at its ``yield``.
 
-``flat_map`` and ``Source`` use the same :class:`ItemWindow`. The table in ``result_reader.py`` says
-when they use it, and what they do with each verdict.
+The comparison is made while only the generator has run, so a later step's change is never blamed
+on it::
+
+    open(item) ── later steps, hold(result) ── close() ── generator ── open(next item)
+                                                  └──── compared ────┘
+
+=========================================  ======================  ===============================
+after ``yield``, the generator             an object that is held  an object that a step has read
+=========================================  ======================  ===============================
+changes it and yields it again             error                   allowed
+empties it                                 error                   allowed
+removes or resets some of its content      error after a step      allowed
+adds to it, and reads it itself            error after a step      allowed
+adds to it, and has no other use for it    error after a step      error
+=========================================  ======================  ===============================
+
+Without a step in between, the holder waits for such additions (``result_reader.py``).
 """
 
 from __future__ import annotations
 
-import enum
-from collections import Counter
-from collections.abc import Iterable, Iterator
-from datetime import timedelta
-from numbers import Number
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
+from map_reduce.analysis.generator_code import GeneratorFacts
+from map_reduce.errors import FunctionError
+from map_reduce.execution.diagnostics.error_causes import reject_result
+from map_reduce.execution.operations.chunk_size import LIST_BYTES_MAX, estimate_bytes
 from map_reduce.execution.operations.outlines import (
-    COLLECTIONS,
     GROUP,
     Content,
     Parts,
-    are_same,
-    differ,
-    get_base,
-    has_plain_attributes,
+    find_inner_iterators,
+    has_grown,
+    has_new_values,
+    is_view,
     iter_changes,
+    list_changed_keys,
     outline_parts,
-    read_content,
 )
-from map_reduce.execution.shuffle.serialization import SCALARS
+from map_reduce.execution.seeding.placed import without_place
 
-WATCHED_ITEMS_MAX = 128
-"""Number of unchanged items after which a generator that cannot complete them is only sampled."""
+WINDOW_ITEMS_MAX = 1 << 10
+"""Maximum number of items that are kept, because a generator can return to an earlier one."""
 
+SUSPECTS_MAX = 32
+"""Maximum number of changed objects that are kept to find out whether one is yielded again."""
 
-class _Change(enum.Enum):
-    REDUCED = enum.auto()
-    OVERWRITTEN = enum.auto()
-    EXTENDED = enum.auto()
-    """There is a new key or a longer string. Overwriting an item can look the same."""
-    ACCUMULATED = enum.auto()
-    """A collection has grown, or an operator such as ``+=`` was applied."""
+DEEP_ITEMS = 8
+"""Number of a generator's first items whose private attributes are compared too."""
 
 
-class Verdict(enum.Enum):
-    """What a generator has done to the items of a window."""
+class Consumer(NamedTuple):
+    """Describes what receives a generator's items.
 
-    UNCHANGED = enum.auto()
-    RECYCLED = enum.auto()
-    """It has reused or emptied objects, so the items were right at their ``yield``."""
-    COMPLETED = enum.auto()
-    """It has only added to the items, so they are right now."""
-    UNCLEAR = enum.auto()
+    Attributes:
+        has_steps: whether the items are read at their ``yield``. Otherwise, they are all held.
+        is_held: whether a holder keeps the steps' results, instead of only counting them.
+        find_columns: returns the only keys of a dict that the steps can read, or None.
+    """
+
+    has_steps: bool = False
+    is_held: bool = True
+    find_columns: Callable[[], set[Any] | None] = lambda: None
 
 
 class ItemWindow:
-    """The outlines of consecutive items of one generator.
+    """The outlines of one generator's latest items. Its methods raise ``FunctionError``.
+
+    Args:
+        name: the generator's name in messages.
 
     Attributes:
-        parts: the items' mutable objects, as the later steps have left them.
-        shared: the objects that occur in several items, by id.
-        lost: the objects whose content at their ``yield`` is gone, by id.
-        grown: the objects that the generator has added to, by id.
-        is_edited: whether a later step has changed one of the objects.
+        has_changed: whether the generator has changed an item in a way that is allowed.
+        suspects: the objects whose change is an error, unless one of them is yielded again.
+        shared: the objects that occur in several of the items, by id.
     """
 
-    def __init__(self) -> None:
-        self.parts: Parts = {}
+    def __init__(self, name: str, consumer: Consumer) -> None:
+        self.facts = GeneratorFacts()
+        self.has_items = False
+        self.has_changed = False
+        self.suspects: dict[int, Any] = {}
         self.shared: dict[int, Any] = {}
-        self.lost: dict[int, Any] = {}
-        self.grown: dict[int, Any] = {}
-        self.is_edited = False
+        self._name = name
+        self._consumer = consumer
+        self._item: Any = None
         self._latest: Parts = {}
+        self._hidden: Parts = {}
+        self._parts: Parts = {}
+        # The latest item that has contained each object.
+        self._owners: dict[int, Any] = {}
+        self._held: set[int] = set()
+        self._edited: set[int] = set()
+        self._iterators: dict[int, Any] = {}
+        self._lost_iterator: Any = None
+        self._count = 0
+        self._capacity = 0
+        self._is_forgiven = False
 
-    def open_item(self, item: Any) -> None:
-        """Inspect an item that the generator has just yielded."""
-        self._latest = outline_parts(item)
-        for key in self._latest.keys() & self.parts.keys():
-            part, content = self._latest[key]
-            self.shared[key] = part
-            if differ(self.parts[key][1], content):
-                self.lost[key] = part
+    def open(self, item: Any) -> None:
+        """Check what the generator has done to produce this item, before the steps get it."""
+        self.has_items = True
+        parts = outline_parts(item)
+        recurring = {key: self._parts[key] for key in parts if key in self._parts}
+        self.shared.update({key: part for key, (part, _) in recurring.items()})
+        if not self.suspects.keys().isdisjoint(parts):
+            self._forgive(parts)
+        self._compare(self._latest | recurring)
+        self._item = item
+        self._latest = parts
+        if self._capacity <= 0:
+            self.flush()
+            self._capacity = min(WINDOW_ITEMS_MAX, LIST_BYTES_MAX // 2 // estimate_bytes(item))
+        self._capacity -= 1
+        if not self._consumer.has_steps:
+            self._hold_parts(parts)
 
-    def close_item(self) -> None:
-        """Record the item's state, after the later steps and before the generator continues."""
-        self.parts.update(self._latest)
-        for part, _, content in iter_changes(self._latest):
-            self.parts[id(part)] = (part, content)
-            self.is_edited = True
+    def hold(self, result: Any) -> None:
+        """Record that the holder keeps a result of the steps for the open item."""
+        if self._latest:
+            self._hold_parts(outline_parts(result))
 
-    def start_next(self) -> ItemWindow:
-        """Return a new window that starts with the open item."""
-        window = ItemWindow()
-        window._latest = self._latest
-        window.shared = {key: part for key, part in self.shared.items() if key in self._latest}
-        return window
+    def close(self) -> None:
+        """Record the open item's state, after the later steps and before the generator resumes."""
+        latest = self._latest
+        if self._consumer.has_steps:
+            for part, _, content in [*iter_changes(latest)]:
+                latest[id(part)] = (part, content)
+                self._edited.add(id(part))
+            self._count += 1
+            if self.facts.can_complete and self._count <= DEEP_ITEMS:
+                self._hidden = outline_parts(self._item, is_deep=True)
+            self._owners.update(dict.fromkeys(latest, self._item))
+        self._parts.update(latest)
+        self._item = None
 
-    def judge(self, accumulates: bool) -> Verdict:
-        """Compare the closed items with their current state, and fill ``lost`` and ``grown``.
+    def flush(self) -> None:
+        """Check all items, and release those that the generator is unlikely to change."""
+        self._compare(self._parts)
+        self.shared = {key: self.shared[key] for key in self._latest if key in self.shared}
+        self._parts = {key: self._parts[key] for key in self.shared}
+        self._owners = {}
+        self._edited.intersection_update(self.shared)
+        if not self._consumer.has_steps:
+            # These references would keep the items from being passed to the holder.
+            self.suspects.clear()
+        self._held.intersection_update([*self.shared, *self.suspects])
 
-        Args:
-            accumulates: as in ``GeneratorFacts``. Nothing else shows that a number was added to.
-        """
-        changes: set[_Change] = set()
-        changed = [*iter_changes(self.parts)]
-        parts = (self.parts | self._latest).values() if changed else ()
-        views = Counter(id(base) for part, _ in parts if (base := get_base(part)) is not None)
-        for part, before, after in changed:
-            is_shared = id(part) in self.shared or views[id(get_base(part))] > 1
-            if is_shared or after == [0]:
-                self.lost[id(part)] = part
-                continue
-            own = {*_classify(part, before, after, accumulates)}
-            changes |= own
-            if own & {_Change.EXTENDED, _Change.ACCUMULATED}:
-                self.grown[id(part)] = part
-        self.lost |= {key: part for key, (part, _) in self.parts.items() if type(part) is GROUP}
-        if self.lost:
-            changes.add(_Change.REDUCED)
-        if changes <= {_Change.REDUCED}:
-            return Verdict.RECYCLED if changes else Verdict.UNCHANGED
-        is_overwritten = _Change.OVERWRITTEN in changes and _Change.ACCUMULATED not in changes
-        is_unclear = is_overwritten or _Change.REDUCED in changes
-        return Verdict.UNCLEAR if is_unclear else Verdict.COMPLETED
+    def pause(self) -> None:
+        """Prepare for items that are not watched. Only held objects that they share are kept."""
+        self.flush()
+        kept = self._held - self._edited
+        self._parts = {key: outline for key, outline in self._parts.items() if key in kept}
+        self.shared = {key: self.shared[key] for key in self._parts}
+        self._held.intersection_update(self._parts)
+        self._latest = {**self._parts}
+        self._item = None
+        self._iterators = {}
 
-    def find_lost(self, items: Iterable[Any]) -> Any:
-        """Return a lost object that one of the items contains, or None."""
-        keys = (key for item in items for key in outline_parts(item)) if self.lost else ()
-        return next((self.lost[key] for key in keys if key in self.lost), None)
+    def finish(self) -> None:
+        """Check all items, because the generator has finished."""
+        # An iterator can overwrite its buffer when it detects the end, so that proves nothing.
+        self._is_forgiven |= not self.facts.can_change
+        self._compare(self._parts)
+        if self.suspects and self._consumer.has_steps:
+            raise self._make_missed_error()
 
+    def _hold_parts(self, parts: Parts) -> None:
+        held = [key for key in parts if key in self._latest]
+        for key in held:
+            if hasattr(type(part := parts[key][0]), "__next__"):
+                self._hold_iterator(part)
+        self._held.update(held)
 
-def _classify(part: Any, before: Content, after: Content, accumulates: bool) -> Iterator[_Change]:
-    if not (before and after):
-        return
-    kind: Any = type(part)
-    if after[0] < before[0]:
-        yield _Change.REDUCED
-    elif issubclass(kind, set):
-        yield _Change.ACCUMULATED if after[0] > before[0] else _Change.OVERWRITTEN
-    elif issubclass(kind, COLLECTIONS):
-        if after[0] == before[0]:
-            yield from _classify_values(zip(before, after, strict=True), accumulates)
-        else:
-            is_appended = all(map(are_same, before[1:], after[1:]))
-            yield _Change.ACCUMULATED if is_appended else _Change.OVERWRITTEN
-    elif issubclass(kind, dict) or has_plain_attributes(kind):
-        if not all(map(are_same, before[1::2], after[1::2])):
-            yield _Change.OVERWRITTEN
+    def _hold_iterator(self, iterator: Any) -> None:
+        """Notice if two held iterators take their values from the same one, as ``islice`` can."""
+        inner = find_inner_iterators(iterator)
+        if id(iterator) not in self._held and not self._iterators.keys().isdisjoint(inner):
+            self._lost_iterator = iterator
+        self._iterators = inner or self._iterators
+
+    def _forgive(self, parts: Parts) -> None:
+        """Accept all changes, because the generator yields a changed object again."""
+        for key in self.suspects.keys() & parts.keys() & self._held:
+            raise self._make_held_error(self.suspects[key])
+        self._held.difference_update(self.suspects.keys() - self._parts.keys())
+        self.suspects.clear()
+        self._is_forgiven = True
+
+    def _compare(self, parts: Parts) -> None:
+        if self._lost_iterator is not None:
+            raise self._make_held_error(self._lost_iterator)
+        for key, (part, _) in parts.items():
+            if type(part) is GROUP and key in self._held:
+                raise self._make_held_error(part)
+        # The outlines in ``parts`` can be older than those in ``self._parts``.
+        changes = [*iter_changes({key: self._parts[key] for key in parts if key in self._parts})]
+        for part, before, after in changes:
+            self._parts[id(part)] = (part, after)
+            self._judge(part, before, after)
+        hidden, self._hidden = self._hidden, {}
+        if hidden and not changes:
+            for part, before, after in iter_changes(hidden, is_deep=True):
+                if type(part) is not dict and has_grown(part, before, after):
+                    raise self._make_missed_error()
+
+    def _judge(self, part: Any, before: Content, after: Content) -> None:
+        """Raise the error for a change of one object, if a step or the holder would miss it."""
+        facts = self.facts
+        has_steps = self._consumer.has_steps
+        self.has_changed = True
+        is_recycled = id(part) in self.shared or after == [0] or is_view(part)
+        if id(part) in self._held and (is_recycled or has_steps):
+            is_added = not is_recycled and has_new_values(part, before, after)
+            raise self._make_missed_error() if is_added else self._make_held_error(part)
+        if is_recycled or self._is_forgiven:
             return
-        if after[0] > before[0]:
-            yield _Change.EXTENDED
-        yield from _classify_values(zip(before[2::2], after[2::2], strict=False), accumulates)
-    # A library's object can have cached a new attribute.
-    elif len(after) <= len(before) or differ(before[1:], after[1 : len(before)]):
-        yield _Change.OVERWRITTEN
+        if not has_steps:
+            if not facts.can_complete and len(self.suspects) < SUSPECTS_MAX:
+                self.suspects[id(part)] = part
+            return
+        # A call such as ``close`` can overwrite attributes, but it does not make anything longer.
+        is_added = (has_new_values if facts.assigns else has_grown)(part, before, after)
+        if not is_added or facts.has_own_use or not self._is_read(part, before, after):
+            return
+        if facts.can_complete:
+            raise self._make_missed_error()
+        if len(self.suspects) < SUSPECTS_MAX:
+            self.suspects[id(part)] = part
+
+    def _is_read(self, part: Any, before: Content, after: Content) -> bool:
+        """Return whether the steps can read the changed content of an object."""
+        row = without_place(self._owners.get(id(part)))
+        if type(row) is not dict or (columns := self._consumer.find_columns()) is None:
+            return True
+        if part is row:
+            return not columns.isdisjoint(list_changed_keys(before, after))
+        return id(part) in outline_parts([row.get(name) for name in columns])
+
+    def _make_missed_error(self) -> FunctionError:
+        return _make_error(
+            f"{self._name} changes an item after yielding it. The following steps have already "
+            "read the item by then, as in a nested loop, so they would miss the change. Yield each "
+            "item when it is complete, or return a list of the items. If the change is not meant "
+            "for the steps, yield a copy"
+        )
+
+    def _make_held_error(self, part: Any) -> FunctionError:
+        copy = "copy.deepcopy(item)"
+        if type(part) is GROUP:
+            copy = "list(group)"
+        elif hasattr(type(part), "__next__") or type(part) is memoryview:
+            copy = "a list or the bytes of its content"
+        return _make_error(
+            f"{self._name} changes an object of type {type(part).__name__} after yielding it. A "
+            "later step or the result holds the items, so it would get that object in its last "
+            f"state. Yield a copy, such as {copy}, or convert the item in the next map"
+        )
 
 
-def _classify_values(pairs: Iterable[tuple[Any, Any]], accumulates: bool) -> Iterator[_Change]:
-    for old, new in pairs:
-        if are_same(old, new):
-            continue
-        is_extended = _is_extension(old, new)
-        are_amounts = all(issubclass(type(value), Number | timedelta) for value in (old, new))
-        if accumulates and (is_extended or (are_amounts and type(new) is not bool)):
-            yield _Change.ACCUMULATED
-        elif is_extended and old:
-            yield _Change.EXTENDED
-        elif (type(new) in SCALARS and not new) or read_content(new) == [0]:
-            yield _Change.REDUCED
-        else:
-            yield _Change.OVERWRITTEN
-
-
-def _is_extension(old: Any, new: Any) -> bool:
-    kind = type(old)
-    if kind is not type(new) or kind not in (str, bytes, list, tuple) or len(new) <= len(old):
-        return False
-    return bool(new.startswith(old)) if kind in (str, bytes) else all(map(are_same, old, new))
+def _make_error(text: str) -> FunctionError:
+    return reject_result(FunctionError(text))

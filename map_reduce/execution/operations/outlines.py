@@ -1,8 +1,8 @@
 """Records the content of an item's mutable objects, to find out later whether they have changed.
 
-This is the only comparison of an item with its earlier state. It does not use the item's methods.
-By default, it ignores private attributes and cached properties, because reading an object can
-change them.
+This is the only comparison of an item with its earlier state. It calls no methods of the item,
+except to get a file's position. By default, it ignores private attributes and cached properties,
+because reading an object can change them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, groupby, islice
 from operator import is_
-from types import MemberDescriptorType, SimpleNamespace
+from types import FrameType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 from map_reduce.execution.shuffle.serialization import SCALARS
@@ -71,9 +71,13 @@ def outline_parts(item: Any, *, is_deep: bool = False) -> Parts:
 
 
 def iter_changes(parts: Parts, *, is_deep: bool = False) -> Iterator[tuple[Any, Content, Content]]:
-    """Yield each object that has changed, with its earlier and its current content."""
+    """Yield each object that has changed, with its earlier and its current content.
+
+    A closed file or a released view is omitted, because any use of it raises an error anyway.
+    """
     for part, before in parts.values():
-        if differ(before, after := read_content(part, is_deep=is_deep)):
+        after = read_content(part, is_deep=is_deep)
+        if differ(before, after) and before and after:
             yield part, before, after
 
 
@@ -101,29 +105,50 @@ def are_same(first: Any, second: Any) -> bool:
     return first is second or (kind in SCALARS and kind is type(second) and first == second)
 
 
-def are_alike(first: Any, second: Any) -> bool:
-    """Return whether two values have the same types and contents at every level."""
-    seen: set[tuple[int, int]] = set()
-    pairs = [(first, second)]
-    # The list grows during the loop. It also keeps the objects alive, so their ids stay unique.
-    for one, other in pairs:
-        if one is other or (id(one), id(other)) in seen:
-            continue
-        if type(one) is not type(other):
-            return False
-        kind: Any = type(one)
-        seen.add((id(one), id(other)))
-        if is_constant(kind):
-            # Other values need ``repr``, because NaN does not equal itself.
-            is_equal = one == other if kind in (str, bytes, int) else repr(one) == repr(other)
-            if not is_equal:
-                return False
-            continue
-        contents = [read_content(value, is_deep=True) for value in (one, other)]
-        if len(contents[0]) != len(contents[1]):
-            return False
-        pairs += zip(*contents, strict=True)
-    return True
+def has_grown(part: Any, before: Content, after: Content) -> bool:
+    """Return whether a container has more entries, or an object has a longer string or list."""
+    if issubclass(type(part), (dict, *COLLECTIONS)) and after[0] != before[0]:
+        return bool(after[0] > before[0])
+    return any(map(_is_extension, before, after))
+
+
+def has_new_values(part: Any, before: Content, after: Content) -> bool:
+    """Return whether a change has done more than to remove values, or to make them empty."""
+    if after[0] < before[0]:
+        return False
+    # A library's object can have cached a new attribute.
+    if after[0] > before[0] and is_plain(type(part)):
+        return True
+    changed = [
+        new for old, new in zip(before[1:], after[1:], strict=False) if not are_same(old, new)
+    ]
+    return not all(new is None or _is_empty(new) for new in changed)
+
+
+def list_changed_keys(before: Content, after: Content) -> list[Any]:
+    """Return the keys that a dict has gained, or whose values differ."""
+    old = dict(zip(before[1::2], before[2::2], strict=True))
+    entries = zip(after[1::2], after[2::2], strict=True)
+    return [key for key, value in entries if key not in old or not are_same(old[key], value)]
+
+
+def find_inner_iterators(iterator: Any) -> dict[int, Any]:
+    """Return the iterators that a wrapper such as ``islice`` or a generator reads, by id."""
+    # Each member of an archive is a file that has its own position.
+    found = [] if isinstance(iterator, io.IOBase) else gc.get_referents(iterator)
+    found += gc.get_referents(*(value for value in found if type(value) in (tuple, FrameType)))
+    return {id(value): value for value in found if hasattr(type(value), "__next__")}
+
+
+def _is_extension(old: Any, new: Any) -> bool:
+    kind = type(old)
+    if kind is not type(new) or kind not in (str, bytes, list, tuple) or len(new) <= len(old):
+        return False
+    return bool(new.startswith(old)) if kind in (str, bytes) else all(map(are_same, old, new))
+
+
+def _is_empty(value: Any) -> bool:
+    return type(value) in (str, bytes, dict, *COLLECTIONS) and not value
 
 
 def read_content(part: Any, *, is_deep: bool = False, is_whole: bool = False) -> Content:
@@ -142,6 +167,8 @@ def read_content(part: Any, *, is_deep: bool = False, is_whole: bool = False) ->
                 return [base.__len__(part), *islice(base.__iter__(part), length)]
         if is_deep:
             return [*_read_buffer(part, length), *_list_referents(part)]
+        if issubclass(kind, io.IOBase):
+            return [1, part.tell()] if part.readable() and part.seekable() else []
         return _read_buffer(part, length) or _read_attributes(part)
     except Exception:  # noqa: BLE001  a proxy's __dict__ can raise anything, but the item is valid
         return []
@@ -153,10 +180,10 @@ def is_plain(kind: Any) -> bool:
     return is_buffer(kind) or issubclass(kind, (dict, *COLLECTIONS)) or has_plain_attributes(kind)
 
 
-def get_base(part: Any) -> Any:
-    """Return the array that owns the data of a NumPy view, or None."""
+def is_view(part: Any) -> bool:
+    """Return whether an object shows the data of another one."""
     kind = type(part)
-    return getattr(part, "base", None) if is_buffer(kind) else None
+    return kind is memoryview or (is_buffer(kind) and getattr(part, "base", None) is not None)
 
 
 def is_buffer(kind: type) -> bool:

@@ -157,7 +157,7 @@ class GroupDeferrer:
             # The list holds this function's only reference, which the item's check relies on.
             while holder := [*islice(items, 1)]:
                 # Later items can still be deferred. The first ones are in use merely because
-                # ``step_runner.py`` watches them.
+                # ``item_watch.py`` watches them.
                 if self._has_generator and self._is_in_use(holder):
                     yield run(holder)
                     continue

@@ -15,8 +15,8 @@ from map_reduce.execution.diagnostics.error_causes import is_rejected_result
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.joins.joins import join_key_function
 from map_reduce.execution.operations import result_reader
-from map_reduce.execution.operations.changed_items import watch_generator
 from map_reduce.execution.operations.fusion import ItemFunction
+from map_reduce.execution.operations.item_watch import watch_generator
 from map_reduce.execution.operations.keys import key_function
 from map_reduce.execution.seeding.placed import FromFailedBatch, Placed
 from map_reduce.execution.seeding.seeders import HarmlessSeeder, Seeder, SuspendedCall
@@ -145,21 +145,10 @@ def with_child_seed_paths(place: str, items: Iterable[Any]) -> Iterator[Placed]:
 def _iter_seeded_results(
     results: Iterator[Any], function: ItemFunction, seeder: plan.CallSeeder, place: str
 ) -> Iterator[Any]:
-    count = 0
     suspended = SuspendedCall()
-    while True:
-        some: list[Any] = []
-        try:
-            length = RESULTS_PER_SEED - count % RESULTS_PER_SEED
-            result_reader.read_immutable(results, some, length)
-        finally:
-            # The results before an error count too, if bad records are skipped.
-            if some:
-                with suspended:
-                    yield from some
-        if not some:
-            return
-        count += len(some)
+    for count, result in enumerate(results, 1):
+        with suspended:
+            yield result
         if count % RESULTS_PER_SEED == 0:
             seeder.prepare(function, f"{place}\0after {count}")
 

@@ -29,13 +29,13 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 from weakref import WeakValueDictionary
 
+from map_reduce.errors import InputChangedError
 from map_reduce.pickling.installed_constants import ConstantReducer
 from map_reduce.pickling.markers import ATOMS, get_token
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.pickling.pickler import is_writable_memmap
 from map_reduce.pickling.special_types import find_cloudpickle_reducer, is_manager_proxy
 from map_reduce.util.native import kinds_of
-from map_reduce.util.user_warnings import warn
 
 FIRST_ITEMS = 16
 """Number of initial items that bypass the fast paths.
@@ -53,7 +53,7 @@ COMPARED_BYTES_MAX = 32 << 20
 """Maximum number of bytes to spend on checking a shared part for changes after every item.
 
 Beyond this limit, a part that has never changed is checked only once per batch. Comparing a large
-table for each of a million items would take days. A change after this limit causes a warning.
+table for each of a million items would take days. A change after this limit is an error.
 """
 
 REPEATED_BYTES_MAX = 64 << 10
@@ -194,17 +194,16 @@ def restore(items: Sequence[Any]) -> Sequence[Any]:
 def _load_part(part: ItemSnapshot) -> dict[int, Any]:
     """Restore a changed shared part, and return copies of its objects, keyed by original id.
 
-    Return {} if the part is unchanged, or if its change was detected too late.
+    Return {} if the part is unchanged. Raise InputChangedError if its change was detected too late.
     """
     if not (part.is_part and part.has_changed()):
         return {}
     if part.compared_bytes > COMPARED_BYTES_MAX:
-        warn(
+        raise InputChangedError(
             f"the input's items share a large {type(part.value).__name__}, which has changed after "
-            "some of them were yielded, so their calls can see its later contents. Yield a new "
+            "some of them were yielded, so their calls would see its later contents. Yield a new "
             "object after each change"
         )
-        return {}
     copies = part.load(_load_part)[1].copy()
     return {key: copies[number] for key, (number, _) in part.contents.items()}
 
