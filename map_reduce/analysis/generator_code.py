@@ -130,6 +130,13 @@ def _analyze(code: CodeType) -> GeneratorFacts:
         for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
     }
     yielded = set().union(*yields.values())
+    # After ``yield row; current = row``, the second variable has such a value too.
+    for at, (source, step) in enumerate(pairwise(steps)):
+        if any(
+            at in reached[name] for name in yielded.intersection(list_variables(source, "LOAD"))
+        ):
+            for name in list_variables(step, "STORE"):
+                reached[name] |= _find_reached(steps, successors, [at + 1], name)
     connected = _find_connected(steps, yielded, effects)
     changes = {
         at: {name for name in effects[at] & connected if at in reached[name]} for at in effects
@@ -230,6 +237,7 @@ def _find_reads(steps: list[dis.Instruction], updates: dict[int, set[str]], name
         is_alias = bool(list_variables(step, "STORE") and list_variables(steps[at - 1], "LOAD"))
         # This finds ``yield sessions[user]``. Only a run shows whether that member recurs.
         is_member = step.opname == "YIELD_VALUE" and is_subscript(steps[at - 1])
+        is_member = is_member and bool(list_variables(steps[at - 2], "LOAD"))
         if name in updates.get(at, ()) or is_alias or is_member or "POP_JUMP" in step.opname:
             statement = list_statement(steps, at)
             if not any(list_variables(one, "STORE") for one in statement):

@@ -17,6 +17,8 @@ def find_facts(body):
         "entry = {}; yield entry; entry['text'] += line",
         "entry = {}; yield entry; entry[line] = kept",
         "yield (entry := {}); entry['n'] = 1",
+        "entry = parse(line); yield entry; note(entry)",
+        "entry = parse(line); yield entry; entry.close()",
         "entry = Entry(); yield entry; entry.text = line",
         "entry = {}; yield entry\n  if entry is not None and entry['id']: entry['n'] += 1",
         "entry = {}; kept.append(entry); yield entry; kept[0]['lines'].append(line)",
@@ -34,8 +36,6 @@ def test_change_of_a_new_item_is_found(body):
         "kept['n'] = line; yield kept",
         "pages = kept.setdefault(line, []); yield pages; pages.append(line)",
         "lines = []; yield lines; lines += line",
-        "entry = parse(line); yield entry; note(entry)",
-        "entry = parse(line); yield entry; entry.close()",
         "entry = {}; yield entry; entry['n'] = 1; kept.append(dict(entry))",
         "entry = {}; last = entry; yield entry; entry['n'] = 1; yield dict(last)",
         "entry = parse(line); rows = entry['rows']; yield entry; rows.append(1); yield dict(entry)",
@@ -65,13 +65,9 @@ def test_generator_that_leaves_its_items_alone_is_not_watched(body):
 
 
 @pytest.mark.parametrize(
-    ("item", "recycles"),
-    [("kept", True), ("line, kept", True), ("kept[line % 2]", False), ("f(kept, 1, 2)", False)],
+    ("change", "is_direct", "assigns"),
+    [("row['n'] += 1", True, True), ("row.close()", True, False), ("note(row)", False, False)],
 )
-def test_only_a_variable_that_is_part_of_the_item_is_recycled(item, recycles):
-    assert find_facts(f"yield {item}; kept[0] += 1").recycles == recycles
-
-
-def test_only_an_operator_on_an_entry_accumulates():
-    assert find_facts("row = {}; yield row; row['n'] += 1").accumulates
-    assert not find_facts("row = {}; yield row; kept += line; row['n'] = kept").accumulates
+def test_kind_of_change_is_found(change, is_direct, assigns):
+    facts = find_facts(f"row = parse(line); yield row; {change}")
+    assert (facts.changes_directly, facts.assigns) == (is_direct, assigns)

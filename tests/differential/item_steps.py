@@ -97,6 +97,13 @@ def repeat_items(case: Case, table: Table) -> Table:
     return case.derive(table, f"flat_map({code})", items)
 
 
+def reuse_rows(case: Case, table: Table) -> Table:
+    """Pass the items through a generator that reuses and clears one dict."""
+    code = f"lambda item: reuse_row(item, 1 + is_odd(item[{case.choose(table.columns)!r}]))"
+    items = [row["item"] for item in table.items for row in evaluate(code)(item)]
+    return case.derive(table, f"flat_map({code}).map(lambda row: row['item'])", items)
+
+
 def map_batches(case: Case, table: Table) -> Table:
     size = case.choose([7, 100, 1000])
     if table.has_rows and all(map(table.is_storable, table.columns)) and case.happens(0.5):

@@ -36,7 +36,7 @@ STEPS: list[Step] = [
     *(items.map_to_rows, items.map_to_pairs, items.map_fields, items.map_values, items.map_batches),
     *(items.filter_items, items.repeat_items, items.concat, items.rebalance, items.persist),
     *(items.select, items.assign, items.with_column, items.drop, items.rename),
-    *(items.limit, items.limit, items.sample),
+    *(items.limit, items.limit, items.sample, items.reuse_rows),
     *(shuffles.group_by, shuffles.count_by, shuffles.distinct, shuffles.distinct),
     *(shuffles.reduce_by_key, shuffles.reduce_with_combiner, shuffles.fold_by_key, aggregate),
     *(shuffles.sort, shuffles.sort, shuffles.join, shuffles.join, shuffles.join, shuffles.join),

@@ -22,6 +22,14 @@ DEFINITIONS = {
 def is_odd(*cells):
     return sum(str(cell)[-1] in "13579a" for cell in cells if type(cell) in (int, float, str)) % 2
 """,
+    "reuse_row": """\
+def reuse_row(item, count):
+    row = {}
+    for row["copy"] in range(count):
+        row["item"] = item
+        yield row
+        row.clear()
+""",
     "add_in_place": """\
 def add_in_place(total, vector):
     for index, number in enumerate(vector):

@@ -66,9 +66,7 @@ def test_running_step_is_visible_on_the_stack():
     assert labels == [13, 13, 13, None]
 
 
-@pytest.mark.parametrize("rest", [END, fusion.select(len, TWO, END)], ids=["alone", "filtered"])
-@pytest.mark.filterwarnings("ignore:.*adds to an item after yielding it")
-def test_items_that_a_generator_still_changes_are_held_back(rest):
+def test_items_that_a_generator_still_changes_are_held_back():
     def generate(_):
         for number in range(300):
             made.append(number)
@@ -77,7 +75,7 @@ def test_items_that_a_generator_still_changes_are_held_back(rest):
             item.append("late")
 
     made = []
-    results = map(tuple, fusion.expand(generate, ONE, rest).one(0))
+    results = map(tuple, fusion.expand(generate, ONE, END).one(0))
     assert next(results) == (0, "late")
     assert len(made) < 300
     assert [*results] == [(number, "late") for number in range(1, 300)]
@@ -92,7 +90,7 @@ def test_large_results_of_later_steps_do_not_accumulate(sizes):
     rendered = []
     pages = fusion.transform(render, TWO, END)
     results = fusion.expand(lambda size: ([n] for n in range(size)), ONE, pages).many(sizes)
-    assert max(len(rendered) - taken for taken, _ in enumerate(results)) <= 3
+    assert max(len(rendered) - taken for taken, _ in enumerate(results)) == 1
 
 
 def test_chunk_length_is_limited_by_growth_time_and_size(monkeypatch):

@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.batches import record_origin
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.inputs.batch_reader import read_batches
-from map_reduce.execution.operations.changed_items import ITEMS_PER_SAMPLE, HeldItemWatch
-from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow
 from map_reduce.execution.sources import history, spool
 from map_reduce.execution.sources.copies import RecordPickler
+from map_reduce.execution.sources.held_records import FIRST_RECORDS, HeldItemWatch
 from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
@@ -168,23 +168,16 @@ def test_step_can_return_a_view_of_a_buffer_that_a_file_refills():
     assert [view[0] for view in views] == [*range(20)]
 
 
-def test_reader_that_only_passes_its_records_to_a_function_is_not_watched_for_long(monkeypatch):
-    def read():
-        for number in range(1000):
-            yield (row := {"n": number})
-            repr(row)
-
-    opened = []
-    monkeypatch.setattr(ItemWindow, "open_item", lambda _, item: opened.append(item))
-    assert len([*hold(read())]) == 1000
-    assert len(opened) < 2 * WATCHED_ITEMS_MAX
-
-
-@pytest.mark.parametrize("make", [lambda: memoryview(b"a"), lambda: {"rest": iter([1])}])
-def test_held_view_of_bytes_or_iterator_of_a_list_does_not_warn(make):
-    with logged_warnings(raises=False) as log:
-        [*hold(iter([make()]))]
-    assert not log.as_tuple()
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: memoryview(bytearray(b"a")),
+        lambda: iter(b"a"),
+        lambda: io.BufferedReader(io.BytesIO(b"a")),
+    ],
+)
+def test_held_streams_and_views_that_are_independent_are_allowed(make):
+    assert [len([*record]) for record in [*hold(make() for _ in range(20))]] == [1] * 20
 
 
 def test_record_whose_private_state_is_reused_is_copied():
@@ -207,44 +200,66 @@ def test_view_of_a_reused_array_is_copied(dtype):
     assert [int(view.view("int64")[0]) for view in views] == [*range(20)]
 
 
-@pytest.mark.parametrize("make", [lambda: memoryview(bytearray(1)), lambda: Station(map(str, "a"))])
-def test_only_a_held_record_with_a_stream_or_a_view_warns(make):
-    with logged_warnings(raises=False) as log:
-        assert [*hold(iter([make()]), bool)] == [True]
-    assert not log.as_tuple()
-    with pytest.warns(MapReduceWarning, match="a stream or a view"):
-        [*hold(iter([make()]))]
+def view_buffer():
+    buffer = bytearray(1)
+    for buffer[0] in range(3):
+        yield memoryview(buffer)
+
+
+def seek_sections():
+    file = io.BufferedReader(io.BytesIO(b"abc"))
+    for offset in range(3):
+        file.seek(offset)
+        yield file
+
+
+@pytest.mark.parametrize("read", [view_buffer, seek_sections])
+def test_stream_or_view_that_changes_is_an_error_only_if_it_is_held(read):
+    assert [*hold(read(), bool)] == [True] * 3
+    with pytest.raises(UserCodeFailure) as caught:
+        [*hold(read())]
+    assert "the bytes of its content" in str(caught.value.original)
 
 
 @pytest.mark.parametrize("completed", [0, 70, 99])
-def test_reader_that_completes_a_record_warns(completed):
+def test_reader_that_completes_a_record_fails(completed):
     def read():
         for number in range(100):
             yield (entry := {"text": "a"})
             if number == completed:
                 entry["text"] += "b"
 
-    with pytest.warns(MapReduceWarning, match="adds to an item after yielding it"):
+    with pytest.raises(UserCodeFailure) as caught:
         [*hold(read(), str)]
+    assert "changes an item after yielding it" in str(caught.value.original)
 
 
-@pytest.mark.parametrize("changed_at", [ITEMS_PER_SAMPLE, ITEMS_PER_SAMPLE + 1, 49])
-def test_reader_that_starts_to_reuse_an_object_late_warns(changed_at):
+@pytest.mark.parametrize("changed_at", [FIRST_RECORDS, FIRST_RECORDS + 2, 499])
+@pytest.mark.parametrize("is_visible", [True, False], ids=["in the reader", "in other code"])
+def test_reader_that_starts_to_reuse_a_held_object_late_fails(changed_at, is_visible):
+    header = [0]
+
+    def make(number):
+        header[0] = int(number >= changed_at)
+        return [number, header]
+
     def read():
-        header = [0]
-        for number in range(50):
+        for number in range(500):
             header[0] = int(number >= changed_at)
             yield [number, header]
 
-    with logged_warnings(raises=False) as log:
-        [*hold(read())]
-    assert len(log.as_tuple()) == (changed_at > ITEMS_PER_SAMPLE)
+    records = hold(read() if is_visible else map(make, range(500)))
+    if changed_at <= FIRST_RECORDS:
+        assert [header for _, header in [*records]] == [[0]] * 8 + [[1]] * 492
+    else:
+        with pytest.raises(UserCodeFailure):
+            [*records]
 
 
 def test_records_that_cannot_be_copied_are_not_kept():
     def read():
         for _ in range(20):
-            alive.add(record := Lossy())
+            alive.add(record := Closing())
             yield record
 
     alive = weakref.WeakSet()

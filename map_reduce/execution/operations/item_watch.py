@@ -7,8 +7,8 @@ A check takes several microseconds, which is longer than many steps. So the gene
 after a ``yield``, the code                      checked items
 ===============================================  =================================================
 can complete an item that a step has read        all
-can change an item in any other way              all, until 128 have shown that this does no harm
-changes no item                                  the first 16, and then samples at growing gaps
+can change it otherwise, or reuse a held item    all, until 128 have shown that this does no harm
+does none of these                               the first 16, and then samples at growing gaps
 ===============================================  =================================================
 """
 
@@ -26,7 +26,7 @@ from map_reduce.execution.shuffle.serialization import SCALARS
 ITEMS_PER_SAMPLE = 16
 
 HARMLESS_ITEMS = 128
-"""Number of items after an allowed change, from which on the generator is only sampled."""
+"""Number of immutable items, or of items after an allowed change, that lead to sampling."""
 
 GAP_MAX = 1 << 15
 """Maximum number of items or calls between two samples, which then cost about 2 ns per item."""
@@ -49,6 +49,7 @@ class ItemWatch:
         self._name = name
         self._consumer = consumer
         self._harmless_items = 0
+        self._is_mutable = False
         self._calls_to_skip = 0
         self._call_gap = 0
         # A function can return another kind of generator for each item. These kinds are sampled.
@@ -111,7 +112,8 @@ class ItemWatch:
                     self.window = None
                     yield item
                     return
-                self._harmless_items += self.has_changed and counts_items
+                self._is_mutable |= window.is_mutable
+                self._harmless_items += (self.has_changed and counts_items) or not self._is_mutable
                 self.window, self._call = window, call
                 yield item
                 if not call.is_ahead:
@@ -124,11 +126,13 @@ class ItemWatch:
 
     def _needs_all_items(self, window: ItemWindow) -> bool:
         facts = window.facts
+        if window.suspects and self._consumer.has_steps:
+            return True
         is_undecided = self._harmless_items < HARMLESS_ITEMS
-        if not self._consumer.has_steps:
-            # The holder waits for additions, so only reuse and emptying do harm.
-            return facts.changes_directly and is_undecided
-        return facts.can_complete or bool(window.suspects) or (facts.can_change and is_undecided)
+        if self._consumer.has_steps:
+            return facts.can_change and (is_undecided or (facts.can_complete and self._is_mutable))
+        # The holder waits for additions, so only reuse can do harm in a few items.
+        return facts.changes_directly and facts.has_own_use and is_undecided
 
     def _schedule_call(self, items: Iterator[Any], window: ItemWindow) -> None:
         """Choose the next call to sample, after a sampled one has finished."""

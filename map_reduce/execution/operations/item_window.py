@@ -21,13 +21,14 @@ Without a step in between, the holder waits for such additions (``result_reader.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from itertools import repeat
 from typing import Any, NamedTuple
 
 from map_reduce.analysis.generator_code import GeneratorFacts
 from map_reduce.errors import FunctionError
 from map_reduce.execution.diagnostics.error_causes import reject_result
-from map_reduce.execution.operations.chunk_size import LIST_BYTES_MAX, estimate_bytes
 from map_reduce.execution.operations.outlines import (
     GROUP,
     Content,
@@ -35,6 +36,7 @@ from map_reduce.execution.operations.outlines import (
     find_inner_iterators,
     has_grown,
     has_new_values,
+    is_plain,
     is_view,
     iter_changes,
     list_changed_keys,
@@ -42,8 +44,8 @@ from map_reduce.execution.operations.outlines import (
 )
 from map_reduce.execution.seeding.placed import without_place
 
-WINDOW_ITEMS_MAX = 1 << 10
-"""Maximum number of items that are kept, because a generator can return to an earlier one."""
+WINDOW_BYTES_MAX = 1 << 20
+"""Size of the items that are kept, because a generator can return to an earlier one."""
 
 SUSPECTS_MAX = 32
 """Maximum number of changed objects that are kept to find out whether one is yielded again."""
@@ -97,8 +99,13 @@ class ItemWindow:
         self._iterators: dict[int, Any] = {}
         self._lost_iterator: Any = None
         self._count = 0
-        self._capacity = 0
+        self._size_bytes = 0
         self._is_forgiven = False
+
+    @property
+    def is_mutable(self) -> bool:
+        """Whether the open item contains an object that can change."""
+        return bool(self._latest)
 
     def open(self, item: Any) -> None:
         """Check what the generator has done to produce this item, before the steps get it."""
@@ -111,10 +118,9 @@ class ItemWindow:
         self._compare(self._latest | recurring)
         self._item = item
         self._latest = parts
-        if self._capacity <= 0:
+        if self._size_bytes > WINDOW_BYTES_MAX:
             self.flush()
-            self._capacity = min(WINDOW_ITEMS_MAX, LIST_BYTES_MAX // 2 // estimate_bytes(item))
-        self._capacity -= 1
+        self._size_bytes += _estimate_bytes(parts)
         if not self._consumer.has_steps:
             self._hold_parts(parts)
 
@@ -143,6 +149,7 @@ class ItemWindow:
         self.shared = {key: self.shared[key] for key in self._latest if key in self.shared}
         self._parts = {key: self._parts[key] for key in self.shared}
         self._owners = {}
+        self._size_bytes = 0
         self._edited.intersection_update(self.shared)
         if not self._consumer.has_steps:
             # These references would keep the items from being passed to the holder.
@@ -259,6 +266,17 @@ class ItemWindow:
             "later step or the result holds the items, so it would get that object in its last "
             f"state. Yield a copy, such as {copy}, or convert the item in the next map"
         )
+
+
+def _estimate_bytes(parts: Parts) -> int:
+    total = 0
+    for part, content in parts.values():
+        kind: Any = type(part)
+        # A resource, a view or a library's object can keep any amount of memory alive.
+        if kind is not dict and (not is_plain(kind) or is_view(part) or hasattr(kind, "__del__")):
+            return WINDOW_BYTES_MAX // 2
+        total += sys.getsizeof(part, 0) + sum(map(sys.getsizeof, content, repeat(0)))
+    return total
 
 
 def _make_error(text: str) -> FunctionError:

@@ -206,13 +206,17 @@ def _list_entries(count: int, entries: Iterable[tuple[Any, Any]], length: int) -
 
 def _read_attributes(part: Any) -> Content:
     kind: Any = type(part)
-    # This matches the XML elements of both ElementTree and lxml.
-    if hasattr(kind, "attrib") and hasattr(kind, "findtext"):
+    if _is_element(kind):
         values = [*filter(None, [part.text]), *part.attrib.values()]
         return [len(part) + len(values), *values]
     attributes, slots = attributes_and_slots(part)
     public = [entry for entry in (attributes | slots).items() if _is_state(kind, entry[0])]
     return _list_entries(len(public), public, VALUES_MAX) if public or is_plain(kind) else []
+
+
+def _is_element(kind: type) -> bool:
+    """Return whether a type is the XML element of ElementTree or lxml."""
+    return hasattr(kind, "attrib") and hasattr(kind, "findtext")
 
 
 def _read_buffer(part: Any, kibibytes: int) -> Content:
@@ -232,6 +236,9 @@ def _list_referents(part: Any) -> list[Any]:
     if numpy is not None and issubclass(kind, numpy.ndarray):
         has_buffer = part.ndim and part.dtype.kind not in "mM"
         return [part.base, None if has_buffer else zlib.crc32(part.tobytes())]
+    # Reading an element's attributes creates their dict, which must not look like a change.
+    if _is_element(kind):
+        return [part.attrib, *gc.get_referents(part)] if type(part.attrib) is dict else []
     # Once an instance's dict exists, the instance refers to that dict instead of its values.
     if has_plain_attributes(kind) and kind.__dictoffset__:
         vars(part)

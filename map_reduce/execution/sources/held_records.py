@@ -87,33 +87,40 @@ class HeldItemWatch:
         try:
             if not self.is_only_counted:
                 records = watch.watch(records)
-            has_changed = yield from self._copy_first_records(records)
+            has_changed, hidden = yield from self._copy_first_records(records)
             for record in records:
+                if hidden:
+                    has_changed = has_changed or any(iter_changes(hidden, is_deep=True))
+                    hidden = {}
                 yield self.copy(record, record) if has_changed or watch.has_changed else record
         except FunctionError as error:
             raise UserCodeFailure(FunctionError, "in read", original=error) from error
 
-    def _copy_first_records(self, records: Iterator[Any]) -> Generator[Any, None, bool]:
-        """Yield the first records or their copies, and return whether the reader changes them."""
+    def _copy_first_records(
+        self, records: Iterator[Any]
+    ) -> Generator[Any, None, tuple[bool, Parts]]:
+        """Yield the first records or their copies. Return whether one changed, and their state."""
         # A copy is also needed if only private state changes, although that is not an error.
         hidden: Parts = {}
+        latest: Parts = {}
         has_changed = False
         self._is_sampling = True
-        for number, record in enumerate(islice(records, FIRST_RECORDS + 1)):
+        for number, record in enumerate(islice(records, FIRST_RECORDS)):
             window = self._watch.window
             facts = GeneratorFacts() if window is None else window.facts
-            has_changed = has_changed or any(iter_changes(hidden, is_deep=True))
+            has_changed = has_changed or any(iter_changes(latest, is_deep=True))
             self._record_parts = None
             copy = self.copy(record, record)
             is_suspect = has_changed or self._can_be_reused(record, facts, is_first=not number)
             self._is_copy = is_suspect and copy is not record
             yield copy if self._is_copy else record
             # A record that cannot be copied can be large or a resource, so it is not kept.
-            hidden |= {} if copy is record else outline_parts(record, is_deep=True)
+            latest = {} if copy is record else outline_parts(record, is_deep=True)
+            hidden = latest | hidden
             if window is not None:
                 self.constants = [*window.shared.values()]
         self._is_sampling = False
-        return has_changed
+        return has_changed, hidden
 
     def _can_be_reused(self, record: Any, facts: GeneratorFacts, *, is_first: bool) -> bool:
         """Return whether the reader looks as if it could change a record, before that is seen."""

@@ -17,7 +17,7 @@ from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.sampling.key_ranges import sample_for_sorting
 from map_reduce.client.inputs.sampling.reservoir import with_reservoir
 from map_reduce.client.inputs.stable import item_splits
-from map_reduce.errors import MapReduceWarning
+from map_reduce.errors import InputChangedError
 
 COUNT = 100
 
@@ -186,9 +186,9 @@ def test_large_object_shared_by_changing_items_is_stored_once(monkeypatch):
         assert settings["marker"] is marker
 
 
-def test_undetected_change_of_large_shared_object_warns(monkeypatch):
+def test_undetected_change_of_large_shared_object_fails(monkeypatch):
     monkeypatch.setattr(snapshots, "COMPARED_BYTES_MAX", 0)
-    with pytest.warns(MapReduceWarning, match="share a large SimpleNamespace"):
+    with pytest.raises(InputChangedError, match="share a large SimpleNamespace"):
         read(large_part_changed_late())
 
 

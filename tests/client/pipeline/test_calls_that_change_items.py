@@ -1,9 +1,8 @@
-"""A step with call limits fails if it loses changes to its items, and warns if results change."""
+"""A step with call limits fails if it loses changes to its items, or if its results change."""
 
 import functools
 import re
 import uuid
-import warnings
 from collections import deque
 from dataclasses import dataclass, field
 from datetime import date
@@ -44,13 +43,6 @@ def sort_all_tags(ids, tags):
 
 def has_tags(row):
     return bool(sorted(row["tags"]))
-
-
-def list_warnings(run, topic):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        run()
-    return [str(one.message) for one in caught if topic in str(one.message)]
 
 
 CHANGING_STEPS = {
@@ -148,20 +140,20 @@ def test_step_that_loses_no_visible_change_succeeds(read, run, expected):
 
 
 @pytest.mark.parametrize("limits", [{"retry": 1}, {"concurrency": 1}])
-def test_function_that_reuses_its_result_warns(read, limits):
+def test_function_that_reuses_its_result_fails(read, limits):
     buffer = []
 
     def fill(number):
         buffer[:] = [number]
         return number, buffer
 
-    [text] = list_warnings(read(range(4)).map(fill, **limits).collect, "after returning")
-    assert "map(fill)" in text
+    with pytest.raises(MapError, match=r"map\(fill\).* changes an object after returning it"):
+        read(range(4), options=Options(on_bad_record="skip")).map(fill, **limits).collect()
 
 
-def test_function_that_returns_an_unchanged_shared_object_does_not_warn(read):
+def test_function_can_return_an_unchanged_shared_object(read):
     shared = {"label": ["a"]}
-    assert list_warnings(read(range(4)).map(lambda _: shared, retry=1).collect, "returning") == []
+    assert read(range(4)).map(lambda _: shared, retry=1).collect() == [shared] * 4
 
 
 @dataclass

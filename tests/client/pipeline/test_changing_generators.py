@@ -1,15 +1,14 @@
-"""Later steps see a generator's items as a nested loop would, and a lost item causes a warning."""
+"""Later steps see a generator's items as a nested loop would, and a lost item fails the run."""
 
 import io
 import itertools
 import random
-import warnings
 from xml.etree import ElementTree
 
 import pytest
 
 from map_reduce import Options
-from map_reduce.errors import MapReduceWarning
+from map_reduce.errors import MapError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -97,7 +96,7 @@ def test_nested_generators_can_reuse_their_rows(read):
 @pytest.mark.parametrize("generate", [reuse_row, clear_elements, group_numbers])
 @pytest.mark.parametrize("holder", ["collect", "filter", "batch", "shuffle"])
 @pytest.mark.sampled
-def test_held_item_that_changes_causes_one_warning(read, generate, holder):
+def test_held_item_that_changes_fails_the_run(read, generate, holder):
     items = read(SIZES).flat_map(generate)
     held = {
         "collect": items,
@@ -105,16 +104,15 @@ def test_held_item_that_changes_causes_one_warning(read, generate, holder):
         "batch": items.map_batches(lambda batch: [len(batch)]),
         "shuffle": items.group_by(lambda _: 0),
     }[holder]
-    with pytest.warns(MapReduceWarning, match="Yield a copy") as caught:
+    with pytest.raises(MapError, match="Yield a copy"):
         held.collect()
-    assert len(caught) == 1
 
 
-def test_step_that_stores_each_call_warns_about_a_reused_row(read):
+def test_step_that_stores_each_call_rejects_a_reused_row(read):
     seeded = read([3], options=Options(seed=1, on_bad_record="skip:1"))
     limited = read([3]).flat_map(reuse_row, concurrency=2)
     for rows in (limited, seeded.map_batches(lambda _: reuse_row(3))):
-        with pytest.warns(MapReduceWarning, match="Yield a copy"):
+        with pytest.raises(MapError, match="Yield a copy"):
             rows.map(dict).collect()
 
 
@@ -124,7 +122,7 @@ def test_item_that_is_filled_after_yield_is_complete(read, options):
     assert sessions.collect() == [[number] for number in range(5000)]
 
 
-def test_shared_object_that_does_not_change_causes_no_warning(read):
+def test_shared_object_that_does_not_change_is_allowed(read):
     def share(count):
         header = {"names": ["a", "b"]}
         return ({"n": number, "header": header} for number in range(count))
@@ -135,7 +133,7 @@ def test_shared_object_that_does_not_change_causes_no_warning(read):
 @pytest.mark.parametrize("options", OPTIONS)
 @pytest.mark.parametrize("count", [2, 100])
 @pytest.mark.sampled
-def test_object_that_a_later_step_owns_and_changes_causes_no_warning(read, count, options):
+def test_object_that_a_later_step_owns_and_changes_is_allowed(read, count, options):
     totals = [[], []]
 
     def add_group(row):
@@ -156,11 +154,11 @@ def test_object_of_a_later_step_does_not_hide_a_reused_row(read):
         seen.append(row["n"])
         return seen, row
 
-    with pytest.warns(MapReduceWarning, match="an object of type dict"):
+    with pytest.raises(MapError, match="an object of type dict"):
         read([2]).flat_map(reuse_row).map(add_history).collect()
 
 
-def test_later_step_that_changes_a_repeated_row_causes_no_warning(read):
+def test_later_step_that_changes_a_repeated_row_is_allowed(read):
     def increment(row):
         row["n"] += 1
         return row
@@ -177,17 +175,17 @@ def alternate_rows(count):
 
 
 @pytest.mark.parametrize("generate", [reuse_row, alternate_rows])
-def test_reused_row_that_a_later_step_also_changes_causes_warning(read, generate):
+def test_reused_row_that_a_later_step_also_changes_fails_the_run(read, generate):
     def add_square(row):
         row["square"] = row["n"] ** 2
         return row
 
-    with pytest.warns(MapReduceWarning, match="Yield a copy"):
+    with pytest.raises(MapError, match="Yield a copy"):
         read([5]).flat_map(generate).map(add_square).collect()
 
 
 @pytest.mark.parametrize("change", [dict.clear, lambda row: row.update(n=[])])
-def test_later_step_that_changes_each_new_row_causes_no_warning(read, change):
+def test_later_step_that_changes_each_new_row_is_allowed(read, change):
     def apply(row):
         change(row)
         return row
@@ -221,11 +219,10 @@ def start_with_list(count):
 
 
 @pytest.mark.parametrize("options", ["plain", "seed", "cache"])
-@pytest.mark.parametrize("generate", [keep_rows, share_header, fill_sessions, start_with_list])
+@pytest.mark.parametrize("generate", [keep_rows, share_header, start_with_list])
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.sampled
 def test_take_maps_only_the_items_that_it_returns(read, generate, count, options):
-    warnings.filterwarnings("ignore", ".*fill_sessions.* to an item after yielding it")
     expected = [*generate(1), *generate(100)][:count]
 
     def check(item):
@@ -269,3 +266,47 @@ def test_take_sees_each_state_of_a_reused_row_after_a_bad_record(read):
     with pytest.warns(MapReduceWarning, match="skip"):
         taken = items.map(lambda pair: (pair[0]["n"], pair[1])).take(5)
     assert taken == [(number, ["n"]) for number in (0, 1, 2, 3, 0)]
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("step", ["flat_map", "map_batches"])
+def test_next_step_sees_a_string_before_the_generator_continues(read, tmp_path, step, options):
+    def extract(_):
+        for number in range(40):
+            (tmp_path / "page").write_text(str(number))
+            yield "page"
+
+    names = getattr(read([0], options=OPTIONS[options]), step)(extract)
+    assert names.map(lambda name: int((tmp_path / name).read_text())).collect() == [*range(40)]
+
+
+def test_reused_row_that_passes_a_filter_late_fails_the_run(read):
+    with pytest.raises(MapError, match="Yield a copy"):
+        read([1000]).flat_map(reuse_row).filter(lambda row: row["n"] == 777).collect()
+
+
+def test_row_that_only_one_call_reuses_fails_the_run(read):
+    rows = read([0]).flat_map(lambda _: [1] * 777 + [2, 1]).flat_map(reuse_row)
+    with pytest.raises(MapError, match="Yield a copy"):
+        rows.collect()
+
+
+@pytest.mark.parametrize("name", ["rows.csv", "rows.parquet"])
+def test_saving_a_reused_row_fails_and_leaves_no_file(read, tmp_path, name):
+    rows = read([3]).flat_map(reuse_row)
+    for saved in rows, rows.flat_map(lambda row: [row]):
+        with pytest.raises(MapError, match="Yield a copy"):
+            saved.save(tmp_path / name, single_file=True)
+    assert not (tmp_path / name).exists()
+
+
+def test_held_slices_of_one_iterator_fail_the_run(read):
+    def split(count):
+        numbers = iter(range(count))
+        for first in numbers:
+            yield first, itertools.islice(numbers, 1)
+
+    pairs = read([6]).flat_map(split)
+    assert pairs.map(lambda pair: [pair[0], *pair[1]]).collect() == [[0, 1], [2, 3], [4, 5]]
+    with pytest.raises(MapError, match="type islice"):
+        pairs.map_batches(lambda batch: [[*rest] for _, rest in batch]).collect()

@@ -1,16 +1,16 @@
-"""Later steps get a generator's completed items, or else the run warns and repeats no call."""
+"""A run fails if a step would miss what a generator adds to an item, but allows other changes."""
 
-import random
+import csv
+import io
 from dataclasses import dataclass
 
 import numpy
 import pytest
 
-from map_reduce import Options, Source, counter
-from map_reduce.errors import MapError, MapReduceWarning
-from map_reduce.execution.operations.item_window import WATCHED_ITEMS_MAX, ItemWindow
-from map_reduce.execution.operations.record_steps import StepCount
-from map_reduce.execution.operations.step_runner import LaterSteps, StepRunner
+from map_reduce import Options, Source, reducers
+from map_reduce.errors import MapError, MapReduceError
+
+MISSED = "FunctionError: .*changes an item after yielding it.*return a list"
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -65,7 +65,55 @@ def share_header(count):
         entry["value"].append(number)
 
 
-COMPLETING = [append, add_text, add_clicks, add_key, complete_one_late, delegate_late, share_header]
+def overwrite(count):
+    for number in range(count):
+        yield (row := {"value": number})
+        row["value"] = number + 1000
+
+
+def add_line(entry, line):
+    entry["value"].append(line)
+
+
+def complete_in_function(count):
+    for number in range(count):
+        yield (entry := {"value": []})
+        if number == count - 3:
+            add_line(entry, number)
+
+
+def continue_csv_rows(count):
+    for row in csv.DictReader(io.StringIO("id,value\n" + "1,a\n" * count + ",b\n")):
+        if row["id"]:
+            yield row
+            current = row
+        else:
+            current["value"] += row["value"]
+
+
+def fill_sessions(count):
+    sessions = {}
+    for click in range(2 * count):
+        session = sessions.get(click % count)
+        if session is None:
+            session = sessions[click] = {"value": []}
+            yield session
+        else:
+            session["value"].append(click)
+
+
+def change_retained_item(count):
+    sessions = {}
+    for user in range(count):
+        sessions[user] = {"value": 0}
+        yield sessions[user]
+    sessions[count // 6]["value"] += 1
+
+
+COMPLETING = [
+    *(append, add_text, add_clicks, add_key, complete_one_late, delegate_late, share_header),
+    *(overwrite, complete_in_function, continue_csv_rows, fill_sessions, change_retained_item),
+]
 
 
 def look(entry):
@@ -77,24 +125,56 @@ def read_calls(read, sizes, options=None):
     return read([sizes], options=options).flat_map(list)
 
 
-@pytest.mark.parametrize("sizes", [[600], [0, 1, 5, 40]], ids=["long", "short"])
+@pytest.mark.parametrize("sizes", [[600], [1, 5, 40]], ids=["long", "short"])
 @pytest.mark.parametrize("options", OPTIONS)
 @pytest.mark.parametrize("generate", COMPLETING)
 @pytest.mark.sampled
-def test_step_without_effects_gets_completed_items(read, generate, options, sizes):
-    expected = [look(entry) for size in sizes for entry in [*generate(size)]]
+def test_change_that_a_step_would_miss_fails_the_run(read, generate, options, sizes):
     entries = read_calls(read, sizes, OPTIONS[options]).flat_map(generate)
-    assert entries.map(look).collect() == expected
+    with pytest.raises(MapError, match=MISSED):
+        entries.map(repr).collect()
 
 
-@pytest.mark.parametrize("sizes", [[10**9], [1, 2, 10**9]], ids=["long", "short"])
+@pytest.mark.parametrize("generate", COMPLETING)
+def test_reader_that_completes_a_record_fails_unless_it_is_only_counted(read, generate):
+    records = read(Source([300], generate))
+    with pytest.raises(MapReduceError, match="changes an item after yielding it"):
+        records.collect()
+    assert records.count() == len([*generate(300)])
+
+
 @pytest.mark.parametrize("options", OPTIONS)
-@pytest.mark.parametrize("generate", [append, add_text, add_clicks, share_header])
+@pytest.mark.parametrize("generate", COMPLETING)
 @pytest.mark.sampled
-def test_take_gets_completed_items(read, generate, options, sizes):
-    expected = [look(entry) for size in sizes for entry in [*generate(min(size, 5))]]
-    entries = read_calls(read, sizes, OPTIONS[options]).flat_map(generate)
-    assert entries.map(look).take(5) == expected[:5]
+def test_holder_gets_completed_items_if_no_step_comes_first(read, generate, options):
+    entries = read([300], options=OPTIONS[options]).flat_map(generate)
+    assert entries.collect() == [*generate(300)]
+    assert entries.take(2) == [*generate(300)][:2]
+
+
+@pytest.mark.workers
+@pytest.mark.parametrize("step", ["flat_map", "map_batches", "source"])
+def test_missed_change_is_neither_skipped_nor_retried(read, calls, step):
+    generate = calls.wrap("generate", lambda _: append(50))
+    source = Source([0], generate) if step == "source" else [0]
+    entries = read(source, options=Options(on_bad_record="skip"))
+    if step != "source":
+        entries = (
+            entries.map_batches(generate) if step == "map_batches" else entries.flat_map(generate)
+        )
+    with pytest.raises(MapReduceError, match="changes an item after yielding it"):
+        entries.map(calls.wrap("step", look)).collect()
+    assert (calls.count("generate"), calls.count("step")) == (1, 1)
+
+
+def test_change_in_one_call_of_many_fails_the_run(read):
+    def generate(number):
+        yield (entry := {"value": []})
+        if number == 777:
+            add_line(entry, number)
+
+    with pytest.raises(MapError, match=MISSED):
+        read_calls(read, [*range(1000)]).flat_map(generate).map(look).collect()
 
 
 def make_pages(calls, completed=range(99)):
@@ -111,44 +191,30 @@ def make_pages(calls, completed=range(99)):
     return generate
 
 
-@pytest.mark.parametrize(
-    ("finish", "expected"),
-    [
-        (lambda pages: pages.map(look).take(3), ["0", "1", "2"]),
-        (lambda pages: pages.map(len).limit(3).collect(), [2, 2, 2]),
-        (lambda pages: pages.filter(lambda page: "value" in page).limit(3).count(), 3),
-        (lambda pages: pages.map(len).map_batches(list, 3).take(3), [2, 2, 2]),
-    ],
-    ids=["failing step", "limit", "count", "batch"],
-)
-def test_completing_the_last_item_costs_one_step_of_the_generator(read, calls, finish, expected):
-    assert finish(read([99]).flat_map(make_pages(calls))) == expected
-    assert calls.count("fetch") == 4
+@pytest.mark.parametrize("count", [1, 3])
+def test_take_fails_if_its_last_item_is_incomplete(read, calls, count):
+    pages = read([99]).flat_map(make_pages(calls, [count - 1]))
+    with pytest.raises(MapError, match=MISSED):
+        pages.map(len).take(count)
 
 
-@pytest.mark.parametrize(
-    ("count", "completed"), [(1, [0]), (3, [2]), (3, [0, 1, 2])], ids=["first", "last", "unread"]
-)
-def test_take_warns_instead_of_advancing_if_no_result_has_changed(read, calls, count, completed):
-    pages = read([99]).flat_map(make_pages(calls, completed))
-    with pytest.warns(MapReduceWarning, match="incomplete last item. Yield each item when"):
-        ids = pages.map(lambda page: {"ids": [page["id"]], "score": float("nan")}).take(count)
-    assert [result["ids"] for result in ids] == [[number] for number in range(count)]
-    assert calls.count("fetch") == count
+def test_checking_the_last_item_of_take_costs_one_step_of_the_generator(read, calls):
+    pages = read([99]).flat_map(make_pages(calls, [50]))
+    assert pages.map(calls.wrap("step", len)).take(3) == [1, 1, 1]
+    assert (calls.count("fetch"), calls.count("step")) == (4, 3)
 
 
-def test_take_does_not_warn_if_the_generator_has_released_the_last_item(read):
-    def release_last(count):
+def test_take_ignores_an_error_after_its_last_item(read):
+    def generate(count):
         for number in range(count):
-            yield (entry := {"value": []})
-            if number > count:
-                entry["value"].append(number)
-            yield {"value": number}
+            yield (entry := {"value": 1 / (1 - number)})
+            if number:
+                entry["value"] += 1
 
-    assert read([9]).flat_map(release_last).map(look).take(2) == ["[]", "0"]
+    assert read([5]).flat_map(generate).map(look).take(1) == ["1.0"]
 
 
-def test_take_after_a_batch_reads_only_the_first_chunk(read, calls):
+def test_take_after_a_batch_reads_only_the_first_batch(read, calls):
     fetch = calls.wrap("fetch")
     pages = read([99]).flat_map(lambda count: ({"id": fetch(number)} for number in range(count)))
     assert len(pages.map(len).map_batches(lambda batch: batch * 9, 16).take(50)) == 50
@@ -166,78 +232,61 @@ def test_take_does_not_advance_a_generator_that_reuses_its_row(read, tmp_path):
     assert (tmp_path / "last").read_text() == "0"
 
 
-def test_discarded_results_are_not_counted(read):
-    entries = read([50]).flat_map(add_clicks).filter(lambda entry: entry["value"] < 10)
-    assert entries.count() == 10
-
-
-def test_discard_does_not_change_the_random_numbers_of_the_generator(read):
-    def draw(count):
-        for _ in range(count):
-            yield (entry := {"value": [random.random()]})
-            entry["value"].append(random.random())
-
-    entries = read([300], options=OPTIONS["seed"]).flat_map(draw)
-    assert entries.map(look).collect() == [*map(look, entries.collect())]
-
-
-def test_error_for_a_complete_item_is_raised(read):
-    with pytest.raises(MapError, match="missing"):
-        read([5]).flat_map(add_key).map(lambda entry: entry["missing"]).collect()
-
-
-def count_and_look(entry):
-    counter("calls").add()
-    return look(entry)
-
-
 @pytest.mark.parametrize("options", OPTIONS)
-@pytest.mark.parametrize("generate", [append, add_text, add_clicks, complete_one_late])
-@pytest.mark.sampled
-def test_step_with_a_counter_is_called_once_for_each_item_and_warns(read, generate, options):
-    entries = read([300], options=OPTIONS[options]).flat_map(generate).map(count_and_look)
-    with pytest.warns(MapReduceWarning, match="adds to an item after yielding it"):  # noqa: PT031
-        run = entries.start()
-        assert [*run] == [*map(look, generate(300))]
-    assert run.counters["calls"] == 300
+def test_change_of_a_key_that_no_step_reads_is_allowed(read, options):
+    def generate(count):
+        for number in range(count):
+            yield (entry := {"id": number % 2, "lines": []})
+            entry["lines"].append(number)
+            entry["done"] = True
+
+    entries = read([40], options=OPTIONS[options]).flat_map(generate)
+    odd = entries.filter(lambda entry: entry["id"])
+    assert odd.map(lambda entry: entry["id"]).collect() == [1] * 20
+    assert odd.count() == 20
+    assert dict(entries.count_by("id").collect()) == {0: 20, 1: 20}
+    assert entries.aggregate(total=("id", reducers.sum)).collect() == [{"total": 20}]
+    for missing in odd, odd.map(lambda entry: len(entry["lines"])):
+        with pytest.raises(MapError, match=MISSED):
+            missing.collect()
 
 
 @dataclass
-class Order:
-    lines: list
-    submissions: int = 0
+class Page:
+    number: int
+    is_closed: bool = False
 
-    def submit(self):
-        counter("submissions").add()
-        return len(self.lines)
+    def close(self):
+        self.is_closed = True
 
 
-def fill_orders(count):
+def close_pages(count):
     for number in range(count):
-        yield (order := Order([]))
-        order.lines.append(number)
+        yield {"value": (page := Page(number))}
+        page.close()
 
 
-def test_method_of_an_item_is_not_repeated(read):
-    orders = read([3]).flat_map(fill_orders)
-    assert orders.map(lambda order: len(order.lines)).collect() == [1, 1, 1]
-    with pytest.warns(MapReduceWarning, match="adds to an item"):
-        assert orders.map(lambda order: order.submit()).collect() == [0, 0, 0]
+def release_text(count):
+    for number in range(count):
+        yield (row := {"value": str(number), "id": number})
+        row["value"] = None
+        del row["id"]
 
 
-def test_step_that_edits_its_item_is_not_repeated(read):
-    def mark(entry):
-        entry["value"].append("mark")
-        return entry
-
-    with pytest.warns(MapReduceWarning, match="adds to an item"):
-        assert read([1]).flat_map(append).map(mark).collect() == [{"value": ["mark", 0]}]
-
-
-def overwrite(count):
+def mark_for_own_log(count):
+    log = []
     for number in range(count):
         yield (row := {"value": number})
-        row["value"] = number + 1000
+        row["value"] = "done"
+        log.append(repr(row))
+
+
+def move_particles(count):
+    particles = [{"value": number} for number in range(count)]
+    for _ in range(2):
+        for particle in particles:
+            yield particle
+            particle["value"] += 1
 
 
 def advance_row(count):
@@ -303,47 +352,24 @@ def swap_rows(count):
         row, spare = spare, row
 
 
-@pytest.mark.parametrize(
-    "generate", [overwrite, copy_state, extend_copy, extend_histories, swap_rows]
-)
-def test_unclear_change_keeps_the_results_of_a_nested_loop_and_warns(read, generate):
-    sizes = [1, 4, 30]
-    with pytest.warns(MapReduceWarning, match="an item after yielding it"):
-        values = read_calls(read, sizes).flat_map(generate).map(look).collect()
-    assert values == [look(entry) for size in sizes for entry in generate(size)]
+REUSING = [
+    *(advance_row, extend_histories, swap_rows, request_pages, retry_jobs, refill_view, copy_state),
+    *(extend_copy, close_pages, release_text, mark_for_own_log, move_particles),
+]
 
 
-@pytest.mark.parametrize(
-    "generate", [advance_row, extend_histories, swap_rows, request_pages, retry_jobs, refill_view]
-)
-def test_object_that_changes_between_its_yields_is_not_completed(read, generate):
-    expected = [*map(look, generate(300))]
-    assert read([300]).flat_map(generate).map(look).collect() == expected
-    if generate is not extend_histories:
-        assert read(Source([300], generate)).map(look).collect() == expected
+@pytest.mark.parametrize("sizes", [[1, 4, 30], [1200]], ids=["short", "long"])
+@pytest.mark.parametrize("generate", REUSING)
+def test_change_for_the_generators_own_use_gives_the_results_of_a_nested_loop(
+    read, generate, sizes
+):
+    sizes = [min(size, 200) for size in sizes] if generate is extend_copy else sizes
+    expected = [look(entry) for size in sizes for entry in generate(size)]
+    assert read_calls(read, sizes).flat_map(generate).map(look).collect() == expected
+    assert read(Source(sizes, generate)).map(look).collect() == expected
 
 
-def test_generator_that_reuses_its_item_is_not_held_back_after_another_one(read):
-    entries = read_calls(read, [5, 6]).flat_map(
-        lambda n: add_clicks(n) if n == 5 else advance_row(n)
-    )
-    assert entries.map(lambda entry: entry["value"]).collect() == [*range(5), *range(6)]
-
-
-def test_generator_that_only_passes_its_items_to_a_function_is_not_watched_for_long(monkeypatch):
-    def generate():
-        for number in range(50_000):
-            yield (row := {"value": number})
-            repr(row)
-
-    opened = []
-    monkeypatch.setattr(ItemWindow, "open_item", lambda _, item: opened.append(item))
-    runner = StepRunner(StepCount(None), LaterSteps(iter), is_held=True)
-    assert len([*runner.run(generate())]) == 50_000
-    assert len(opened) < 5 * WATCHED_ITEMS_MAX
-
-
-def test_addition_to_a_private_attribute_warns(read):
+def test_addition_to_a_private_attribute_fails_the_run(read):
     class Entry:
         def __init__(self):
             self._lines = []
@@ -356,49 +382,5 @@ def test_addition_to_a_private_attribute_warns(read):
             yield (entry := Entry())
             entry.add(number)
 
-    with pytest.warns(MapReduceWarning, match="changes an item after yielding it"):
+    with pytest.raises(MapError, match=MISSED):
         read([5]).flat_map(generate).map(bool).collect()
-
-
-def test_change_of_a_retained_item_after_many_others_warns(read):
-    def generate(count):
-        sessions = {}
-        for user in range(count):
-            sessions[user] = {"value": 0}
-            yield sessions[user]
-        sessions[count // 6]["value"] += 1
-
-    with pytest.warns(MapReduceWarning, match="adds to an item"):
-        read([600]).flat_map(generate).map(look).collect()
-
-
-def add_line(entry, line):
-    entry["value"].append(line)
-
-
-@pytest.mark.parametrize("length", [1, 3000], ids=["short", "long"])
-def test_function_that_starts_to_complete_items_late_warns(read, length):
-    def generate(start):
-        for number in range(start, start + length):
-            yield (entry := {"value": []})
-            if number >= 2000:
-                add_line(entry, number)
-
-    entries = read_calls(read, [*range(0, 3000, length)]).flat_map(generate)
-    with pytest.warns(MapReduceWarning, match="adds to an item"):
-        assert entries.map(look).collect() == ["[]"] * 3000
-
-
-def test_generator_that_completes_its_items_continues_after_a_bad_one(read, calls):
-    fetch = calls.wrap("fetch", lambda number: {"number": number})
-
-    def paginate(query):
-        for number in range(50):
-            page = fetch(number)
-            yield page
-            page["done"] = True
-
-    pages = read(["query"], options=Options(on_bad_record="skip:5")).flat_map(paginate)
-    with pytest.warns(match="1 bad record was skipped"):
-        assert pages.map(lambda page: 1 / (page["number"] - 2)).count() == 49
-    assert calls.count("fetch") == 50

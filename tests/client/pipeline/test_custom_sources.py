@@ -216,8 +216,8 @@ def test_uncopyable_record_is_passed_on_directly(read):
     assert numbers.collect() == [*range(100)]
 
 
-def test_holding_a_reused_uncopyable_record_warns(read):
-    with pytest.warns(MapReduceWarning, match="type Handle changes while a later step"):
+def test_holding_a_reused_uncopyable_record_fails(read):
+    with pytest.raises(FunctionError, match="type Handle after yielding it"):
         read(Source([100], reuse_handle)).map_batches(lambda batch: [len(batch)]).collect()
 
 
@@ -230,15 +230,15 @@ def change_header_late(changed_at):
 
 @pytest.mark.parametrize("changed_at", [100, 199])
 @pytest.mark.parametrize("options", [None, SKIP, CACHE], ids=["plain", "skipping", "cached"])
-def test_holding_records_that_change_late_warns(read, changed_at, options):
+def test_holding_records_that_change_late_fails(read, changed_at, options):
     source = Source([changed_at], change_header_late, version=abs)
     headers = read(source, options=options).map(lambda record: [record["header"]])
-    with pytest.warns(MapReduceWarning, match="type dict changes while a later step"):
+    with pytest.raises(FunctionError, match="type dict after yielding it"):
         headers.collect()
 
 
 @never_warns
-def test_converting_records_that_change_late_does_not_warn(read):
+def test_converting_records_that_change_late_is_allowed(read):
     records = read(Source([100], change_header_late))
     sections = records.map(lambda record: [record["header"]["section"]])
     assert sections.collect() == [[0]] * 100 + [[1]] * 100

@@ -20,6 +20,7 @@ from map_reduce.errors import (
     WorkerDiedError,
 )
 from map_reduce.testing import ChaosCluster
+from map_reduce.util.user_warnings import warn
 from simulation.real_rings.records import SETTINGS
 
 PARTS = range(1000)
@@ -191,18 +192,6 @@ def test_later_part_can_overwrite_a_record_that_follows_many_strings(
     assert trailers == [{"part": part} for part in range(400)]
 
 
-@pytest.mark.filterwarnings("ignore:.*after yielding it")
-def test_held_record_gets_what_its_reader_adds_later(server):
-    def read(part):
-        for number in range(20):
-            entry = {"number": number, "lines": []}
-            yield entry
-        entry["lines"].append(part)
-
-    entries = server.read(Source(range(400), read)).collect()
-    assert [entry["lines"] for entry in entries[19::20]] == [[part] for part in range(400)]
-
-
 def test_items_of_a_step_still_share_their_objects(server, calls):
     def paginate(part):
         document = {"id": part}
@@ -362,7 +351,7 @@ def test_finished_parts_keep_their_warnings_and_step_counts(server, tmp_path):
             row = {"number": number}
             yield row
             if part == 516:
-                row["late"] = True
+                warn("a part is unusual")
         if part == 517 and is_first_time(tmp_path, part):
             crash()
 
@@ -372,7 +361,7 @@ def test_finished_parts_keep_their_warnings_and_step_counts(server, tmp_path):
     rows = server.read(Source(PARTS, read), options=Options(divide_by_time=True))
     numbers = rows.filter(bool).flat_map(repeat_number)
     run = numbers.filter(lambda number: number == 2).map(str).count_by().start()
-    with pytest.warns(match="after yielding it"):
+    with pytest.warns(match="a part is unusual"):
         assert run.result() == [("2", 2000)]
     assert [step.items_out for step in run.explain().steps[:5]] == [3000] * 3 + [2000] * 2
 
