@@ -22,9 +22,9 @@ from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.batches import record_origin
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.inputs.batch_reader import read_batches
+from map_reduce.execution.operations.held_records import FIRST_RECORDS, HeldItemWatch
 from map_reduce.execution.sources import history, spool
 from map_reduce.execution.sources.copies import RecordPickler
-from map_reduce.execution.sources.held_records import FIRST_RECORDS, HeldItemWatch
 from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.work_stealing import RecordWindow
@@ -235,25 +235,20 @@ def test_reader_that_completes_a_record_fails(completed):
 
 
 @pytest.mark.parametrize("changed_at", [FIRST_RECORDS, FIRST_RECORDS + 2, 499])
-@pytest.mark.parametrize("is_visible", [True, False], ids=["in the reader", "in other code"])
-def test_reader_that_starts_to_reuse_a_held_object_late_fails(changed_at, is_visible):
+def test_reader_that_starts_to_reuse_a_held_object_late_fails(changed_at):
     header = [0]
-
-    def make(number):
-        header[0] = int(number >= changed_at)
-        return [number, header]
 
     def read():
         for number in range(500):
             header[0] = int(number >= changed_at)
             yield [number, header]
 
-    records = hold(read() if is_visible else map(make, range(500)))
+    records = hold(read())
     if changed_at <= FIRST_RECORDS:
         assert [header for _, header in [*records]] == [[0]] * 8 + [[1]] * 492
     else:
         with pytest.raises(UserCodeFailure):
-            [*records]
+            list(records)
 
 
 def test_records_that_cannot_be_copied_are_not_kept():

@@ -1,7 +1,7 @@
 """Compares the latest items of one generator with their state at its ``yield``.
 
-The comparison is made while only the generator has run, so a later step's change is never blamed
-on it::
+The latest item is compared when only the generator has run, so a later step's change is not blamed
+on it. Earlier items are compared only if the generator's code can change them::
 
     open(item) ── later steps, hold(result) ── close() ── generator ── open(next item)
                                                   └──── compared ────┘
@@ -22,7 +22,7 @@ Without a step in between, the holder waits for such additions (``result_reader.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import repeat
 from typing import Any, NamedTuple
 
@@ -49,9 +49,6 @@ WINDOW_BYTES_MAX = 1 << 20
 
 SUSPECTS_MAX = 32
 """Maximum number of changed objects that are kept to find out whether one is yielded again."""
-
-DEEP_ITEMS = 8
-"""Number of a generator's first items whose private attributes are compared too."""
 
 
 class Consumer(NamedTuple):
@@ -90,15 +87,13 @@ class ItemWindow:
         self._consumer = consumer
         self._item: Any = None
         self._latest: Parts = {}
-        self._hidden: Parts = {}
         self._parts: Parts = {}
         # The latest item that has contained each object.
         self._owners: dict[int, Any] = {}
         self._held: set[int] = set()
-        self._edited: set[int] = set()
+        self._holder_edits = False
         self._iterators: dict[int, Any] = {}
         self._lost_iterator: Any = None
-        self._count = 0
         self._size_bytes = 0
         self._is_forgiven = False
 
@@ -110,12 +105,14 @@ class ItemWindow:
     def open(self, item: Any) -> None:
         """Check what the generator has done to produce this item, before the steps get it."""
         self.has_items = True
-        parts = outline_parts(item)
+        parts = outline_parts(item, with_private=self.facts.can_complete)
         recurring = {key: self._parts[key] for key in parts if key in self._parts}
         self.shared.update({key: part for key, (part, _) in recurring.items()})
         if not self.suspects.keys().isdisjoint(parts):
             self._forgive(parts)
-        self._compare(self._latest | recurring)
+        self._compare(self._latest)
+        if not recurring.keys() <= self._latest.keys():
+            self._compare_earlier(recurring.keys() - self._latest.keys())
         self._item = item
         self._latest = parts
         if self._size_bytes > WINDOW_BYTES_MAX:
@@ -127,7 +124,9 @@ class ItemWindow:
     def hold(self, result: Any) -> None:
         """Record that the holder keeps a result of the steps for the open item."""
         if self._latest:
-            self._hold_parts(outline_parts(result))
+            parts = outline_parts(result)
+            self._latest.update({key: parts[key] for key in parts if key in self._latest})
+            self._hold_parts(parts)
 
     def close(self) -> None:
         """Record the open item's state, after the later steps and before the generator resumes."""
@@ -135,43 +134,36 @@ class ItemWindow:
         if self._consumer.has_steps:
             for part, _, content in [*iter_changes(latest)]:
                 latest[id(part)] = (part, content)
-                self._edited.add(id(part))
-            self._count += 1
-            if self.facts.can_complete and self._count <= DEEP_ITEMS:
-                self._hidden = outline_parts(self._item, is_deep=True)
+                self._holder_edits |= id(part) in self._held
             self._owners.update(dict.fromkeys(latest, self._item))
         self._parts.update(latest)
         self._item = None
 
     def flush(self) -> None:
-        """Check all items, and release those that the generator is unlikely to change."""
-        self._compare(self._parts)
+        """Check the earlier items, and release those that the open item does not contain."""
+        self._compare_earlier(self._parts)
         self.shared = {key: self.shared[key] for key in self._latest if key in self.shared}
         self._parts = {key: self._parts[key] for key in self.shared}
         self._owners = {}
         self._size_bytes = 0
-        self._edited.intersection_update(self.shared)
         if not self._consumer.has_steps:
             # These references would keep the items from being passed to the holder.
             self.suspects.clear()
         self._held.intersection_update([*self.shared, *self.suspects])
 
     def pause(self) -> None:
-        """Prepare for items that are not watched. Only held objects that they share are kept."""
-        self.flush()
-        kept = self._held - self._edited
-        self._parts = {key: outline for key, outline in self._parts.items() if key in kept}
-        self.shared = {key: self.shared[key] for key in self._parts}
-        self._held.intersection_update(self._parts)
-        self._latest = {**self._parts}
+        """Check and release all items, because the next ones are not watched."""
+        self._latest = {}
         self._item = None
         self._iterators = {}
+        self.flush()
 
     def finish(self) -> None:
         """Check all items, because the generator has finished."""
         # An iterator can overwrite its buffer when it detects the end, so that proves nothing.
         self._is_forgiven |= not self.facts.can_change
-        self._compare(self._parts)
+        self._compare(self._latest)
+        self._compare_earlier(self._parts)
         if self.suspects and self._consumer.has_steps:
             raise self._make_missed_error()
 
@@ -197,22 +189,23 @@ class ItemWindow:
         self.suspects.clear()
         self._is_forgiven = True
 
+    def _compare_earlier(self, keys: Iterable[int]) -> None:
+        """Check objects of earlier items, unless other code is as likely to have changed them."""
+        if not self.facts.can_change:
+            return
+        if self._holder_edits or not self.facts.changes_directly:
+            keys = [key for key in keys if key not in self._held]
+        self._compare({key: self._parts[key] for key in keys})
+
     def _compare(self, parts: Parts) -> None:
         if self._lost_iterator is not None:
             raise self._make_held_error(self._lost_iterator)
         for key, (part, _) in parts.items():
             if type(part) is GROUP and key in self._held:
                 raise self._make_held_error(part)
-        # The outlines in ``parts`` can be older than those in ``self._parts``.
-        changes = [*iter_changes({key: self._parts[key] for key in parts if key in self._parts})]
-        for part, before, after in changes:
+        for part, before, after in [*iter_changes(parts)]:
             self._parts[id(part)] = (part, after)
             self._judge(part, before, after)
-        hidden, self._hidden = self._hidden, {}
-        if hidden and not changes:
-            for part, before, after in iter_changes(hidden, is_deep=True):
-                if type(part) is not dict and has_grown(part, before, after):
-                    raise self._make_missed_error()
 
     def _judge(self, part: Any, before: Content, after: Content) -> None:
         """Raise the error for a change of one object, if a step or the holder would miss it."""

@@ -48,11 +48,12 @@ Parts = dict[int, tuple[Any, Content]]
 """Mutable objects with their content, by id."""
 
 
-def outline_parts(item: Any, *, is_deep: bool = False) -> Parts:
+def outline_parts(item: Any, *, is_deep: bool = False, with_private: bool = False) -> Parts:
     """Return the first mutable objects in an item, with their content.
 
     Args:
         is_deep: whether to include private state, and all values of each object.
+        with_private: whether to include the objects in private attributes of the user's classes.
     """
     parts: Parts = {}
     found = [item]
@@ -67,6 +68,8 @@ def outline_parts(item: Any, *, is_deep: bool = False) -> Parts:
         # The objects behind a library's attributes can be caches, which change freely.
         if not SCALARS.issuperset(map(type, content)) and (is_deep or is_plain(kind)):
             found += [value for value in content if type(value) not in SCALARS]
+        if with_private and has_plain_attributes(kind):
+            found += [value for names in attributes_and_slots(part) for value in names.values()]
     return parts
 
 
@@ -113,16 +116,18 @@ def has_grown(part: Any, before: Content, after: Content) -> bool:
 
 
 def has_new_values(part: Any, before: Content, after: Content) -> bool:
-    """Return whether a change has done more than to remove values, or to make them empty."""
+    """Return whether a change has done more than to remove, empty or zero some values."""
     if after[0] < before[0]:
         return False
+    if is_buffer(type(part)):
+        return bool(memoryview(part).tobytes().strip(b"\0"))
     # A library's object can have cached a new attribute.
     if after[0] > before[0] and is_plain(type(part)):
         return True
     changed = [
         new for old, new in zip(before[1:], after[1:], strict=False) if not are_same(old, new)
     ]
-    return not all(new is None or _is_empty(new) for new in changed)
+    return not all(map(_is_empty, changed))
 
 
 def list_changed_keys(before: Content, after: Content) -> list[Any]:
@@ -148,7 +153,7 @@ def _is_extension(old: Any, new: Any) -> bool:
 
 
 def _is_empty(value: Any) -> bool:
-    return type(value) in (str, bytes, dict, *COLLECTIONS) and not value
+    return (type(value) in SCALARS or type(value) in (dict, *COLLECTIONS)) and not value
 
 
 def read_content(part: Any, *, is_deep: bool = False, is_whole: bool = False) -> Content:

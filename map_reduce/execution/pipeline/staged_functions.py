@@ -14,9 +14,9 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
+    from map_reduce.execution.operations.held_records import HeldItemWatch
     from map_reduce.execution.outputs.part_size import PartSizeMeter
     from map_reduce.execution.pipeline.step_meter import StepMeter
-    from map_reduce.execution.sources.held_records import HeldItemWatch
     from map_reduce.plan.plan import ItemOperation
 
 

@@ -14,5 +14,5 @@ database does. So a part is read by one attempt, and other tasks get copies of i
 ``part_run.py`` reads many small parts in one attempt, and ``run_watch.py`` watches their pairs.
 ``run_journal.py`` and ``run_replay.py`` keep the finished parts if that attempt fails.
 ``outputs/part_size.py`` determines whether they are small enough to share a saved file.
-``held_records.py`` watches the reader, and decides which records are copied.
+``operations/held_records.py`` watches the reader, and decides which records are copied.
 """

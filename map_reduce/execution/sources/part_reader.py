@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from map_reduce.counters import TaskFunction
 from map_reduce.execution.batches import Batch
+from map_reduce.execution.operations.held_records import HeldItemWatch
 from map_reduce.execution.skipping.policy import BadRecordFilter
 from map_reduce.execution.sources.copies import RecordPickler
-from map_reduce.execution.sources.held_records import HeldItemWatch
 from map_reduce.execution.sources.history import RecordHistory
 from map_reduce.execution.sources.live_records import RecordStream
 from map_reduce.execution.sources.reading import PartRecords

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from map_reduce import Options
+from map_reduce import Options, Source
 from map_reduce.errors import MapError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
@@ -310,3 +310,25 @@ def test_held_slices_of_one_iterator_fail_the_run(read):
     assert pairs.map(lambda pair: [pair[0], *pair[1]]).collect() == [[0, 1], [2, 3], [4, 5]]
     with pytest.raises(MapError, match="type islice"):
         pairs.map_batches(lambda batch: [[*rest] for _, rest in batch]).collect()
+
+
+def log_rows(count):
+    for number in range(count):
+        yield (row := {"n": number})
+        repr(row)
+
+
+@pytest.mark.parametrize("generate", [keep_rows, log_rows, share_header])
+@pytest.mark.parametrize("has_step", [False, True])
+@pytest.mark.parametrize("is_source", [False, True])
+def test_batch_can_change_the_items_that_it_holds(read, generate, has_step, is_source):
+    def consume(batch):
+        numbers = [row["n"] for row in batch]
+        batch[0].get("header", []).append(0)
+        batch[0].clear()
+        batch[1]["seen"] = True
+        return numbers
+
+    rows = read(Source([300], generate)) if is_source else read([300]).flat_map(generate)
+    rows = rows.filter(bool) if has_step else rows
+    assert rows.map_batches(consume, 5).collect() == [*range(300)]

@@ -246,6 +246,7 @@ def test_change_of_a_key_that_no_step_reads_is_allowed(read, options):
     assert odd.count() == 20
     assert dict(entries.count_by("id").collect()) == {0: 20, 1: 20}
     assert entries.aggregate(total=("id", reducers.sum)).collect() == [{"total": 20}]
+    assert read(Source([40], generate)).map(lambda entry: entry["id"]).count() == 40
     for missing in odd, odd.map(lambda entry: len(entry["lines"])):
         with pytest.raises(MapError, match=MISSED):
             missing.collect()
@@ -271,6 +272,12 @@ def release_text(count):
         yield (row := {"value": str(number), "id": number})
         row["value"] = None
         del row["id"]
+
+
+def wipe_arrays(count):
+    for number in range(count):
+        yield {"value": (array := numpy.full(3, number))}
+        array[:] = 0
 
 
 def mark_for_own_log(count):
@@ -354,7 +361,7 @@ def swap_rows(count):
 
 REUSING = [
     *(advance_row, extend_histories, swap_rows, request_pages, retry_jobs, refill_view, copy_state),
-    *(extend_copy, close_pages, release_text, mark_for_own_log, move_particles),
+    *(extend_copy, close_pages, release_text, wipe_arrays, mark_for_own_log, move_particles),
 ]
 
 

@@ -38,6 +38,7 @@ class HeldItemWatch:
         get_record: returns the record that the steps are processing.
         copy: takes an item and its record, and returns a copy, or the item if that is impossible.
         is_known_to_steps: returns whether the steps also have an object in their own variables.
+        find_columns: as in ``Consumer``.
         is_only_counted: whether nothing reads the records, so that no change matters.
         constants: the objects that several of the first records contain, and that have not changed.
     """
@@ -46,13 +47,15 @@ class HeldItemWatch:
         self.get_record: Callable[[], Any] = lambda: None
         self.copy: Callable[[Any, Any], Any] = lambda item, _: item
         self.is_known_to_steps: Callable[[Any], bool] = lambda part: False
+        self.find_columns: Callable[[], set[Any] | None] = lambda: None
         self.is_only_counted = False
         self.start_part()
 
     def start_part(self) -> None:
         """Forget all earlier records, because the reader is called for another part."""
         self.constants: list[Any] = []
-        self._watch = ItemWatch("the read() of a Source", Consumer(has_steps=True))
+        consumer = Consumer(has_steps=True, find_columns=lambda: self.find_columns())
+        self._watch = ItemWatch("the read() of a Source", consumer)
         self._is_sampling = False
         self._is_copy = False
         self._record_parts: Parts | None = None
@@ -60,7 +63,8 @@ class HeldItemWatch:
     def __call__(self, items: Iterable[Any]) -> Iterator[Any]:
         """Yield the items for the holder."""
         for item in items:
-            yield item if self._watch.window is None else self.protect(item, self.get_record())
+            is_checked = self._is_sampling or self._watch.window is not None
+            yield self.protect(item, self.get_record()) if is_checked else item
 
     def protect(self, item: Any, record: Any) -> Any:
         """Return an item for the holder, which is a copy if that is necessary and possible."""
