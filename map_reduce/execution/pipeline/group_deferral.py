@@ -37,6 +37,7 @@ from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.shuffle.values_in_use import find_mutable_objects, objects_in_use
 from map_reduce.execution.skipping.reduce_wrappers import FLATTEN_CHUNK_SIZE, reduce_failure
+from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.pickling import pickler
 from map_reduce.plan.labels import StepLabel
@@ -111,6 +112,7 @@ class GroupDeferrer:
         # The latest results of the earlier flat_map steps, unless they have been checked.
         self._unchecked: dict[int, Any] = {}
         self._has_generator = False
+        self._obstacles = SpoolObstacles(list)
         self._has_warmed_up = False
         # The time spent and the items processed since the last check.
         self._spent_s = 0.0
@@ -219,6 +221,9 @@ class GroupDeferrer:
         while self._unchecked:
             if not _are_separate(self._unchecked.popitem()[1]):
                 return False
+        # A generator can overwrite a file that its item names.
+        if self._has_generator and self._obstacles.find(holder):
+            return False
         # A copy of a set can have another order, and an array can be a view.
         parts = find_mutable_objects(holder).values()
         return all(isinstance(part, dict | list) or is_dataclass(part) for part in parts)

@@ -151,7 +151,7 @@ def test_workers_share_a_large_group_after_rebalance(read, tmp_path, calls, expa
     def meet(row):
         take_time(0.06 if row["id"] == 1 else 0.002)
         # A generator's first items are watched, and so stay in their task.
-        if row["id"] > 10:
+        if row["id"] > 20:
             (tmp_path / f"{os.getpid()}.pid").touch()
             eventually(lambda: len([*tmp_path.glob("*.pid")]) >= 2)
         return row["id"]
@@ -160,6 +160,22 @@ def test_workers_share_a_large_group_after_rebalance(read, tmp_path, calls, expa
     assert rows.map(calls.wrap("step", meet)).collect() == IDS
     # A retry would bring in a second worker too.
     assert calls.count("step") == len(IDS)
+
+
+def test_item_that_names_a_generators_scratch_file_is_not_deferred(read, tmp_path):
+    scratch = tmp_path / "page"
+
+    def extract(group):
+        for row in group[1]:
+            scratch.write_text(str(row["id"]))
+            yield str(scratch)
+
+    def recognize(name):
+        take_time(0.06 if scratch.read_text() == "1" else 0.002)
+        with open(name) as file:
+            return int(file.read())
+
+    assert one_group(read).flat_map(extract).rebalance().map(recognize).collect() == IDS
 
 
 @pytest.mark.long
