@@ -119,10 +119,11 @@ def has_new_values(part: Any, before: Content, after: Content) -> bool:
     """Return whether a change has done more than to remove, empty or zero some values."""
     if after[0] < before[0]:
         return False
-    if is_buffer(type(part)):
+    kind: Any = type(part)
+    if is_buffer(kind):
         return bool(memoryview(part).tobytes().strip(b"\0"))
     # A library's object can have cached a new attribute.
-    if after[0] > before[0] and is_plain(type(part)):
+    if after[0] > before[0] and is_plain(kind):
         return True
     changed = [
         new for old, new in zip(before[1:], after[1:], strict=False) if not are_same(old, new)
