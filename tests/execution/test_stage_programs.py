@@ -295,7 +295,8 @@ def test_tracing_records_each_call_and_each_resumption():
         trace = Mock()
         planned = stage(first(lambda items: (item for item in items), label=ONE), REPR)
         assert run_map(build(planned, trace_step=trace), "a") == ["'a'"]
-        assert [call.args for call in trace.call_args_list] == [(ONE, given)] * 3 + [(TWO, "a")]
+        steps = [call.args for call in trace.call_args_list]
+        assert steps == [(ONE, given), (ONE, given), (TWO, "a"), (ONE, given)]
 
 
 def test_replay_calls_the_function_of_the_numbered_part():
