@@ -134,7 +134,8 @@ class CounterError(UserCodeError):
 class FunctionError(UserCodeError):
     """A function is not callable, cannot be pickled, or cannot be unpickled on a node.
 
-    ``origin()`` raises it too, if it has no answer.
+    ``origin()`` raises it too, if it has no answer. So does a generator that changes an item in a
+    way that a later step would miss.
     """
 
 
@@ -184,7 +185,7 @@ class CredentialsError(InputUnreadableError):
 
 
 class InputChangedError(InputError):
-    """A file changed after the job was submitted, or a loop missed items of a changed input."""
+    """An input changed while it was needed, such as a file, or the list of a loop."""
 
 
 class InputEncodingError(InputError):

@@ -1,8 +1,8 @@
 """Records the content of an item's mutable objects, to find out later whether they have changed.
 
-This is the only comparison of an item with its earlier state. It does not use the item's methods.
-By default, it ignores private attributes and cached properties, because reading an object can
-change them.
+This is the only comparison of an item with its earlier state. It calls no methods of the item,
+except to get a file's position. By default, it ignores private attributes and cached properties,
+because reading an object can change them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, groupby, islice
 from operator import is_
-from types import MemberDescriptorType, SimpleNamespace
+from types import FrameType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 from map_reduce.execution.shuffle.serialization import SCALARS
@@ -48,11 +48,12 @@ Parts = dict[int, tuple[Any, Content]]
 """Mutable objects with their content, by id."""
 
 
-def outline_parts(item: Any, *, is_deep: bool = False) -> Parts:
+def outline_parts(item: Any, *, is_deep: bool = False, with_private: bool = False) -> Parts:
     """Return the first mutable objects in an item, with their content.
 
     Args:
         is_deep: whether to include private state, and all values of each object.
+        with_private: whether to include the objects in private attributes of the user's classes.
     """
     parts: Parts = {}
     found = [item]
@@ -67,13 +68,19 @@ def outline_parts(item: Any, *, is_deep: bool = False) -> Parts:
         # The objects behind a library's attributes can be caches, which change freely.
         if not SCALARS.issuperset(map(type, content)) and (is_deep or is_plain(kind)):
             found += [value for value in content if type(value) not in SCALARS]
+        if with_private and has_plain_attributes(kind):
+            found += [value for names in attributes_and_slots(part) for value in names.values()]
     return parts
 
 
 def iter_changes(parts: Parts, *, is_deep: bool = False) -> Iterator[tuple[Any, Content, Content]]:
-    """Yield each object that has changed, with its earlier and its current content."""
+    """Yield each object that has changed, with its earlier and its current content.
+
+    A closed file or a released view is omitted, because any use of it raises an error anyway.
+    """
     for part, before in parts.values():
-        if differ(before, after := read_content(part, is_deep=is_deep)):
+        after = read_content(part, is_deep=is_deep)
+        if differ(before, after) and before and after:
             yield part, before, after
 
 
@@ -101,29 +108,53 @@ def are_same(first: Any, second: Any) -> bool:
     return first is second or (kind in SCALARS and kind is type(second) and first == second)
 
 
-def are_alike(first: Any, second: Any) -> bool:
-    """Return whether two values have the same types and contents at every level."""
-    seen: set[tuple[int, int]] = set()
-    pairs = [(first, second)]
-    # The list grows during the loop. It also keeps the objects alive, so their ids stay unique.
-    for one, other in pairs:
-        if one is other or (id(one), id(other)) in seen:
-            continue
-        if type(one) is not type(other):
-            return False
-        kind: Any = type(one)
-        seen.add((id(one), id(other)))
-        if is_constant(kind):
-            # Other values need ``repr``, because NaN does not equal itself.
-            is_equal = one == other if kind in (str, bytes, int) else repr(one) == repr(other)
-            if not is_equal:
-                return False
-            continue
-        contents = [read_content(value, is_deep=True) for value in (one, other)]
-        if len(contents[0]) != len(contents[1]):
-            return False
-        pairs += zip(*contents, strict=True)
-    return True
+def has_grown(part: Any, before: Content, after: Content) -> bool:
+    """Return whether a container has more entries, or an object has a longer string or list."""
+    if issubclass(type(part), (dict, *COLLECTIONS)) and after[0] != before[0]:
+        return bool(after[0] > before[0])
+    return any(map(_is_extension, before, after))
+
+
+def has_new_values(part: Any, before: Content, after: Content) -> bool:
+    """Return whether a change has done more than to remove, empty or zero some values."""
+    if after[0] < before[0]:
+        return False
+    kind: Any = type(part)
+    if is_buffer(kind):
+        return bool(memoryview(part).tobytes().strip(b"\0"))
+    # A library's object can have cached a new attribute.
+    if after[0] > before[0] and is_plain(kind):
+        return True
+    changed = [
+        new for old, new in zip(before[1:], after[1:], strict=False) if not are_same(old, new)
+    ]
+    return not all(map(_is_empty, changed))
+
+
+def list_changed_keys(before: Content, after: Content) -> list[Any]:
+    """Return the keys that a dict has gained, or whose values differ."""
+    old = dict(zip(before[1::2], before[2::2], strict=True))
+    entries = zip(after[1::2], after[2::2], strict=True)
+    return [key for key, value in entries if key not in old or not are_same(old[key], value)]
+
+
+def find_inner_iterators(iterator: Any) -> dict[int, Any]:
+    """Return the iterators that a wrapper such as ``islice`` or a generator reads, by id."""
+    # Each member of an archive is a file that has its own position.
+    found = [] if isinstance(iterator, io.IOBase) else gc.get_referents(iterator)
+    found += gc.get_referents(*(value for value in found if type(value) in (tuple, FrameType)))
+    return {id(value): value for value in found if hasattr(type(value), "__next__")}
+
+
+def _is_extension(old: Any, new: Any) -> bool:
+    kind = type(old)
+    if kind is not type(new) or kind not in (str, bytes, list, tuple) or len(new) <= len(old):
+        return False
+    return bool(new.startswith(old)) if kind in (str, bytes) else all(map(are_same, old, new))
+
+
+def _is_empty(value: Any) -> bool:
+    return (type(value) in SCALARS or type(value) in (dict, *COLLECTIONS)) and not value
 
 
 def read_content(part: Any, *, is_deep: bool = False, is_whole: bool = False) -> Content:
@@ -142,6 +173,8 @@ def read_content(part: Any, *, is_deep: bool = False, is_whole: bool = False) ->
                 return [base.__len__(part), *islice(base.__iter__(part), length)]
         if is_deep:
             return [*_read_buffer(part, length), *_list_referents(part)]
+        if issubclass(kind, io.IOBase):
+            return [1, part.tell()] if part.readable() and part.seekable() else []
         return _read_buffer(part, length) or _read_attributes(part)
     except Exception:  # noqa: BLE001  a proxy's __dict__ can raise anything, but the item is valid
         return []
@@ -153,10 +186,10 @@ def is_plain(kind: Any) -> bool:
     return is_buffer(kind) or issubclass(kind, (dict, *COLLECTIONS)) or has_plain_attributes(kind)
 
 
-def get_base(part: Any) -> Any:
-    """Return the array that owns the data of a NumPy view, or None."""
+def is_view(part: Any) -> bool:
+    """Return whether an object shows the data of another one."""
     kind = type(part)
-    return getattr(part, "base", None) if is_buffer(kind) else None
+    return kind is memoryview or (is_buffer(kind) and getattr(part, "base", None) is not None)
 
 
 def is_buffer(kind: type) -> bool:
@@ -179,13 +212,17 @@ def _list_entries(count: int, entries: Iterable[tuple[Any, Any]], length: int) -
 
 def _read_attributes(part: Any) -> Content:
     kind: Any = type(part)
-    # This matches the XML elements of both ElementTree and lxml.
-    if hasattr(kind, "attrib") and hasattr(kind, "findtext"):
+    if _is_element(kind):
         values = [*filter(None, [part.text]), *part.attrib.values()]
         return [len(part) + len(values), *values]
     attributes, slots = attributes_and_slots(part)
     public = [entry for entry in (attributes | slots).items() if _is_state(kind, entry[0])]
     return _list_entries(len(public), public, VALUES_MAX) if public or is_plain(kind) else []
+
+
+def _is_element(kind: type) -> bool:
+    """Return whether a type is the XML element of ElementTree or lxml."""
+    return hasattr(kind, "attrib") and hasattr(kind, "findtext")
 
 
 def _read_buffer(part: Any, kibibytes: int) -> Content:
@@ -205,6 +242,9 @@ def _list_referents(part: Any) -> list[Any]:
     if numpy is not None and issubclass(kind, numpy.ndarray):
         has_buffer = part.ndim and part.dtype.kind not in "mM"
         return [part.base, None if has_buffer else zlib.crc32(part.tobytes())]
+    # Reading an element's attributes creates their dict, which must not look like a change.
+    if _is_element(kind):
+        return [part.attrib, *gc.get_referents(part)] if type(part.attrib) is dict else []
     # Once an instance's dict exists, the instance refers to that dict instead of its values.
     if has_plain_attributes(kind) and kind.__dictoffset__:
         vars(part)

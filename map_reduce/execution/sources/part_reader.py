@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from map_reduce.counters import TaskFunction
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.operations.changed_items import HeldItemWatch
+from map_reduce.execution.operations.held_records import HeldItemWatch
 from map_reduce.execution.skipping.policy import BadRecordFilter
 from map_reduce.execution.sources.copies import RecordPickler
 from map_reduce.execution.sources.history import RecordHistory
