@@ -1,7 +1,6 @@
-"""Recognizes the functions whose paid results a release up to 0.10.0 can have got wrong.
+"""Recognizes the functions whose paid results an earlier release can have got wrong.
 
-Those releases gave workers copies of the constants of installed packages, so a test with ``is`` was
-false. Paid results keep their keys, so only the user can decide to discard them.
+The results were paid for, so only the user can decide to discard them.
 """
 
 from __future__ import annotations
@@ -11,8 +10,10 @@ from itertools import islice
 from typing import Any
 
 from map_reduce.analysis.bytecode import has_identity_test, inner_code
+from map_reduce.fingerprints.walk import Walk
 from map_reduce.pickling.installed_constants import find_family
 from map_reduce.shipping.function_state import list_user_code
+from map_reduce.shipping.script import running_commands
 
 MEMBERS_MAX = 256
 """Maximum number of a named container's members that are inspected."""
@@ -28,6 +29,28 @@ def describe_fault(function: Any) -> str:
             "workers got a copy of the constant, so the test was false"
         )
     return ""
+
+
+def describe_missed_state(function: Any) -> str:
+    """Return which state of an installed command a function's old calls missed, or "" if none.
+
+    Up to 0.11.0, a cached run sent the state only if the command had reassigned a constant.
+    """
+    walk = Walk()
+    walk.add_roles({"function": function})
+    names = walk.words | walk.installed_words
+    missed = sorted(
+        ".".join(path)
+        for command in running_commands()
+        if not command.find_constants(names)
+        for path in command.find_changes(names)
+    )
+    if not missed:
+        return ""
+    return (
+        f"your program changes {', '.join(missed)}. Up to map-reduce 0.11.0, workers did not get "
+        "that change"
+    )
 
 
 def _iter_objects(values: list[Any]) -> Iterator[Any]:

@@ -125,7 +125,6 @@ def pickle_with_bundle(
     has_seed: bool = False,
     separate: SeparateBuffers | None = None,
     has_arguments: bool = True,
-    has_command_state: bool = False,
 ) -> bytes:
     """Pickle ``value`` together with its code bundle, in a form that ``pickle.loads`` can load.
 
@@ -137,20 +136,12 @@ def pickle_with_bundle(
             generators.
         separate: collects the out-of-band buffers, which are then required to load the pickle.
         has_arguments: whether to include the script's arguments in ``sys.argv``.
-        has_command_state: whether to send an installed command's changed state even if the command
-            has not reassigned a constant (``commands.py``).
 
     Raises:
         FunctionError: the pickle would be larger than ``bytes_max``.
         Exception: see :func:`map_reduce.pickling.dumps`.
     """
-    create_builder = functools.partial(
-        BundleBuilder,
-        bytes_max,
-        chained=chained,
-        separate=separate,
-        has_command_state=has_command_state,
-    )
+    create_builder = functools.partial(BundleBuilder, bytes_max, chained=chained, separate=separate)
     build_pickle = functools.partial(_build_pickle, value, private, has_seed, has_arguments)
     builder = create_builder()
     shared: frozenset[str] | None
@@ -250,7 +241,7 @@ class BundleBuilder:
             same objects as the module does after a node has imported it. None means all modules.
             Objects from other modules, such as a data frame, are copied, which saves the import.
             Not every object can be copied, however; an SQLAlchemy engine is an example.
-        chained, separate, has_command_state: see :func:`pickle_with_bundle`.
+        chained, separate: see :func:`pickle_with_bundle`.
     """
 
     def __init__(
@@ -259,9 +250,7 @@ class BundleBuilder:
         shared: frozenset[str] | None = frozenset(),
         chained: bool = False,
         separate: SeparateBuffers | None = None,
-        has_command_state: bool = False,
     ) -> None:
-        self._has_command_state = has_command_state
         self._separate = separate
         self.separates_globals = separate is not None
         self._sent_globals: dict[int, Any] = {}  # id of a value -> result of separate_global()
@@ -512,7 +501,10 @@ class BundleBuilder:
             pickled = [value for _, value in self._memo.copy().values()]
             definitions = (value for value in pickled if issubclass(type(value), NAMED_DEFINITIONS))
             names = names | {definition.__name__ for definition in definitions}
-            changes = command.find_changes(names, needs_constant=not self._has_command_state)
+            # A pool's calls, which alone have separate buffers, share their workers. State that
+            # is sent with them can overwrite the work of the initializer.
+            is_sent = self._separate is None or command.find_constants(names)
+            changes = command.find_changes(names) if is_sent else {}
             for (module, *path), value in changes.items():
                 self._add_change(module, path, value)
             for variable, digest in command.digest_variables(names).items():

@@ -7,9 +7,8 @@ imports this library. Tools that merely run the user's code, such as pytest, do 
 Nodes import the package like any other installed package, so its data files, extension modules and
 cache keys are unaffected. Its *state* is the data that a job's functions can reach by name.
 
-- All state that differs from a fresh import (``fresh_import.py``) is sent. A cached run sends it,
-  and makes it part of the key, only if the command has reassigned a constant. That keeps the keys
-  of paid calls.
+- All state that differs from a fresh import (``fresh_import.py``) is sent, and is part of the
+  cache key.
 - Workers create their own values for anything that cannot be pickled, so they also keep their own
   flags that record whether those values are initialized.
 - Workers compare the unsent state with their own, and warn about differences
@@ -30,7 +29,7 @@ import sys
 import types
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from map_reduce.analysis.bytecode import find_lazily_initialised, find_rebound_names
@@ -72,22 +71,22 @@ class Command:
             for path, value in _iter_variables(module):
                 self._variables[path[-1]].append((path, value))
 
-    def find_changes(self, names: Iterable[str], *, needs_constant: bool = True) -> _Variables:
-        """Return the modified package variables that workers need for code that uses ``names``.
-
-        Args:
-            needs_constant: whether to return nothing unless a constant has been reassigned.
-        """
+    def find_constants(self, names: Iterable[str]) -> _Variables:
+        """Return the reassigned constants that are reachable from code that uses ``names``."""
         reached, codes = self._find_reachable(names)
         on_demand = {name for code in codes for name in _filled_on_demand(code)}
         assigned = _list_assigned_names(self._list_own_code()) - on_demand
-        constants = {
+        return {
             path: value
             for path, value in reached.items()
             if path[-1] in assigned and _differs_from_source(path, value)
         }
-        if needs_constant and not constants:
-            return {}
+
+    def find_changes(self, names: Collection[str]) -> _Variables:
+        """Return the modified package variables that workers need for code that uses ``names``."""
+        reached, codes = self._find_reachable(names)
+        on_demand = {name for code in codes for name in _filled_on_demand(code)}
+        constants = self.find_constants(names)
         rest = self._select_changed(
             _select_data(reached, constants), _list_defining_modules(reached)
         )

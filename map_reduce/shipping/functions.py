@@ -35,7 +35,6 @@ def pickle_functions(
     converters: Mapping[int, Any] | None = None,
     separate: SeparateBuffers | None = None,
     has_arguments: bool = True,
-    caches_items: bool = False,
 ) -> bytes:
     """Pickle a job's :class:`JobFunctions` with everything they need from the user's modules.
 
@@ -47,7 +46,6 @@ def pickle_functions(
         converters: the functions of the job's inputs, as in :class:`JobFunctions`.
         separate: collects the out-of-band buffers, which are then omitted from the result.
         has_arguments: whether to include the script's arguments in ``sys.argv``.
-        caches_items: whether calls are cached by item, even if the job's options have no cache.
 
     Raises:
         FunctionError: the functions are too large, or one of them cannot be pickled. In the latter
@@ -64,9 +62,6 @@ def pickle_functions(
             has_seed=job.options.seed is not None,
             separate=separate,
             has_arguments=has_arguments,
-            # Cache keys do not cover this state. A pool's calls, which alone have separate buffers,
-            # must not overwrite the work of its initializer.
-            has_command_state=not (job.options.cache or caches_items) and separate is None,
         ),
     )
 

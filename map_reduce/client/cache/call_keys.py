@@ -11,6 +11,8 @@ from functools import partial
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from map_reduce._version import PYTHON
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code_warnings import (
@@ -101,25 +103,29 @@ class CachedCalls(NamedTuple):
         change = last and describe_change(last.parts, FeedRun.of(self.feed).parts)
         return f"{self.name} differs from its last run: {change}" if change else ""
 
+    def find_last_run(self, store: CacheStore, job_name: str) -> FeedRun | None:
+        """Return the record of the last run, with the key of its results, or None if unknown."""
+        last = load_last_run(store, job_name, self.feed)
+        # The job's name depends on its action and its input length, so the last run may have had
+        # another name. Fall back to the record that is stored for the function.
+        if last is None:
+            last = load_run_metadata(store, self._function_key, FeedRun)
+        return last and replace(last, keys=last.keys or [self._derive_key(last)])
+
     def warn_if_results_not_reused(self, store: CacheStore, job_name: str) -> None:
         """Warn if the last run's call results are still cached, but this run cannot reuse them.
 
         This warns even about a code edit, because programs can turn the warning into an error to
         avoid paying for the calls again. Call this before :meth:`record_run`.
         """
-        last = load_last_run(store, job_name, self.feed)
-        # The job's name depends on its action and its input length, so the last run may have had
-        # another name. Fall back to the record that is stored for the function.
-        if last is None:
-            last = load_run_metadata(store, self._function_key, FeedRun)
+        last = self.find_last_run(store, job_name)
         if last is None or store.find([self.key]):
             return
-        last_keys = last.keys or [self._derive_key(last)]
         before = last.parts
         now = FeedRun.of(self.feed).parts
-        is_sweep = not _KEYS_RUN_IN_PROCESS.isdisjoint(last_keys)
+        is_sweep = not _KEYS_RUN_IN_PROCESS.isdisjoint(last.keys)
         if (changed := _list_unexpected_changes(before, now, is_sweep=is_sweep)) and store.find(
-            last_keys
+            last.keys
         ):
             hints = [NAMESPACE_HINT] if self.fingerprint.namespaces.issuperset(changed) else []
             warn_about_invalidated_results(job_name, before, now, changed, *hints)

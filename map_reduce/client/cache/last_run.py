@@ -43,6 +43,8 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
         keys: a sample of the keys of the results.
         is_passed_over: whether a later run has already warned that it does not use these results.
         digest: the digest of the feed's fingerprint.
+        has_command_state: whether the run sent all of an installed command's changed state.
+            Releases up to 0.11.0 did not.
     """
 
     parts: dict[str, bytes]
@@ -50,6 +52,7 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
     keys: list[str] = []
     is_passed_over: bool = False
     digest: bytes = b""
+    has_command_state: bool = False
 
     @classmethod
     def of(cls, feed: CachedFeed, keys: Sequence[str] = ()) -> FeedRun:
@@ -58,7 +61,9 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
         for content in filter(None, feed.contents):
             for name in content.files or ("",):
                 files[encode_name(name)].append(content.digest)
-        return cls(parts, dict(files), [*keys], digest=feed.fingerprint.digest)
+        return cls(
+            parts, dict(files), [*keys], digest=feed.fingerprint.digest, has_command_state=True
+        )
 
 
 def encode_name(name: str) -> bytes:

@@ -251,9 +251,8 @@ def submit(
         converters = seeding.seed_readers(converters, sources, job.options.seed)
         if not stages:
             sent = seeding.seed_job(job, sources)
-    caches_items = bool(stages and stages.item_options and stages.item_options.cache)
     submission = session.with_retries(
-        lambda: _Submission(session, sent, loads or {}, chained, converters, caches_items)
+        lambda: _Submission(session, sent, loads or {}, chained, converters)
     )
     with submission.rollback_on_failure():
         avoided = submission.check_packages(job if stages is None else stages.work)
@@ -426,7 +425,6 @@ class _Submission:
         loads: Mapping[Member, float],
         chained: bool = False,
         converters: Converters | None = None,
-        caches_items: bool = False,
     ) -> None:
         self._session = session
         self._job = job
@@ -439,7 +437,6 @@ class _Submission:
                 chained=chained,
                 used=self._used,
                 converters=converters,
-                caches_items=caches_items,
             )
         else:
             self._lent = session.inline.register_functions(

@@ -166,7 +166,7 @@ class PipelineCache:
         for number, calls in self._calls.items():
             call = self._plan.stages[number - 1].call
             assert call is not None
-            check_old_calls(self._lookup, calls.key, call.function, call.label.text, job_id)
+            check_old_calls(self._lookup, calls, call.function, call.label.text, job_id)
         sources = _group_splits_by_source(split_input)
         tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # edition -> stage

@@ -108,7 +108,7 @@ def _plan_cache(
     """
     from map_reduce.client.cache.old_calls import check_old_calls
 
-    check_old_calls(lookup, calls.key, function, "the map function", job_id)
+    check_old_calls(lookup, calls, function, "the map function", job_id)
     lookup.record_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
     change = calls.describe_change(lookup.store, lookup.job_name)

@@ -170,16 +170,18 @@ def test_cache_key_covers_only_options_used_by_function(tmp_path):
 
 
 @pytest.mark.long
-def test_uncached_run_sends_state_that_command_changed_in_place(tmp_path):
-    uncached = SHOP["lib/shop/cli.py"].replace("cache=True", "cache=False")
-    write(tmp_path, SHOP | {"lib/shop/cli.py": uncached})
+@pytest.mark.parametrize("cache", [False, True])
+def test_workers_get_state_that_command_changed_in_place(cache, tmp_path):
+    program = SHOP["lib/shop/cli.py"].replace("cache=True", f"cache={cache}")
+    write(tmp_path, SHOP | {"lib/shop/cli.py": program})
     done = run(tmp_path, "bin/shop", "1", "7", "0")
     assert (done.stdout, done.stderr) == ("(-5, 1, 3)\n", "")
 
 
 @pytest.mark.long
 def test_warning_is_raised_if_workers_miss_state_set_by_cli_tool(tmp_path):
-    write(tmp_path, SHOP)
+    locked = SHOP["lib/shop/config.py"] + "import threading\noptions.lock = threading.Lock()\n"
+    write(tmp_path, SHOP | {"lib/shop/config.py": locked})
     done = run(tmp_path, "bin/shop", "1", "7", "0")
     assert "shop.config.options has a different value in the workers" in done.stderr
 
@@ -272,12 +274,55 @@ def main():
 
 
 @pytest.mark.slow
-def test_mutating_a_table_in_place_invalidates_cache_in_inline_mode(tmp_path):
+def test_mutating_a_table_in_place_invalidates_cache(tmp_path):
     write(tmp_path, TABLE)
     lines = run(tmp_path, "bin/shop", "inline", "embedded").stdout.splitlines()
-    assert lines == ["10 False", "2 False", "14 False", "2 False", "2 True"]
+    assert lines == ["10 False", "2 False", "14 False", "2 False", "10 False"]
     # The run on workers was served from the cache, and made no further calls.
     assert (tmp_path / "calls").read_text() == "xxx"
+
+
+PAID = TABLE | {
+    "lib/shop/cli.py": """
+import re, sys
+from map_reduce import Cache, Options, ServerInterface
+from map_reduce.errors import ConfigError
+from map_reduce.client.cache.last_run import FeedRun
+from msgspec.structs import replace
+from shop import prices
+def call(server, rate, version, **cache):
+    prices.RATES["eur"] = rate
+    options = Options(cache=Cache(**cache))
+    try:
+        print(*server.map(prices.price, [2], retry=1, version=version, options=options))
+    except ConfigError as error:
+        print("stopped" if "changes shop.prices.RATES" in str(error) else error)
+        return re.findall('take_over="(.*)"', str(error))
+def main():
+    version = sys.argv[1] or None
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        # Store the result and the record that 0.11.0 stored, whatever the rate was.
+        describe = FeedRun.of
+        FeedRun.of = lambda *arguments: replace(describe(*arguments), has_command_state=False)
+        call(server, 1, version)
+        FeedRun.of = describe
+        if codes := call(server, 5, version):
+            call(server, 5, version, take_over=codes[0])
+        else:
+            call(server, 1, version)
+        call(server, 5, version)
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("version", "lines", "calls"), [("", "2 stopped 2 10", "xx"), ("1", "2 stopped 2 2", "x")]
+)
+def test_calls_that_missed_command_state_need_a_decision(version, lines, calls, tmp_path):
+    write(tmp_path, PAID)
+    assert run(tmp_path, "bin/shop", version).stdout.split() == lines.split()
+    assert (tmp_path / "calls").read_text() == calls
 
 
 @pytest.mark.long
