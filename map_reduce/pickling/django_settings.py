@@ -3,7 +3,7 @@
 A worker imports the settings module itself, and then applies the script's later changes: settings,
 the active language and time zone, and the databases of a test run. On a cluster, the settings
 module can produce different values on each node. So only explicitly assigned settings are sent
-there, and secrets are omitted.
+there, and secrets are omitted. A value that cannot be sent is replaced by an ``UnsentValue``.
 
 During tests, a worker either uses the test database or fails when it tries to connect.
 """
@@ -20,9 +20,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.import_hooks import when_imported
-from map_reduce.pickling.option_values import PLAIN, decode_options, encode_options
+from map_reduce.pickling.option_values import PLAIN, decode_option, decode_options, encode_options
 from map_reduce.pickling.ownership import is_user_module
-from map_reduce.pickling.unsent import UnsentValueError
+from map_reduce.pickling.unsent import UnsentValue, UnsentValueError
 from map_reduce.util.environment import looks_secret
 from map_reduce.util.redaction import redact
 
@@ -31,6 +31,9 @@ Dumps = Callable[[Any], bytes]
 _TIME_ZONES = "django.utils.timezone"
 _TRANSLATIONS = "django.utils.translation.trans_real"
 _CONNECTIONS = "django.db.backends.base.base"
+
+_LOGGING = "LOGGING"
+"""This setting gets no placeholder, because it affects no result, and ``django.setup`` uses it."""
 
 _CONNECTION_KEYS = ("ENGINE", "NAME", "HOST", "PORT", "USER")
 
@@ -62,7 +65,7 @@ def capture_setup(dumps: Dumps) -> tuple[str, dict[str, Any], bool] | None:
         # Pickling the user's apps causes their modules to be sent with the job.
         app_modules = [app.models_module or app.module for app in apps.get_app_configs()]
         dumps([module for module in app_modules if is_user_module(module)])
-    return get_module_name(), encode_options(values, dumps), apps.ready
+    return get_module_name(), _encode(values, dumps), apps.ready
 
 
 def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
@@ -85,11 +88,35 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
     }
     reasons = {alias: _explain_unreachable(alias, address) for alias, address in addresses.items()}
     return Changes(
-        encode_options(values, dumps),
-        encode_options(find_active_locale(), dumps),
+        _encode(values, dumps),
+        _encode(find_active_locale(), dumps),
         addresses,
         {alias: reason for alias, reason in reasons.items() if reason},
     )
+
+
+def _encode(values: Mapping[str, Any], dumps: Dumps) -> dict[str, Any]:
+    """Encode values for sending. None represents a value that cannot be pickled."""
+    encoded = encode_options(values, dumps)
+    return {name: encoded.get(name) for name in values if name in encoded or name != _LOGGING}
+
+
+def _decode(encoded: Mapping[str, Any]) -> dict[str, Any]:
+    """Decode values in a worker, with a placeholder for each one that is not available."""
+    values = {}
+    for name, value in encoded.items():
+        if name == _LOGGING:
+            values |= decode_options({name: value})
+        elif value is None:
+            values[name] = _make_placeholder(name, "it cannot be pickled")
+        else:
+            values[name] = decode_option(value, partial(_make_placeholder, name))
+    return values
+
+
+def _make_placeholder(name: str, reason: str) -> UnsentValue:
+    advice = "Create the value in a settings module, or inside the function"
+    return UnsentValue(f"Django's {name}", reason, advice)
 
 
 def find_assigned_settings() -> dict[str, Any]:
@@ -224,20 +251,20 @@ def set_up(
     settings = importlib.import_module("django.conf").settings
     if module:
         os.environ.setdefault("DJANGO_SETTINGS_MODULE", module)
-        changed = {} if changes is None else decode_options(changes.settings)
+        changed = {} if changes is None else _decode(changes.settings)
         for name, value in changed.items():
             if not _is_same(getattr(settings, name, NotImplemented), value):
                 setattr(settings, name, value)
-        for name, value in decode_options(values).items():
+        for name, value in _decode(values).items():
             setattr(settings, name, value)
     else:
-        settings.configure(**decode_options(values))
+        settings.configure(**_decode(values))
     if changes is not None and changes.test_databases:
         when_imported({_CONNECTIONS: partial(_use_test_databases, changes)})
     if is_set_up:
         django.setup()
     if changes is not None:
-        _activate(decode_options(changes.active), settings)
+        _activate(_decode(changes.active), settings)
 
 
 def _use_test_databases(changes: Changes, connections: Any) -> None:
@@ -277,7 +304,8 @@ def _explain_missing_file(address: Mapping[str, str]) -> str:
 def _activate(active: Mapping[str, Any], settings: Any) -> None:
     if "time zone" in active:
         zones: Any = importlib.import_module(_TIME_ZONES)
-        zones.activate(active["time zone"])
+        # Unlike activate(), this does not inspect the value, which can be a placeholder.
+        zones._active.value = active["time zone"]
         zones._active = _share_among_threads(zones._active, zones.get_default_timezone)
     if "language" in active:
         translations: Any = importlib.import_module(_TRANSLATIONS)

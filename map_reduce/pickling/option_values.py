@@ -24,18 +24,27 @@ def encode_options(options: Mapping[str, Any], dumps: Callable[[Any], bytes]) ->
     return encoded
 
 
+def decode_option(value: Any, replace: Callable[[str], Any]) -> Any:
+    """Unpickle an option value. If this node cannot load it, return ``replace(reason)``."""
+    try:
+        return pickle.loads(value) if isinstance(value, bytes) else value
+    except MemoryError:
+        raise
+    except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
+        return replace(f"a node cannot load it: {type(error).__name__}: {error}")
+
+
 def decode_options(encoded: Mapping[str, Any]) -> dict[str, Any]:
     """Unpickle option values, with a warning for each one that cannot be loaded on this node."""
     options = {}
     for name, value in encoded.items():
-        try:
-            options[name] = pickle.loads(value) if isinstance(value, bytes) else value
-        except MemoryError:
-            raise
-        except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
+        reasons: list[str] = []
+        decoded = decode_option(value, reasons.append)
+        if reasons:
             warn(
-                f"{name} does not have the script's value in the workers, because a node cannot "
-                f"load it: {type(error).__name__}: {error}",
+                f"{name} does not have the script's value in the workers, because {reasons[0]}",
                 of_process=True,
             )
+        else:
+            options[name] = decoded
     return options

@@ -525,6 +525,55 @@ def test_workers_of_a_django_test_never_use_the_real_database(tmp_path):
     real.close()
 
 
+UNSENT_SETTINGS = {
+    "site_settings.py": "STORE = MODEL = 'default'",
+    "rates.py": """
+from django.conf import settings
+from django.utils import timezone
+def use(name):
+    return str(timezone.get_current_timezone() if name == "zone" else getattr(settings, name))
+""",
+    "job.py": """
+import datetime, os, sqlite3, sys
+import django, django.conf, django.utils.timezone
+from map_reduce import ServerInterface
+import rates
+class Model:
+    def __reduce__(self): return int, ("unloadable",)
+class Zone(datetime.tzinfo):
+    def __init__(self): self.rules = sqlite3.connect(":memory:")
+def configure():
+    values = {"RATE": 5, "STORE": [sqlite3.connect(":memory:")], "MODEL": Model()}
+    values["LOGGING"] = {"version": 1, "store": sqlite3.connect(":memory:")}
+    if sys.argv[1] == "configure":
+        django.conf.settings.configure(**values)
+    else:
+        os.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
+        for name, value in values.items():
+            setattr(django.conf.settings, name, value)
+    django.setup()
+    django.utils.timezone.activate(Zone())
+configure()
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    for name in ("RATE", "STORE", "MODEL", "zone"):
+        try:
+            print(*server.map(rates.use, [name], default="skipped"))
+        except NameError as error:
+            print(f"{name} could not be sent" in str(error))
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["configure", "assign"])
+def test_unsent_django_setting_is_an_error_when_used(way, tmp_path):
+    pytest.importorskip("django")
+    write(tmp_path, UNSENT_SETTINGS)
+    done = run(tmp_path, "job.py", way)
+    assert done.stdout.split() == ["5", "True", "True", "True"]
+    assert "MapReduceWarning" not in done.stderr
+
+
 ASSIGNED = {
     "site_settings.py": "RATE = 1",
     "rates.py": "from django.conf import settings\ndef in_module(): return settings.RATE",
