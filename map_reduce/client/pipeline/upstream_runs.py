@@ -22,10 +22,10 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, STREAMING
 from map_reduce.client.pipeline.runner import release_in_background
 from map_reduce.client.pipeline.sources import ITEM_BYTES
+from map_reduce.errors import ConfigError
 from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
 from map_reduce.util.schema import UNKNOWN, Schema
-from map_reduce.util.user_warnings import warn
 
 
 class StepItems:
@@ -115,6 +115,8 @@ def substitute_upstream_results(
     ordered: list[steps.Step],
     get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None],
     options: Options,
+    *,
+    runs: bool,
 ) -> steps.Step:
     """Run the upstream jobs of a pipeline, and replace their steps with the resulting items.
 
@@ -124,6 +126,10 @@ def substitute_upstream_results(
         ordered: the pipeline's steps, in topological order.
         get_items: returns the items of a ``persist`` or a ``limit``. If it returns None, the step
             remains part of the job, which is how ``explain`` shows it.
+        runs: whether the pipeline will run, rather than only be described.
+
+    Raises:
+        ConfigError: a sample would choose other items than in an earlier action.
     """
     last = ordered[-1]
     consumers = _count_consumers(ordered)
@@ -138,7 +144,12 @@ def substitute_upstream_results(
             needed.update(step.inputs)
     remaining = [step for step in ordered if step in needed and step not in found]
     pinned = _find_steps_with_pinned_seed_paths(remaining, options)
-    replacing = _find_limits_that_replace_jobs(remaining, pinned, consumers)
+    limits = _find_limits_that_replace_jobs(remaining)
+    # For ``explain``, a limit stays in the job even without another branch.
+    kept = {limit for limit in limits & pinned if not needs_upstream_job(limit, consumers)}
+    replacing = limits - kept
+    if runs and options.seed is not None:
+        _check_samples(remaining, kept, options.seed)
     new: dict[steps.Step, steps.Step] = {}
     replaced = 0
     for step in ordered:
@@ -181,25 +192,31 @@ def _find_steps_with_pinned_seed_paths(
     return steps.find_upstream(ordered, steps.is_call_without_version)
 
 
-def _find_limits_that_replace_jobs(
-    ordered: list[steps.Step], pinned: set[steps.Step], consumers: Counter[steps.Step]
-) -> set[steps.Step]:
+def _find_limits_that_replace_jobs(ordered: list[steps.Step]) -> set[steps.Step]:
     """Return the limits among a job's steps that would be separate jobs without other branches."""
-    limits: set[steps.Step] = {
+    return {
         step
         for step in ordered
         if isinstance(step, steps.LimitStep)
         and needs_upstream_job(step, _count_consumers(steps.topological_order(step)))
     }
-    # For ``explain``, a limit stays in the job even without another branch.
-    kept = {limit for limit in limits & pinned if not needs_upstream_job(limit, consumers)}
-    for limit in kept & steps.find_upstream(ordered, steps.is_sample):
-        warn(
-            f"a sample after {limit.name} at {limit.place} chooses other items than in a run "
-            "without the pipeline's other branch, so that its cached calls stay valid. To get the "
-            "same items in each run, add persist() after the limit"
-        )
-    return limits - kept
+
+
+def _check_samples(ordered: list[steps.Step], kept: set[steps.Step], seed: int) -> None:
+    """Raise ConfigError if a sample would choose other items than in its first run.
+
+    Args:
+        kept: the limits that keep their items' seed paths, for the sake of later cached calls.
+    """
+    for step in ordered:
+        if isinstance(step, steps.SampleStep):
+            count = len(kept.intersection(steps.topological_order(step)))
+            if step.pinned_limits.setdefault(seed, count) != count:
+                raise ConfigError(
+                    f"{step.name} at {step.place} would choose other items than in an earlier "
+                    "action, because only one of the actions has cached calls after a limit whose "
+                    "input another branch uses. Add persist() after the limit"
+                )
 
 
 def _count_consumers(ordered: list[steps.Step]) -> Counter[steps.Step]:

@@ -13,7 +13,7 @@ import pytest
 from map_reduce import Options, PipelineHandle
 from map_reduce.client.pipeline import upstream_runs
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import ConfigError, MapReduceWarning
+from map_reduce.errors import ConfigError
 from map_reduce.job import TTL_S_MAX
 from map_reduce.testing import ChaosCluster
 
@@ -112,13 +112,31 @@ def test_other_branch_does_not_change_random_choices_after_limit(read, name):
 def test_cached_calls_after_shared_limit_keep_seed_paths_of_their_records(read, calls):
     numbers = read(range(40), options=Options(seed=1, cache=True)).filter(lambda n: n % 2)
     called = numbers.limit(10).map(calls.wrap("call", draw), retry=1)
-    with pytest.warns(MapReduceWarning, match=r"add persist\(\) after the limit"):
-        called.sample(1, seed=1).concat(numbers).collect()
+    called.sample(1, seed=1).concat(numbers).collect()
     # A limit that is too large for a separate job has always kept the seed paths.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(upstream_runs, "BEST_ITEMS_MAX", 0)
         called.collect()
     assert calls.count("call") == 10
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_alone_first", [False, True])
+def test_sample_that_another_branch_would_change_is_rejected(read, is_alone_first):
+    numbers = read(range(40), options=Options(seed=1, cache=True)).filter(lambda n: n % 2)
+
+    def build(limited):
+        alone = limited.sample(0.5).map(str, retry=1)
+        both = numbers.filter(lambda _: False).concat(alone)
+        return (alone, both) if is_alone_first else (both, alone)
+
+    first, second = build(numbers.limit(10))
+    second.explain()
+    assert first.collect() == first.collect()
+    with pytest.raises(ConfigError, match=r"sample.*other items.*persist\(\) after the limit"):
+        second.collect()
+    first, second = build(numbers.limit(10).persist())
+    assert first.collect() == second.collect()
 
 
 @pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")

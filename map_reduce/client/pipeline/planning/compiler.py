@@ -104,7 +104,7 @@ def compile_plan(
     if has_limit_or_persist(ordered):
         from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results
 
-        last = substitute_upstream_results(ordered, get_items, options)
+        last = substitute_upstream_results(ordered, get_items, options, runs=runs)
     if runs and options.seed is not None:
         from map_reduce.client.pipeline.planning.seed_names import keep_seed_names
 
