@@ -103,7 +103,7 @@ def _encode(values: Mapping[str, Any], dumps: Dumps) -> dict[str, Any]:
 
 def _decode(encoded: Mapping[str, Any]) -> dict[str, Any]:
     """Decode values in a worker, with a placeholder for each one that is not available."""
-    values = {}
+    values: dict[str, Any] = {}
     for name, value in encoded.items():
         if name == _LOGGING:
             values |= decode_options({name: value})
