@@ -67,6 +67,17 @@ def find_generators(root: Any) -> list[Any]:
     return [value for value in _walk(root) if _is_generator(value) and id(value) not in shared]
 
 
+def find_streams(root: Any) -> set[int]:
+    """Return the ids of the generators that a container holds among many, as one for each item.
+
+    Their seeds are often hashes or long strings, which look like seeds from the operating system.
+    """
+    containers = (value for value in _walk(root) if type(value) in _CONTAINERS)
+    groups = ([*filter(_is_generator, gc.get_referents(one))] for one in containers)
+    streams = [generator for group in groups if len(group) > 2 for generator in group]
+    return {id(part) for one in streams for part in (one, getattr(one, "_bit_generator", one))}
+
+
 def is_used_by(function: Any) -> bool:
     """Return whether the user's own code in a function refers to any random generator."""
     for value in _walk(function):

@@ -264,6 +264,7 @@ class BundleBuilder:
         self.packages: set[str] = set()
         """Top-level packages that the functions use and that must be installed on the nodes."""
         self.generator_flags: set[str] = set()
+        self._functions: Any = None
         # The named modules, without those that only the settings and monkeypatches need.
         self._function_modules: set[str] = set()
         self._copied: set[str] = set()
@@ -379,6 +380,7 @@ class BundleBuilder:
 
     def pickle_functions(self, value: Any) -> bytes:
         """Pickle the job's functions and record their dependencies."""
+        self._functions = value
         with _FunctionsFile(0, self._bytes_max) as file:
             pickler = _TrackingPickler(file, self, "", separates_globals=self.separates_globals)
             pickler.dump(value)
@@ -717,6 +719,13 @@ class BundleBuilder:
         self.generator_flags.add("variable")
         return DeferredCall(rebuild.note_lost_seed, (new,))
 
+    @functools.cached_property
+    def streams(self) -> set[int]:
+        """The ids of the random generators that keep their state, even if they seem unseeded."""
+        from map_reduce.pickling import generators
+
+        return generators.find_streams(self._functions)
+
     def describe_generators(self) -> list[str]:
         """Return the random generators that ``random_warnings.py`` should monitor."""
         uses_random = "random" in self.named_modules or "random" in self._sources.others
@@ -948,7 +957,8 @@ class _TrackingPickler(ArrayPickler):
         reduced = super().reducer_override(value)
         # An installed module's own generator is pickled by name, and is not copied.
         if reduced is NotImplemented and issubclass(kind, self._generator_types):
-            return reduce_copied_generator(value)
+            is_stream = id(value) in self._builder.streams
+            return reduced if is_stream else reduce_copied_generator(value)
         return reduced
 
     def _replace_module_globals(self, value: Any, owner: types.ModuleType | bool | None) -> Any:

@@ -26,6 +26,7 @@ import msgspec
 
 from map_reduce.counters import origin
 from map_reduce.errors import FunctionError
+from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.seeding.random_warnings import RandomUseMonitor
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
@@ -191,12 +192,13 @@ class Seeder(msgspec.Struct, frozen=True):
         watch = _job_generators.get().concurrent_watch
         if watch is None or not watch.has_drawn():
             return None
-        return FunctionError(
+        error = FunctionError(
             "the function draws random numbers while its calls run concurrently. These calls share "
             "their generators, so Options(seed=) cannot make the numbers reproducible. Draw them "
             "in an earlier step and pass them in the item, or set concurrency=1. For a delay, draw "
             "from random.SystemRandom()"
         )
+        return reject_result(error)
 
 
 class HarmlessSeeder(Seeder, frozen=True):

@@ -280,8 +280,6 @@ class OrderCheck:
             experiment = Trial(
                 lambda *arguments: outline(trial(*arguments)),
                 (self._root, [value.peek() for value in values.values()]),
-                # A set of few keys can be complete by now, and would then reveal nothing.
-                self._first.restore_sets,
                 {*filter(self._is_state, self._latest.generators)},
             )
             if (copy := start_copy(partial(_respond, experiment.find_proof, values))) is not None:
@@ -308,7 +306,7 @@ class OrderCheck:
         from map_reduce.execution.tracking.order_trial import PASSES
         from map_reduce.system.confined_copy import NoResultError
 
-        if self._detect_change() or (not current.has_had_trial and self._first.has_grown_set()):
+        if self._detect_change():
             cost_s = PASSES * current.cpu_s
             if self._trials_s + cost_s > FREE_CPU_S + CPU_FRACTION * time.thread_time():
                 self._end_round(current, pauses=True)
@@ -368,9 +366,10 @@ def _has_busy_threads() -> bool:
 
 def _explain(item: str) -> str:
     return (
-        f"the function's result for {item} depends on the items before it. Each worker has its own "
-        "copy of the function's variables, and gets only some items, so the result would differ "
-        "from that of a plain loop. To remove duplicates, use distinct(). To process related items "
-        "in order, use map_groups(). For random numbers, pass Options(seed=). To "
-        'run the function unchanged, in one process, use ServerInterface("inline")'
+        f"the function's result for {item}, one of its latest items, depends on the items before "
+        "it. Each worker has its own copy of the function's variables, and gets only some items, "
+        "so the result would differ from that of a plain loop. To remove duplicates, use "
+        "distinct(). To process related items in order, use map_groups(). For random numbers, pass "
+        'Options(seed=). To run the function in one process, use ServerInterface("inline"). If '
+        "such differences do not matter, pass Options(divide_by_time=True)"
     )

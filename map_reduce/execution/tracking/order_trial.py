@@ -41,13 +41,11 @@ class Trial(NamedTuple):
     Attributes:
         call: calls the function with an item's arguments, and returns the outline of the result.
         root: an object that refers to everything that the function uses.
-        prepare: is called at the start of each run.
         seeded: the ids of the random generators that are state. Draws from others are a doubt.
     """
 
     call: Callable[..., Outline]
     root: object
-    prepare: Callable[[], None]
     seeded: Collection[int]
 
     def find_proof(self, items: list[bytes], has_memo: bool, cpu_s_max: float) -> int | None:
@@ -82,7 +80,6 @@ class Trial(NamedTuple):
         # A log record would read the clock, and its handler would end the run.
         logging.disable(sys.maxsize)
         sys.stdout = sys.stderr = io.StringIO()
-        self.prepare()
         # All arguments stay alive, because a memo can use their ids as keys.
         calls = [pickle.loads(items[index]) for index in order]
         return [self.call(*arguments) for arguments in calls]

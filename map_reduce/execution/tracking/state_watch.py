@@ -18,7 +18,6 @@ from __future__ import annotations
 import gc
 import sys
 import time
-import weakref
 import zlib
 from array import array
 from collections import defaultdict, deque
@@ -157,7 +156,6 @@ class Snapshot:
         self._per_worker_values = {id(key): one for key, one in (per_worker_values or {}).items()}
         self._divisor = QUICK_DIVISOR if self._is_for_check else 1
         self._dict_lengths: dict[int, int] = {}
-        self._sets: list[tuple[weakref.ref[set[Any]], list[Any]]] = []
         # The summaries of containers and instances, and of functions, classes and modules, by id.
         self._data: dict[int, object] = {}
         self._definitions: dict[int, object] = {}
@@ -191,17 +189,6 @@ class Snapshot:
         """Return whether a dict has gained entries, as a memo does."""
         old = earlier._dict_lengths
         return any(length > old.get(key, 0) for key, length in self._dict_lengths.items())
-
-    def has_grown_set(self) -> bool:
-        """Return whether a set that :meth:`restore_sets` covers has grown since this snapshot."""
-        return any(len(reference() or ()) > len(values) for reference, values in self._sets)
-
-    def restore_sets(self) -> None:
-        """Give the small, named sets of scalars the contents that they had at this snapshot."""
-        for reference, values in self._sets:
-            if (current := reference()) is not None:
-                current.clear()
-                current.update(values)
 
     def contains(self, value: object) -> bool:
         return id(value) in self._seen
@@ -336,8 +323,6 @@ class Snapshot:
         summary = _summarize(values)
         if summary is not values:
             self._contents += values
-        elif kind is set and is_named and length == len(values):
-            self._sets.append((weakref.ref(value), values))
         # A tuple cannot change, so one that an import has added is not state.
         records = self._definitions if kind is tuple else self._data
         records[id(value)] = length, summary, checksum

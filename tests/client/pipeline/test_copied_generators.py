@@ -63,8 +63,11 @@ def test_seeded_generators_and_streams_for_items_keep_their_numbers(server):
         *(np.random.Generator(kind(1).jumped(2)) for kind in kinds),
     ]
 
+    # A list of several generators would keep them in any case.
+    separate = [[one] for one in templates]
+
     def draw(_):
-        return [copy.deepcopy(one).random() for one in templates]
+        return [copy.deepcopy(one).random() for [one] in separate]
 
     assert [*server.map(draw, [0])] == [draw(0)]
 
@@ -96,3 +99,11 @@ def test_generators_in_objects_of_a_module_get_new_seeds(server, tmp_path, monke
     finally:
         del sys.modules["dice_module"]
     assert len({number for row in rows for number in row}) == 6
+
+
+@pytest.mark.workers
+def test_generators_for_items_keep_seeds_that_look_like_the_systems(server):
+    streams = {f"text {n}": random.Random(f"{n}" * 3000) for n in range(3)}
+    streams |= {f"hash {n}": np.random.default_rng(3**80 + n) for n in range(3)}
+    drawn = [*server.map(lambda name: streams[name].random(), [*streams])]
+    assert drawn == [stream.random() for stream in streams.values()]

@@ -134,7 +134,7 @@ def test_reruns_with_the_cache_stop_too_and_inline_mode_gives_the_loops_result(s
 def test_state_that_starts_late_stops_the_run(server):
     is_new = seen_set()
     with pytest.raises(MapError, match=PROOF):
-        server.read(range(20_000)).filter(lambda n: n < 12_000 or is_new(n % 10)).count()
+        server.read(range(20_000)).filter(lambda n: n < 12_000 or is_new(n // 2)).count()
 
 
 @pytest.mark.long
@@ -198,3 +198,15 @@ def test_output_and_counters_are_not_repeated(capfd):
         run.result()
         assert run.counters["words"] == len(WORDS)
     assert "".join(capfd.readouterr()).count("got w") == len(WORDS)
+
+
+def test_set_that_grows_on_demand_behind_a_guard_is_not_an_error(server):
+    squares, limit = set(), [0]
+
+    def is_square(number):
+        while limit[0] ** 2 <= number:
+            squares.add(limit[0] ** 2)
+            limit[0] += 1
+        return number in squares
+
+    assert server.read(range(2000)).filter(is_square).count() == 45

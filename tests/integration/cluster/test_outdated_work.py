@@ -72,6 +72,9 @@ CASES = {
     "after a limit": lambda: read([5, 6]).map(ask, retry=1).limit(9).map(called).collect(),
     "preview by item": lambda: read([7], Options(cache=Cache(per_item=True))).map(called).take(1),
     "paid batches": lambda: read([8]).count_by().map_batches(ask, retry=1).collect(),
+    "paid fold": lambda: (
+        read([(1, 0.1)]).fold_by_key(lambda a, b: a * b).map(ask, retry=1).collect()
+    ),
     "paid": lambda: read([1, 2]).map(ask, retry=1).count_by().sort().collect(),
     "paid loop": lambda: [*server.map(ask, [3, 4], options=CACHE, retry=1)],
     "paid job": lambda: job([3, 4], pair, PAID),
@@ -178,12 +181,12 @@ def test_costly_work_is_repeated_only_after_outdated_entries_are_cleared(
 
 
 def test_run_stops_if_outdated_work_has_saved_calls_indirectly(versions):
-    names = ["preview by item", "paid batches"]
+    names = ["preview by item", "paid batches", "paid fold"]
     then = run(versions, "0.11.0", names)
     for error, calls in run(versions, None, names).values():
         assert ("outdated entries" in error, calls) == (True, 0)
     versions.clear_outdated()
-    assert run(versions, None, names) == then | {"paid batches": [then["paid batches"][0], 0]}
+    assert run(versions, None, names) == without_calls(then) | {names[0]: then[names[0]]}
 
 
 @pytest.mark.posix

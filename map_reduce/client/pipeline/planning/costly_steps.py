@@ -79,13 +79,20 @@ def name_costly_work(ordered: list[steps.Step], *, is_preview: bool) -> str:
         elif isinstance(call := step.item_operation, plan.CallItems):
             # Only the cached shuffle has kept the items' order, and so the batches, the same.
             is_by_batch = step.name.startswith("map_batches(") and not call.policy.per_item
-            earlier = steps.topological_order(step)
-            is_work = is_by_batch and any(isinstance(one, _UNORDERED) for one in earlier)
+            is_work = any(
+                (is_by_batch and isinstance(one, _UNORDERED)) or _can_round(one)
+                for one in steps.topological_order(step)
+            )
         else:
             is_work = _has_user_code(list_functions(step))
         if is_work:
             return f"{step.name} at {step.place}"
     return ""
+
+
+def _can_round(step: steps.Step) -> bool:
+    """Return whether a step folds with the user's function, whose floats depend on the plan."""
+    return isinstance(step, steps.ReduceStep) and _has_user_code(list_functions(step))
 
 
 def is_costly_job(job: Job, inputs: Iterable[AnyInput]) -> bool:
