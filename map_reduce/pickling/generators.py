@@ -16,6 +16,7 @@ import random
 import sys
 import types
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import Any
 
 from map_reduce.analysis.bytecode import global_names, inner_code
@@ -31,8 +32,11 @@ _RUNNING_CODE = (types.FrameType, types.GeneratorType, types.CoroutineType, type
 _WORDS, _OFFSET, _MASK = 624, 397, 0xFFFFFFFF
 """Parameters of the Mersenne Twister, the algorithm that ``random`` uses."""
 
-_SEED_WORDS_MAX = 32
-"""Maximum length of a detectable seed, in 32-bit words. String seeds have 16 extra words."""
+_SEED_WORDS_MAX = 38
+"""Number of 32-bit words of a seed that are recovered in each round. Strings have 16 extra words.
+
+Recovering all of them makes the search 2.5 times as slow, so only the first two rounds do that.
+"""
 
 _TWISTS_MAX = 400
 """Maximum number of Mersenne Twister rounds (312 floats each) to undo when detecting a seed."""
@@ -283,11 +287,12 @@ def _has_short_seed(words: Sequence[int]) -> bool:
     """
     state = [*words]
     verdict = False
-    for _ in range(_TWISTS_MAX):
+    for twists in range(_TWISTS_MAX):
         if (known := _seed_check_cache.get(tuple(state[1:4]))) is not None:
             verdict = known
             break
-        if verdict := _has_repeated_words(_recover_seed(state)):
+        length = _WORDS if twists < 2 else _SEED_WORDS_MAX
+        if verdict := _has_repeated_words(_recover_seed(state, length)):
             break
         # Seeding sets the first word to this value, so there are no more rounds to undo.
         if state[0] == 1 << 31:
@@ -307,7 +312,7 @@ def _untwist(state: list[int]) -> None:
         state[at] = high & 1 << 31 | low & _MASK >> 1
 
 
-def _recover_seed(state: Sequence[int]) -> list[int]:
+def _recover_seed(state: Sequence[int], length: int) -> list[int]:
     """Recover the first words of the seed from a freshly seeded Mersenne Twister state.
 
     This reverses the algorithm's ``init_by_array`` function.
@@ -319,7 +324,7 @@ def _recover_seed(state: Sequence[int]) -> list[int]:
     words = []
     initial = 19650218
     before = 0
-    for at in range(1, _SEED_WORDS_MAX + 6):
+    for at in range(1, length):
         initial = mix_word(initial, 1812433253) + at & _MASK
         first_pass = (state[at] + at & _MASK) ^ mix_word(state[at - 1], 1566083941)
         words.append(first_pass - (initial ^ mix_word(before, 1664525)) & _MASK)
@@ -328,4 +333,4 @@ def _recover_seed(state: Sequence[int]) -> list[int]:
 
 
 def _has_repeated_words(words: list[int]) -> bool:
-    return any(words[:2] == words[at : at + 2] for at in range(1, len(words) - 1))
+    return (words[0], words[1]) in pairwise(words[1:])

@@ -56,6 +56,7 @@ def test_seeded_generators_and_streams_for_items_keep_their_numbers(server):
     kinds = np.random.PCG64, np.random.MT19937, np.random.Philox
     templates = [
         random.Random("text"),
+        random.Random("a long prompt " * 100),
         np.random.RandomState(1),
         np.random.default_rng(1 << 200),
         restored,
