@@ -27,6 +27,9 @@ _NO_FOLDER = os.path.join(os.devnull, "")
 
 THIS_LIBRARY = __name__.partition(".")[0]
 
+PER_WORKER_MODULE = "map_reduce.workers.per_worker"
+"""Name of the module that defines ``per_worker``. Most scripts never need to import it."""
+
 
 DEPENDENCIES = frozenset(
     {"cloudpickle", "msgspec", "tqdm", "Pyro4", "serpent", "cryptography", "psutil"}

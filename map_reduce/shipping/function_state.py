@@ -17,12 +17,9 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 from map_reduce.analysis.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
-from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
+from map_reduce.pickling.ownership import PER_WORKER_MODULE, THIS_LIBRARY, is_user_module
 from map_reduce.shipping.monkeypatches import MUTATING_METHODS
 from map_reduce.shipping.used_names import iter_scopes
-
-PER_WORKER_MODULE = "map_reduce.workers.per_worker"
-"""Name of the module that defines ``per_worker``. Most scripts never need to import it."""
 
 
 def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:

@@ -38,8 +38,7 @@ from typing import Any
 
 from map_reduce.analysis.bytecode import can_store_outside, find_imports, inner_code
 from map_reduce.pickling.generators import get_state
-from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
-from map_reduce.shipping.function_state import PER_WORKER_MODULE
+from map_reduce.pickling.ownership import PER_WORKER_MODULE, THIS_LIBRARY, is_user_module
 
 CONTAINER_VALUES_MAX = 4096
 """Number of a container's first values that a snapshot records, in addition to its length."""

@@ -8,7 +8,7 @@ from map_reduce import Options, ServerInterface, per_worker, reducers
 from map_reduce.client.inputs.items.chunking import SINGLE_ITEMS
 from map_reduce.errors import ConfigError
 from map_reduce.execution import attempt
-from map_reduce.shipping.function_state import PER_WORKER_MODULE
+from map_reduce.pickling.ownership import PER_WORKER_MODULE
 
 BY_TIME = Options(divide_by_time=True)
 

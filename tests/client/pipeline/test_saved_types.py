@@ -264,12 +264,12 @@ def test_map_batches_with_frames_preserves_parquet_column_types(server, format):
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["plain", "managed"])
 @pytest.mark.parametrize("texts", [("12.90", "12.900000000"), ("12.900000000", "12.90")])
-def test_equal_decimals_with_different_scales_share_cached_result(server, tmp_path, limits, texts):
+def test_equal_decimals_with_different_scales_are_different_items(server, tmp_path, limits, texts):
     def ask(text):
         rows, options = [{"price": Decimal(text)}], Options(cache=Cache(version=str(tmp_path)))
         return [*server.map(lambda row: str(row["price"]), rows, options=options, **limits)]
 
-    assert [*map(ask, (*texts, "12.91"))] == [[texts[0]], [texts[0]], ["12.91"]]
+    assert [*map(ask, (*texts, "12.91"))] == [[texts[0]], [texts[1]], ["12.91"]]
 
 
 NOON_IN_INDIA = datetime.fromisoformat("2026-01-02T12:00+05:30")

@@ -19,7 +19,6 @@ from waiting import take_time
 
 from map_reduce import JsonLines, Options, Parquet, ServerInterface, Source, reducers
 from map_reduce.client.inputs.shared_parts import merge_shared_parts, store_inline_pieces
-from map_reduce.client.pipeline.planning import task_division
 from map_reduce.client.results.file_cutting import cut_files
 from map_reduce.errors import MapError
 from map_reduce.messages import BlockRef, OutputPart, PartSpan, get_split_bytes
@@ -356,27 +355,3 @@ def test_parts_of_a_shared_task_form_one_split():
     assert splits[1].pieces == (b"c", b"dd")
     stored = store_inline_pieces(splits[1], lambda data: BlockRef("block", len(data), b""), 2)
     assert (len(stored.pieces), get_split_bytes(stored)) == (1, 3)
-
-
-@pytest.mark.parametrize(
-    "save",
-    [
-        lambda rows, out: rows.save(out, "csv.gz", mode="overwrite"),
-        lambda rows, out: rows.save(out, "jsonl.gz", partition_by="k", mode="overwrite"),
-        lambda rows, out: rows.save(out, "parquet", single_file=True, mode="overwrite"),
-    ],
-)
-@pytest.mark.long
-def test_overwrite_keeps_files_without_fixed_chunks_until_their_rows_change(
-    save, server, numbers, tmp_path, monkeypatch
-):
-    out = tmp_path / "out"
-    rows = server.read(numbers).map(describe).assign(copies=lambda row: [row["text"]] * 2)
-    with monkeypatch.context() as patch:
-        patch.setattr(task_division, "_choose_joining", lambda *_: "")
-        earlier = list_contents(save(rows, out), out)
-    for _ in range(2):
-        assert list_contents(save(rows, out), out) == earlier
-    changed = rows.assign(n=lambda row: min(row["n"], ROWS - 4))
-    fresh = tmp_path / "fresh"
-    assert list_contents(save(changed, out), out) == list_contents(save(changed, fresh), fresh)

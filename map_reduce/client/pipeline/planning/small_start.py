@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.job import Options
+from map_reduce.pickling.ownership import PER_WORKER_MODULE
 from map_reduce.plan import plan
 from map_reduce.plan.task_boundaries import shows_borders
-from map_reduce.shipping.function_state import PER_WORKER_MODULE
 
 _ITEM_BY_ITEM = (
     plan.MapItems,
