@@ -253,7 +253,7 @@ def steps_since_0_9_0():
     parts = rows.save(f"limited{os.getpid()}", "csv", rows_per_file=2)
     yield "saved with a limit", [part.read_text() for part in parts]
     pairs = server.read([("a", 1), ("a", 2)], options=CACHE)
-    yield "pairs", pairs.map_values(called).fold_by_key(lambda a, b: called(a) + b).collect()
+    yield "pairs", pairs.map_values(called).fold_by_key(lambda a, b: a + b).collect()
     yield "values", pairs.map_values(lambda number: -called(number)).collect()
     yield "folded pairs", pairs.fold_by_key(max).map(called).collect()
     sales = server.read(Csv("sales.csv"), options=CACHE).map(called)
