@@ -360,7 +360,7 @@ def wrappers():
     yield "dropped columns", paid(plain.sort("city").select("name"))
     yield "best items", paid(sales.sort("amount").limit(2))
     yield "counted groups", sales.group_by("city").map(called).count()
-    yield "fold", sales.map(lambda sale: sale["amount"]).reduce(lambda a, b: called(a) + b)
+    yield "fold", sales.map(lambda sale: called(sale)["amount"]).reduce(lambda a, b: a + b)
     named = "collect", "max", "median", "min", "stdev"
     every = {name: getattr(reducers, name) for name in named}
     every |= {"quantile": reducers.quantile(0.5), "bottom": reducers.bottom(1)}
