@@ -288,7 +288,8 @@ def main():
     wave.frame = sys._getframe()
     with warnings.catch_warnings(record=True) as warned:
         assert in_worker(look) == ("text/mine", "01", "*", ";", 9)
-    assert "wave.frame cannot be pickled" in str(warned[0].message)
+    assert not warned
+    assert "wave.frame" in error_of(lambda: wave.frame.f_lineno)
 main()
 """,
     },
