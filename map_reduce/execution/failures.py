@@ -160,7 +160,8 @@ class UserCodeFailure(Exception):
         self.kind = kind
         self.where = where
         self.headline = original.error if isinstance(original, KnownCrash) else headline
-        if isinstance(original, OrderDependenceError):
+        is_own = isinstance(original, FunctionError) and is_rejected_result(original)
+        if is_own or isinstance(original, OrderDependenceError):
             self.headline = str(original)
         self.original = original
         self.location = location

@@ -14,6 +14,7 @@ import os
 import pickle
 import random
 import sys
+import traceback
 import types
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
@@ -23,6 +24,7 @@ from map_reduce.analysis.bytecode import global_names, inner_code
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_class, is_user_module
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import is_in_script
 
 _CONTAINERS = frozenset((list, tuple, dict, set))
@@ -217,6 +219,8 @@ def set_state(generator: Any, state: bytes) -> None:
 
 def is_seeded(generator: Any) -> bool:
     """Return whether a random generator was seeded explicitly, or False if that is unknown."""
+    if id(generator) in PROCESS.kept_generators:
+        return True
     if isinstance(generator, random.Random):
         return _has_short_seed(random.Random.getstate(generator)[1][:_WORDS])
     bits = getattr(generator, "_bit_generator", generator)
@@ -224,8 +228,17 @@ def is_seeded(generator: Any) -> bool:
         return False
     # After a call to ``seed(…)``, the generator has no seed sequence.
     entropy = getattr(bits._seed_seq, "entropy", None)
-    # NumPy takes 128 bits from the operating system.
-    return not (isinstance(entropy, int) and 64 < entropy.bit_length() <= 128)
+    # NumPy takes 128 bits from the operating system, and recommends explicit seeds of that length.
+    is_long = isinstance(entropy, int) and 64 < entropy.bit_length() <= 128
+    return not is_long or any(value is entropy for value in _iter_program_values())
+
+
+def _iter_program_values() -> Iterator[Any]:
+    """Yield the literals and global variables of the user's code that is running."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if not frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
+            yield from frame.f_code.co_consts
+            yield from [*frame.f_globals.values()]
 
 
 def needs_new_seed(generator: Any) -> bool:
@@ -275,6 +288,12 @@ def renew_seed(generator: Any) -> Any:
     else:
         set_seed(generator, int.from_bytes(os.urandom(16), "big"))
     PROCESS.new_generators.append(generator)
+    return generator
+
+
+def keep_state(generator: Any) -> Any:
+    """Record that every worker has a copy of a random generator, and return the generator."""
+    PROCESS.kept_generators[id(generator)] = generator
     return generator
 
 

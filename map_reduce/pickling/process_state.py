@@ -106,6 +106,8 @@ class ProcessState:
         """Flags that describe the script's random generators, for ``random_warnings.py``."""
         self.new_generators: list[Any] = []
         """The script's random generators that got a new seed in this process."""
+        self.kept_generators: dict[int, Any] = {}
+        """The script's random generators that were copied with their state, by id."""
         self.lost_seeds: list[Any] = []
         """The freshly seeded random generators whose originals the script had seeded explicitly."""
         self._rng_checks: JobLocal[list[Callable[[], None]]] = JobLocal(list)

@@ -56,9 +56,9 @@ def reduce_copied_generator(generator: Any) -> Any:
     """Reduce a random generator, so that each copy gets a new seed unless the user has set one."""
     from map_reduce.pickling import generators
 
-    if not generators.needs_new_seed(generator):
-        return NotImplemented
-    return generators.renew_seed, (_Reduced(generator.__reduce_ex__(PROTOCOL)),)
+    is_unseeded = generators.needs_new_seed(generator)
+    finish = generators.renew_seed if is_unseeded else generators.keep_state
+    return finish, (_Reduced(generator.__reduce_ex__(PROTOCOL)),)
 
 
 class _Reduced:

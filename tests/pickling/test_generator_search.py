@@ -96,8 +96,8 @@ def test_explicit_seed_is_detected_after_draws(monkeypatch):
             generator.randbytes(5000)
             assert generators.is_seeded(generator) == (seed != entropy)
         assert generators.is_seeded(fresh) == (seed != entropy)
-    assert generators.is_seeded(default_rng((1 << 64) - 1))
-    assert not any(map(generators.is_seeded, [default_rng(1 << 64), RandomState(), object()]))
+    assert all(map(generators.is_seeded, [default_rng((1 << 64) - 1), default_rng(1 << 64)]))
+    assert not any(map(generators.is_seeded, [default_rng(), RandomState(), object()]))
 
 
 def test_inline_search_follows_relative_import_of_loaded_module(sandbox):

@@ -10,7 +10,7 @@ import pytest
 from map_reduce import Options, Source, reducers
 from map_reduce.errors import MapError, MapReduceError
 
-MISSED = "FunctionError: .*changes an item after yielding it.*return a list"
+MISSED = "^(?!.*FunctionError).*changes an item after yielding it.*return a list"
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 

@@ -10,9 +10,12 @@ import numpy as np
 import pytest
 
 from map_reduce import per_worker, reducers
+from map_reduce.errors import MapError
 from map_reduce.pickling import generators
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+
+LONG_SEED = int("5e" * 16, 16)
 
 
 def hide_generators(make):
@@ -59,6 +62,8 @@ def test_seeded_generators_and_streams_for_items_keep_their_numbers(server):
         random.Random("a long prompt " * 100),
         np.random.RandomState(1),
         np.random.default_rng(1 << 200),
+        np.random.default_rng(0x8C3C010CB4754C905776BDAC5EE7501),
+        np.random.Generator(np.random.PCG64(LONG_SEED)),
         restored,
         *np.random.default_rng(0x8C3C010CB4754C905776BDAC5EE7501).spawn(2),
         *(np.random.Generator(kind(1).jumped(2)) for kind in kinds),
@@ -71,6 +76,15 @@ def test_seeded_generators_and_streams_for_items_keep_their_numbers(server):
         return [copy.deepcopy(one).random() for [one] in separate]
 
     assert [*server.map(draw, [0])] == [draw(0)]
+
+
+@pytest.mark.workers
+@pytest.mark.skipif(sys.platform != "linux", reason="the proof needs Linux")
+@pytest.mark.parametrize("is_spawned", [False, True])
+def test_shared_generator_that_keeps_its_state_stops_the_run(server, is_spawned):
+    rng = np.random.default_rng().spawn(1)[0] if is_spawned else np.random.default_rng(LONG_SEED)
+    with pytest.raises(MapError, match="depends on the items before it"):
+        [*server.map(lambda _: rng.random(), range(400))]
 
 
 @pytest.mark.parametrize("kind", ["PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64"])
