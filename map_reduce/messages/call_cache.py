@@ -4,6 +4,7 @@ The class names use the older word "answer" for a call result.
 """
 
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 
 import msgspec
 
@@ -41,17 +42,30 @@ class CallResultKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rejected: tuple[int, ...] = ()
 
 
-class NamedFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A file that a call's item names (``execution/calls/named_files.py``). The format is stored.
+class FileRole(IntEnum):
+    """How a cached result depends on a path. The values are stored."""
+
+    ITEM = 0
+    """The item names this file or folder, and the call has left it unchanged."""
+    OTHER = 1
+    """The call has read or written this file, or its result names this file or folder."""
+    LISTED = 2
+    """The call has listed this folder, so only the names in it count."""
+
+
+class FileState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A path on which a cached result depends (``fingerprints/file_states.py``). It is stored.
 
     Attributes:
-        stamp: a digest of its size and modification time.
+        path: the path as the function has spelled it, which can be relative.
+        stamp: a digest of its size and times, or b"" if it is missing.
         content: a digest of its content, or b"" if that is unknown.
     """
 
     path: bytes
     stamp: bytes
     content: bytes
+    role: FileRole = FileRole.ITEM
 
 
 class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -77,7 +91,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     edit: bytes = b""
     duration_s: float = 0.0
     is_recorded: bool = False
-    files: tuple[NamedFile, ...] = ()
+    files: tuple[FileState, ...] = ()
 
 
 FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]

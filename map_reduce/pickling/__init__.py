@@ -31,7 +31,7 @@ pickles loadable. ``arrays.py`` and ``buffers.py`` let a node's workers share la
 resources that workers share with the script. ``django_settings.py`` and ``numba_functions.py``
 support those two packages. ``cloudpickle_internals.py`` wraps cloudpickle's private API.
 ``relative_paths.py``, ``missing_locale.py`` and ``mocked_open.py`` stop a function that needs
-something that only the script has.
+something that only the script has. ``file_calls.py`` reports the files that code accesses.
 ``markers.py`` and ``installed_constants.py`` preserve the identity of objects.
 
 The rules for sending state, and the list of settings in ``process_settings.py``, are frozen. Handle

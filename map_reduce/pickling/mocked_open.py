@@ -13,8 +13,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from map_reduce.pickling.file_calls import reads_source
 from map_reduce.pickling.ownership import THIS_LIBRARY
-from map_reduce.pickling.relative_paths import reads_source
 from map_reduce.pickling.unsent import UnsentValueError
 
 _CALLERS_OF_FUNCTIONS = ("map_reduce.execution.", "map_reduce.workers.pool_calls")

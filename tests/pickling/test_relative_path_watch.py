@@ -9,7 +9,7 @@ import warnings
 
 import pytest
 
-from map_reduce.pickling import PROCESS, relative_paths
+from map_reduce.pickling import PROCESS, file_calls, relative_paths
 
 pytestmark = pytest.mark.posix
 
@@ -39,12 +39,7 @@ def find_warned_path(sandbox, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     PROCESS.node_folder = os.getcwd()
     PROCESS.files = {"rules": None}
-    with monkeypatch.context() as patch:
-        # The library wraps the functions permanently, so record its assignments to undo them.
-        patch.setattr(relative_paths, "setattr", patch.setattr, raising=False)
-        for name in ("fd", "dir_fd", "follow_symlinks", "effective_ids"):
-            patch.setattr(os, f"supports_{name}", {*getattr(os, f"supports_{name}")})
-        relative_paths.watch_relative_paths.__wrapped__()
+    with file_calls.listening(relative_paths._check_call):
         yield find
 
 

@@ -18,7 +18,7 @@ import msgspec
 
 from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
-from map_reduce.messages.call_cache import NamedFile
+from map_reduce.messages.call_cache import FileState
 
 try:
     # This implementation is several times faster than zlib's.
@@ -58,7 +58,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     edit: bytes = b""
     duration_s: float = 0.0
     is_recorded: bool = False
-    files: tuple[NamedFile, ...] = ()
+    files: tuple[FileState, ...] = ()
 
 
 class IndexRow(NamedTuple):

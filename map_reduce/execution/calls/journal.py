@@ -16,7 +16,7 @@ import msgspec
 
 from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
-from map_reduce.messages.call_cache import CallResultKey, NamedFile
+from map_reduce.messages.call_cache import CallResultKey, FileState
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.length_prefixes import add_length_prefix, iter_complete_frames
@@ -48,7 +48,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     printed: list[tuple[str, bytes]]
     answer_id: int = 0
     changes_item: bool | tuple[str, ...] = False
-    files: tuple[NamedFile, ...] = ()
+    files: tuple[FileState, ...] = ()
 
 
 def make_result_id(unique: bytes) -> int:

@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce.execution.calls.file_stamps import list_paths, read_stamp, read_stamps
 from map_reduce.fingerprints.declared_files import digest_file
-from map_reduce.messages.call_cache import NamedFile
+from map_reduce.messages.call_cache import FileState
 from map_reduce.messages.item_cache import FileStamp
 
 DIGESTED_BYTES_MAX = 32 << 20
@@ -26,13 +26,13 @@ def stamp_files(item: Any) -> list[FileStamp]:
     return read_stamps(list_paths([item]), item)
 
 
-def describe_inputs(stamps: Sequence[FileStamp]) -> tuple[NamedFile, ...]:
+def describe_inputs(stamps: Sequence[FileStamp]) -> tuple[FileState, ...]:
     """Return the files that a call has left unchanged. Any others are its output."""
     unchanged = ((path, stamp) for path, stamp in stamps if _read_stamp(path) == stamp)
-    return tuple(NamedFile(path, stamp, _digest_content(path, stamp)) for path, stamp in unchanged)
+    return tuple(FileState(path, stamp, _digest_content(path, stamp)) for path, stamp in unchanged)
 
 
-def is_edited(file: NamedFile) -> bool:
+def is_edited(file: FileState) -> bool:
     """Return whether a file has changed.
 
     A missing file counts as unchanged, because a loop's script might not see the nodes' files.

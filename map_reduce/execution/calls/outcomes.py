@@ -22,7 +22,7 @@ from map_reduce.execution.diagnostics.error_text import (
 )
 from map_reduce.execution.diagnostics.symptoms import find_declaration
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.messages.call_cache import NamedFile
+from map_reduce.messages.call_cache import FileState
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord, Handover
 from map_reduce.pickling import PROCESS, PROTOCOL, dumps
@@ -94,7 +94,7 @@ class RecordCall:
     is_rejected: bool = False
     earlier_causes: tuple[str, ...] = ()
     changes_item: bool | tuple[str, ...] = False
-    files: tuple[NamedFile, ...] = ()
+    files: tuple[FileState, ...] = ()
     is_converted: bool = False
 
     def resume(self, handover: Handover | None) -> None:

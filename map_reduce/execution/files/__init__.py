@@ -1,0 +1,9 @@
+"""Finds the files on which a cached result depends: those that were read, and those that are named.
+
+- ``named_paths.py`` searches items and results for paths, which covers readers in compiled code.
+- ``file_log.py`` collects the states of the files of one call, set-up or partial output.
+- ``observer.py`` adds the files that Python code accesses to the open logs.
+
+``fingerprints/file_states.py`` compares the states later.
+See "Files" in ``docs/internals/cache.md``.
+"""

@@ -1,0 +1,199 @@
+"""Collects the files on which the result of a call, a set-up or a partial output depends.
+
+=====================================================  =========================================
+a path that is                                         is recorded
+=====================================================  =========================================
+read, listed, or named by an item                      with its state before that
+named by an item or a result, and written by the work  with its state at the end
+named by a result                                      with its state at the end
+written, and not named                                 not at all: it is a log or a scratch file
+=====================================================  =========================================
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.execution.files.named_paths import list_paths
+from map_reduce.fingerprints.file_states import (
+    DIGESTED_BYTES_MAX,
+    MISSING,
+    has_changed,
+    read_state,
+)
+from map_reduce.messages.call_cache import FileRole, FileState
+
+KEPT_FILES_MAX = 32
+"""Number of files beyond which a call site reads a file for each item, rather than for a memo."""
+
+OPEN_LOGS: ContextVar[tuple[FileLog, ...]] = ContextVar("the open file logs", default=())
+"""The logs that record the file calls of the running code, outermost first."""
+
+
+class EarlierReads:
+    """The files that a function's earlier calls have read, and that it can have kept in memory.
+
+    A call that does not reach the site of such a read presumably uses a lazy global or a memo.
+    """
+
+    def __init__(self) -> None:
+        self._sites: dict[Hashable, dict[str, FileState] | None] = {}
+        self._skipped: set[Hashable] = set()
+
+    def exchange(self, reads: dict[Hashable, dict[str, FileState]]) -> dict[str, FileState]:
+        """Add a call's reads, and return the earlier ones that count for it too."""
+        self._skipped |= self._sites.keys() - reads.keys()
+        for site, states in reads.items():
+            if (known := self._sites.setdefault(site, {})) is not None:
+                known.update(states)
+                self._sites[site] = known if len(known) <= KEPT_FILES_MAX else None
+        kept = filter(None, map(self._sites.get, self._skipped))
+        return {key: state for states in kept for key, state in states.items()}
+
+
+class FileLog:
+    """The files of one piece of work. Its methods take paths as the user has spelled them.
+
+    Args:
+        bytes_max: the size up to which a file's content is compared.
+    """
+
+    def __init__(self, bytes_max: int = DIGESTED_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
+        # These are all keyed by absolute paths. A listed folder's key ends with a separator.
+        self._named: dict[str, FileState] = {}
+        self._returned: dict[str, str] = {}
+        self._read: dict[str, FileState] = {}
+        self._updated: set[str] = set()
+        self._written: dict[str, str] = {}
+        self._sites: dict[Hashable, list[str]] = {}
+
+    @contextmanager
+    def recording(self) -> Iterator[FileLog]:
+        """Record the file calls of the block, in this log and in those that are already open."""
+        token = OPEN_LOGS.set((*OPEN_LOGS.get(), self))
+        try:
+            yield self
+        finally:
+            OPEN_LOGS.reset(token)
+
+    def add_item(self, arguments: Sequence[Any]) -> bool:
+        """Record the paths in a call's arguments, before the call. Return whether it has any."""
+        with paused():
+            paths = list_paths(arguments)
+            for path in paths:
+                if (key := os.path.abspath(path)) not in self._named:
+                    self._named[key] = self._read_state(path, FileRole.ITEM)
+        return bool(paths)
+
+    def add_result(self, result: Any) -> bool:
+        """Record the paths in a result. Return whether it has any."""
+        with paused():
+            paths = list_paths([result])
+            self._returned.update({os.path.abspath(path): path for path in paths})
+        return bool(paths)
+
+    def add_states(self, states: Iterable[FileState]) -> None:
+        """Record the files of other work that this work uses: a set-up, or a reused result."""
+        with paused():
+            for state in states:
+                self._read.setdefault(_make_key(os.fsdecode(state.path), state.role), state)
+
+    def add_read(self, path: str, role: FileRole, site: Hashable, *, can_write: bool) -> None:
+        """Record a path that is about to be read.
+
+        Args:
+            site: identifies the user's code that reads it.
+            can_write: whether a change until the end of the work is the work's own.
+        """
+        with paused():
+            key = _make_key(path, role)
+            if self._is_written(key):
+                return
+            if key not in self._read:
+                self._read[key] = self._named.get(key) or self._read_state(path, role)
+            self._sites.setdefault(site, []).append(key)
+            if can_write:
+                self._updated.add(key)
+
+    def add_write(self, path: str) -> None:
+        """Record a file that the work writes or deletes, or a folder that it creates."""
+        with paused():
+            self._written[os.path.abspath(path)] = path
+
+    def finish(self, earlier: EarlierReads | None = None) -> tuple[FileState, ...]:
+        """Return the states that must hold for the work's result to be reused."""
+        with paused():
+            for key in self._updated:
+                if has_changed(state := self._read[key]):
+                    self._written[key] = os.fsdecode(state.path)
+            states = self._read if earlier is None else self._exchange(earlier) | self._read
+            states = {key: state for key, state in states.items() if not self._is_written(key)}
+            for key, state in self._named.items():
+                states.update(self._finish_named(key, state))
+            for key in self._returned.keys() - self._named.keys() - states.keys():
+                states.update(self._read_output(key, self._returned[key]))
+        return tuple(states.values())
+
+    def _exchange(self, earlier: EarlierReads) -> dict[str, FileState]:
+        own = {key for key in self._read if not (key in self._named or self._is_written(key))}
+        return earlier.exchange(
+            {
+                site: {key: self._read[key] for key in keys if key in own}
+                for site, keys in self._sites.items()
+            }
+        )
+
+    def _finish_named(self, key: str, before: FileState) -> dict[str, FileState]:
+        if not (self._is_written(key) or has_changed(before)):
+            return {key: before}
+        # Compiled code and child processes write unseen. So a changed path is also an output if it
+        # was missing, or if Python has not read it and something else can be the input.
+        can_be_output = key not in self._read and (key in self._returned or len(self._named) > 1)
+        is_written = self._is_written(key) or self._list_written(key)
+        if is_written or can_be_output or before.stamp == MISSING:
+            return self._read_output(key, os.fsdecode(before.path))
+        return {key: replace(before, role=FileRole.OTHER)}
+
+    def _read_output(self, key: str, path: str) -> dict[str, FileState]:
+        """Return an output's state. Other calls can share a folder, so only own files count."""
+        paths = {one: self._written[one] for one in self._list_written(key)} or {key: path}
+        return {one: self._read_state(paths[one], FileRole.OTHER) for one in paths}
+
+    def _list_written(self, folder: str) -> list[str]:
+        if not os.path.isdir(folder):
+            return []
+        prefix = os.path.join(folder, "")
+        return [key for key in self._written if key.startswith(prefix) and not os.path.isdir(key)]
+
+    def _is_written(self, key: str) -> bool:
+        """Return whether the work has written a path, or has created a folder above it."""
+        while self._written and key not in self._written:
+            if (parent := os.path.dirname(key)) == key:
+                return False
+            key = parent
+        return bool(self._written)
+
+    def _read_state(self, path: str, role: FileRole) -> FileState:
+        return read_state(path, role, self._bytes_max)
+
+
+def _make_key(path: str, role: FileRole) -> str:
+    absolute = os.path.abspath(path)
+    return os.path.join(absolute, "") if role == FileRole.LISTED else absolute
+
+
+@contextmanager
+def paused() -> Iterator[None]:
+    """Keep a log's own file calls out of all logs."""
+    token = OPEN_LOGS.set(())
+    try:
+        yield
+    finally:
+        OPEN_LOGS.reset(token)

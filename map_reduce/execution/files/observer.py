@@ -1,0 +1,161 @@
+"""Adds the files that the user's code accesses, directly or through packages, to the open logs.
+
+Python's and the packages' own files do not count. Neither do the settings and credentials that a
+package looks up by itself, in the system's folders and in the hidden files of the home folder.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache, partial
+from types import FrameType
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from map_reduce.execution.files.file_log import OPEN_LOGS, FileLog, paused
+from map_reduce.messages.call_cache import FileRole
+from map_reduce.pickling import file_calls
+from map_reduce.pickling.file_calls import CALLERS_OF_FUNCTIONS, QUERY_FUNCTIONS, FileCall
+from map_reduce.pickling.ownership import THIS_LIBRARY, install_folders, is_user_module
+from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.job_local import is_in_script
+
+_DEVICE_FOLDERS = ("/proc/", "/sys/", "/dev/")
+_SYSTEM_FOLDERS = ("/etc/", "/run/", "/var/run/", "/usr/lib", "/usr/share/", "/usr/bin/", "/lib")
+
+_WRITING_FUNCTIONS = ("remove", "unlink", "rmdir", "truncate", "rename", "replace")
+
+_SQLITE_WRITES = (9, 18, 23)
+"""The authorizer's codes of DELETE, INSERT and UPDATE, which also cover changes of the schema."""
+
+
+def observing() -> AbstractContextManager[object]:
+    """Make the logs that are opened in the block see file calls. A worker keeps the wrappers."""
+    return file_calls.listening(_record_call) if is_in_script() else nullcontext(_observe_always())
+
+
+@cache
+def _observe_always() -> None:
+    file_calls.add_listener(_record_call)
+
+
+def _record_call(call: FileCall) -> Callable[[Any], object] | None:
+    if not (logs := OPEN_LOGS.get()) or call.name in ("getcwd", "chdir", "chmod", "utime"):
+        return None
+    with paused():
+        site = _find_site(call.caller)
+        return None if site is None else _add_to_logs(call, logs, site)
+
+
+def _add_to_logs(
+    call: FileCall, logs: tuple[FileLog, ...], site: Hashable
+) -> Callable[[Any], object] | None:
+    def read(path: str, role: FileRole = FileRole.OTHER, *, can_write: bool = False) -> None:
+        if not _is_ignored(path, call):
+            for log in logs:
+                log.add_read(path, role, site, can_write=can_write)
+
+    def write(*paths: str) -> None:
+        for log in logs:
+            for path in paths:
+                log.add_write(path)
+
+    path = call.paths[-1]
+    if call.name in _WRITING_FUNCTIONS:
+        return lambda _: write(*call.paths)
+    if call.name in ("mkdir", "link", "symlink"):
+        return lambda _: write(path)
+    if call.name in ("listdir", "scandir"):
+        read(path, FileRole.LISTED)
+    elif call.name == "connect" and (path := _find_database(path)):
+        files = path, f"{path}-wal"
+        for file in files:
+            read(file)
+        return lambda connection: connection.set_authorizer(partial(_authorize, write, files))
+    elif call.name == "open" and _is_only_written(call):
+        write(path)
+    elif call.name in ("open", *QUERY_FUNCTIONS) and _is_file_or_missing(path):
+        read(path, can_write=call.name == "open" and _is_updated(call))
+    return None
+
+
+def _find_site(frame: FrameType | None) -> Hashable | None:
+    """Return the positions of the user's frames, or None if no job's function makes the call."""
+    site = []
+    while frame is not None:
+        module = file_calls.get_frame_module(frame)
+        if module.partition(".")[0] == THIS_LIBRARY:
+            return tuple(site) if site or module.startswith(CALLERS_OF_FUNCTIONS) else None
+        if module not in sys.modules or _is_user_module(sys.modules[module]):
+            site.append((frame.f_code, frame.f_lasti))
+        elif not site and module.startswith(file_calls.SOURCE_READERS):
+            return None
+        frame = frame.f_back
+    return tuple(site) or None
+
+
+_is_user_module = cache(is_user_module)
+
+
+def _is_ignored(path: str, call: FileCall) -> bool:
+    absolute = os.path.join(os.path.abspath(path), "")
+    own, settings, downloads = _list_ignored_folders()
+    if absolute.startswith(own):
+        return True
+    is_setting = absolute.startswith(settings) and not absolute.startswith(downloads)
+    return is_setting and not file_calls.is_user_call(call.caller)
+
+
+@cache
+def _list_ignored_folders() -> tuple[tuple[str, ...], tuple[str, ...], str]:
+    """Return the prefixes of the packages' own files, of their settings, and of downloads."""
+    own = *install_folders(), os.path.dirname(os.__file__), PACKAGE_FOLDER
+    hidden = os.path.join(os.path.expanduser("~"), ".")
+    folders = tuple(os.path.join(folder, "") for folder in own)
+    return (*folders, *_DEVICE_FOLDERS), (*_SYSTEM_FOLDERS, hidden), f"{hidden}cache"
+
+
+def _is_file_or_missing(path: str) -> bool:
+    try:
+        return stat.S_ISREG(os.stat(path).st_mode)
+    except OSError:
+        return True
+    except ValueError:
+        return False
+
+
+def _get_mode(call: FileCall) -> Any:
+    """Return the mode of ``open``, or the flags of ``os.open``."""
+    if len(call.arguments) > 1:
+        return call.arguments[1]
+    return call.keywords.get("flags", call.keywords.get("mode", "r"))
+
+
+def _is_only_written(call: FileCall) -> bool:
+    """Return whether a file is opened without an interest in its earlier content."""
+    if isinstance(mode := _get_mode(call), int):
+        return bool(mode & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL))
+    return "r" not in str(mode)
+
+
+def _is_updated(call: FileCall) -> bool:
+    return bool(mode & os.O_RDWR) if isinstance(mode := _get_mode(call), int) else "+" in str(mode)
+
+
+def _find_database(name: str) -> str:
+    """Return the file of a SQLite database, or "" if it is in memory."""
+    is_uri = name.startswith("file:")
+    path = unquote(urlsplit(name).path) if is_uri else name
+    return "" if path == ":memory:" or (is_uri and "mode=memory" in name) else path
+
+
+def _authorize(write: Callable[..., None], files: tuple[str, ...], *request: Any) -> int:
+    """Allow every statement, and record the database as written if one can change it."""
+    action, _, _, database, _ = request
+    if action in _SQLITE_WRITES and database == "main":
+        write(*files)
+    return 0
