@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dis
 from functools import lru_cache
+from itertools import pairwise
 from types import CodeType
 from typing import NamedTuple
 
 from map_reduce.analysis.bytecode import inner_code
-from map_reduce.analysis.statements import decode, is_subscript
+from map_reduce.analysis.statements import decode, is_subscript, list_variables
 
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _STORES = ("STORE_NAME", "STORE_GLOBAL", "STORE_DEREF")
@@ -59,6 +60,16 @@ class Part(NamedTuple):
     variable: str
     name: str
     is_entry: bool
+
+
+def find_argument_attributes(code: CodeType) -> set[str] | None:
+    """Return the attributes that code reads of its first argument, or None for any other use."""
+    if not code.co_argcount or (argument := code.co_varnames[0]) in code.co_cellvars:
+        return None
+    steps = pairwise(decode(code))
+    uses = [use for load, use in steps if argument in list_variables(load, "LOAD")]
+    is_plain = all(use.opname in ("LOAD_ATTR", "LOAD_METHOD") for use in uses)
+    return {use.argval for use in uses} if uses and is_plain else None
 
 
 @lru_cache(maxsize=1024)

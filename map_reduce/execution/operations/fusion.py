@@ -255,7 +255,7 @@ def expand(
     function: ItemFunction,
     label: StepLabel,
     rest: ItemChain,
-    find_columns: Callable[[], set[Any] | None] = lambda: None,
+    find_columns: Callable[[bool], set[Any] | None] = lambda _: None,
 ) -> ItemChain:
     """Prepend a step that replaces each item with all the items that the function returns.
 

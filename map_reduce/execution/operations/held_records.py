@@ -47,14 +47,14 @@ class HeldItemWatch:
         self.get_record: Callable[[], Any] = lambda: None
         self.copy: Callable[[Any, Any], Any] = lambda item, _: item
         self.is_known_to_steps: Callable[[Any], bool] = lambda part: False
-        self.find_columns: Callable[[], set[Any] | None] = lambda: None
+        self.find_columns: Callable[[bool], set[Any] | None] = lambda _: None
         self.is_only_counted = False
         self.start_part()
 
     def start_part(self) -> None:
         """Forget all earlier records, because the reader is called for another part."""
         self.constants: list[Any] = []
-        consumer = Consumer(has_steps=True, find_columns=lambda: self.find_columns())
+        consumer = Consumer(has_steps=True, find_columns=lambda is_dict: self.find_columns(is_dict))
         self._watch = ItemWatch("the read() of a Source", consumer)
         self._is_sampling = False
         self._is_copy = False

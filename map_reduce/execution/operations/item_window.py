@@ -22,6 +22,7 @@ Without a step in between, the holder waits for such additions (``result_reader.
 from __future__ import annotations
 
 import sys
+from collections import ChainMap
 from collections.abc import Callable, Iterable
 from itertools import repeat
 from typing import Any, NamedTuple
@@ -36,6 +37,7 @@ from map_reduce.execution.operations.outlines import (
     find_inner_iterators,
     has_grown,
     has_new_values,
+    has_plain_attributes,
     is_plain,
     is_view,
     iter_changes,
@@ -43,6 +45,7 @@ from map_reduce.execution.operations.outlines import (
     outline_parts,
 )
 from map_reduce.execution.seeding.placed import without_place
+from map_reduce.pickling.objects import attributes_and_slots
 
 WINDOW_BYTES_MAX = 1 << 20
 """Size of the items that are kept, because a generator can return to an earlier one."""
@@ -57,12 +60,13 @@ class Consumer(NamedTuple):
     Attributes:
         has_steps: whether the items are read at their ``yield``. Otherwise, they are all held.
         is_held: whether a holder keeps the steps' results, instead of only counting them.
-        find_columns: returns the only keys of a dict that the steps can read, or None.
+        find_columns: returns the only keys of a dict that the steps can read, or None. If its
+            argument is false, it returns the attributes of an object instead.
     """
 
     has_steps: bool = False
     is_held: bool = True
-    find_columns: Callable[[], set[Any] | None] = lambda: None
+    find_columns: Callable[[bool], set[Any] | None] = lambda _: None
 
 
 class ItemWindow:
@@ -234,11 +238,17 @@ class ItemWindow:
     def _is_read(self, part: Any, before: Content, after: Content) -> bool:
         """Return whether the steps can read the changed content of an object."""
         row = without_place(self._owners.get(id(part)))
-        if type(row) is not dict or (columns := self._consumer.find_columns()) is None:
+        is_dict = type(row) is dict
+        if not (is_dict or has_plain_attributes(type(row))):
+            return True
+        fields = row if is_dict else dict(ChainMap(*attributes_and_slots(row)))
+        columns = self._consumer.find_columns(is_dict)
+        # A method or a property can read any attribute.
+        if columns is None or not (is_dict or columns <= fields.keys()):
             return True
         if part is row:
             return not columns.isdisjoint(list_changed_keys(before, after))
-        return id(part) in outline_parts([row.get(name) for name in columns])
+        return id(part) in outline_parts([fields.get(name) for name in columns])
 
     def _make_missed_error(self) -> FunctionError:
         return _make_error(

@@ -391,3 +391,27 @@ def test_addition_to_a_private_attribute_fails_the_run(read):
 
     with pytest.raises(MapError, match=MISSED):
         read([5]).flat_map(generate).map(bool).collect()
+
+
+class Node:
+    def __init__(self, name):
+        self.name = name
+        self.is_visited = False
+
+    def describe(self):
+        return f"{self.name} {self.is_visited}"
+
+
+def visit_nodes(names):
+    for name in names:
+        node = Node(name)
+        yield node
+        node.is_visited = True
+
+
+def test_attribute_that_is_set_after_yield_is_an_error_only_if_a_step_can_read_it(server):
+    nodes = server.read(["ab", "c"]).flat_map(visit_nodes)
+    assert nodes.map(lambda node: node.name.upper()).collect() == [*"ABC"]
+    for read in (lambda node: node.is_visited, lambda node: node.describe(), Node.describe):
+        with pytest.raises(MapError, match=MISSED):
+            nodes.map(read).collect()
