@@ -242,6 +242,15 @@ class ClaimResult(NodeRequest, frozen=True):
     result_id: int
 
 
+class StoreItemResults(NodeRequest, frozen=True):
+    """Ask a node to store the results by item that it has collected, because their job is ending.
+
+    Response: Busy while it is storing them, and then Done.
+    """
+
+    job_id: str
+
+
 class DeleteStageData(NodeRequest, frozen=True):
     """Ask every node to delete stage data that no later stage needs. Response: Done.
 

@@ -442,6 +442,7 @@ def _build_executor(
         ),
         observers=ExecutorObservers(printed=printed, totals=done, on_verdict=base.changes.notify),
         cache=cache.store,
+        scratch=local.scratch.path,
         journals=cache.journals,
         restored=open_restored_jobs(config.data_folder, local.store, base.clock.now_s),
     )

@@ -30,7 +30,7 @@ from map_reduce.messages import (
     SubmitJob,
     WatchJobs,
 )
-from map_reduce.messages.orders import ClaimResult, FindResultOwner
+from map_reduce.messages.orders import ClaimResult, FindResultOwner, StoreItemResults
 from map_reduce.messages.timeouts import MASTER_LOOKUP_INTERVAL_S
 from map_reduce.scheduling.effects import Steps, as_steps
 from map_reduce.scheduling.master.master import reported_job_id
@@ -87,8 +87,9 @@ class JobHandlers(NamedTuple):
             AdoptJob: attempts.adopt,
             GetRestoredWork: attempts.restored_work,
             DeleteStageData: attempts.delete_stage_data,
-            FindResultOwner: attempts.handle_claim,
-            ClaimResult: attempts.handle_claim,
+            FindResultOwner: attempts.handle_item_request,
+            ClaimResult: attempts.handle_item_request,
+            StoreItemResults: attempts.handle_item_request,
             CheckFunctions: attempts.check,
             GetCheck: lambda m: attempts.verdict(m.check_id),
         }
@@ -112,6 +113,7 @@ class JobHandlers(NamedTuple):
         return rounds
 
     def _run_periodic_maintenance(self) -> Steps[None]:
+        self.attempts.store_due_results()
         yield from self.attempts.send_heartbeats()
         self.masters.forget_expired()
         self.masters.announce_ends()

@@ -678,12 +678,26 @@ class JobMaster:
                 self._restart(stages, effect.ending)
                 return
             with self._lock:
-                self._pending_batch = ender.decide(effect, scheduler.ledger)
-            self._schedule_write()
+                batch = ender.decide(effect, scheduler.ledger)
+            if ender.awaits_item_results:
+                self._context.run(ThreadGroup.WRITERS, self._commit_after_results(ender, batch))
+            else:
+                self._commit(batch)
         elif ender.stage_end is not None:
             self._finish_stage(ender, ender.stage_end)
         else:
             self._end()
+
+    def _commit_after_results(self, ender: StageFinisher, batch: Commit) -> Steps[None]:
+        # The batch is not pending yet, so the lease is still renewed during this wait.
+        yield from ender.store_item_results(self._closing)
+        if not (self._closing.is_set() or self._stopped.is_set()):
+            self._commit(batch)
+
+    def _commit(self, batch: Commit) -> None:
+        with self._lock:
+            self._pending_batch = batch
+        self._schedule_write()
 
     @property
     def _may_be_superseded(self) -> bool:

@@ -9,11 +9,15 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from map_reduce.messages import JobSpec
+from map_reduce.dht.transport.effects import AskAll, Sleep
+from map_reduce.messages import Busy, JobSpec
+from map_reduce.messages.orders import StoreItemResults
+from map_reduce.scheduling.effects import Steps
 from map_reduce.scheduling.jobs.effects import Commit
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.stages import StageSequence
@@ -21,6 +25,12 @@ from map_reduce.scheduling.jobs.stored_state import JobEnd, StageEnd
 from map_reduce.scheduling.master.context import EndedStage, MasterContext
 
 log = logging.getLogger(__name__)
+
+RESPONSE_S_MAX = 1.0
+STORING_S_MAX = 5.0
+"""How long the end of a job waits for a node to respond, and to store its results by item."""
+
+POLL_S = 0.01
 
 
 class StageFinisher:
@@ -59,6 +69,24 @@ class StageFinisher:
         self.stage_end = self._stages.stage_end(ending, ledger)
         self.job_end = None if self.stage_end else self._stages.job_end(ending)
         return replace(batch, ending=self.job_end, stage_end=self.stage_end)
+
+    @property
+    def awaits_item_results(self) -> bool:
+        """Whether the job is ending, and nodes can still hold results by item in memory."""
+        is_by_item = self._spec.rules.item_cache is not None
+        return is_by_item and self.job_end is not None and not self._context.alone
+
+    def store_item_results(self, closing: threading.Event) -> Steps[None]:
+        """Make all nodes store their results by item, so that an immediate rerun finds them."""
+        context = self._context
+        request = StoreItemResults(self._spec.job_id)
+        deadline_s = context.clock.now_s() + STORING_S_MAX
+        nodes = [node.member for node in context.nodes()]
+        while nodes and not closing.is_set() and context.clock.now_s() < deadline_s:
+            timeout_s = RESPONSE_S_MAX + context.me.allowance_s
+            replies = yield AskAll(dict.fromkeys(nodes, request), timeout_s)
+            if nodes := [node for node, reply in replies.items() if isinstance(reply, Busy)]:
+                yield Sleep(POLL_S, closing)
 
     def build_cache_entry(self, end: StageEnd) -> EndedStage | None:
         """Describe the current stage for :meth:`store`, or return None if it is not cached."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +17,7 @@ from map_reduce.cache.call_results.writer import CallResultWriter
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.cache.by_item.channel import encode_reply
-from map_reduce.messages import AttemptId, Message, Rejected
+from map_reduce.messages import AttemptId, Busy, Done, Message, Rejected
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ItemCachePlan
 from map_reduce.messages.call_cache import CachedCallResult
@@ -30,9 +31,10 @@ from map_reduce.messages.item_cache import (
     NewResults,
     UseRecord,
 )
-from map_reduce.messages.orders import ClaimResult, FindResultOwner
+from map_reduce.messages.orders import ClaimResult, FindResultOwner, StoreItemResults
 from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.scheduling.runner.result_claims import Claim, IdSet, ResultClaims
+from map_reduce.scheduling.runner.result_collector import ResultCollector
 from map_reduce.system.files import discard_file
 from map_reduce.workers.call_channel import ReplyLink
 from map_reduce.workers.interface import Assignment
@@ -50,20 +52,24 @@ class JobItemCaches:
     """The results by item of all jobs that run on a node. Thread-safe.
 
     Args:
+        scratch: a folder for temporary files, which outlasts the jobs.
         is_over: returns whether a job is known to have finished.
-        alone: whether the node has no peers, so that a lookup never waits for the network.
+        alone: whether the node has no peers, so that a lookup never waits for the network, and
+            results are cheap enough to store immediately.
     """
 
     def __init__(
         self,
         me: Member,
         store: CacheStore,
+        scratch: Path,
         driver: Driver,
         is_over: Callable[[str], bool],
         *,
         alone: bool,
     ) -> None:
         self._store = store
+        self._scratch = scratch
         self._driver = driver
         self._is_over = is_over
         self._alone = alone
@@ -81,10 +87,7 @@ class JobItemCaches:
         assert plan is not None
         with self._lock:
             if attempt.job_id not in self._results:
-                claims = self._claims[attempt.job_id]
-                self._results[attempt.job_id] = ItemResults(
-                    attempt.job_id, plan, self._store, claims
-                )
+                self._results[attempt.job_id] = self._open_results(attempt.job_id, plan)
             results = self._results[attempt.job_id]
         link = assignment.replies = ReplyLink()
         # A thread would cost more than a lookup on this machine.
@@ -112,7 +115,38 @@ class JobItemCaches:
 
         return put
 
-    def handle(self, request: FindResultOwner | ClaimResult) -> Message:
+    def _open_results(self, job_id: str, plan: ItemCachePlan) -> ItemResults:
+        owner = EntryOwner(job_id, plan.label)
+        open_writer = partial(
+            CallResultWriter, self._store, owner=owner, scratch=self._scratch, is_automatic=True
+        )
+        collector = ResultCollector(self._driver, open_writer, is_collecting=not self._alone)
+        return ItemResults(owner, plan, self._store, self._claims[job_id], collector)
+
+    def store_due_results(self) -> None:
+        """Start to store the results that have waited long enough. Call this periodically."""
+        for collector in self._list_collectors():
+            collector.store_if_due()
+
+    def store_all_results(self, timeout_s: float) -> None:
+        """Store the collected results of all jobs, because the node is shutting down."""
+        deadline_s = time.monotonic() + timeout_s
+        collectors = self._list_collectors()
+        for collector in collectors:
+            collector.stop_collecting()
+        if not all(collector.wait(deadline_s - time.monotonic()) for collector in collectors):
+            log.warning("the last results by item were not stored; calls may be repeated")
+
+    def _list_collectors(self) -> list[ResultCollector]:
+        with self._lock:
+            return [results.collector for results in self._results.values()]
+
+    def handle(self, request: FindResultOwner | ClaimResult | StoreItemResults) -> Message:
+        if isinstance(request, StoreItemResults):
+            if (results := self._results.get(request.job_id)) is None:
+                return Done()
+            results.collector.stop_collecting()
+            return Done() if results.collector.wait(0) else Busy()
         if self._is_over(request.job_id):
             return Rejected("the job has finished")
         with self._lock:
@@ -131,18 +165,23 @@ class ItemResults:
     """The results of a job's functions, by item. Thread-safe."""
 
     def __init__(
-        self, job_id: str, plan: ItemCachePlan, store: CacheStore, claims: ResultClaims
+        self,
+        owner: EntryOwner,
+        plan: ItemCachePlan,
+        store: CacheStore,
+        claims: ResultClaims,
+        collector: ResultCollector,
     ) -> None:
+        self.collector = collector
         self._plan = plan
         self._store = store
         self._claims = claims
-        self._owner = EntryOwner(job_id, plan.label)
+        self._owner = owner
         self._run = bytes.fromhex(plan.run)[:8]
         self._readers = {
             one.key: CallResultReader(store, one.key, is_automatic=True) for one in plan.functions
         }
         self._keys_with_paid_use: set[str] = set()
-        self._writers: dict[str, CallResultWriter] = {}
         self._lock = threading.Lock()
         self._has_read_notes = False
         self._in_use: IdSet | None = None
@@ -164,28 +203,27 @@ class ItemResults:
             link.reply(encode_reply(reply))
 
     def put(self, name: str, path: Path) -> None:
-        """Store one of an attempt's files, and delete it."""
+        """Store or collect the contents of an attempt's file, and delete the file."""
         if name == RUN_IDS_FILE:
             note = USED_IDS_PREFIX + os.urandom(8).hex()
             self._store.put(self._plan.notes_key, note, path, self._owner)
             return
         try:
-            new = msgpack_decoder(NewResults).decode(path.read_bytes())
+            data = path.read_bytes()
+            new = msgpack_decoder(NewResults).decode(data)
         except (OSError, *NOT_DECODABLE) as error:
             log.info("cannot cache the results of slow calls: %s", error)
             return
         finally:
             discard_file(path)
-        writer = CallResultWriter(self._store, new.key, self._owner, path.parent, is_automatic=True)
         rows = [self._to_row(digest, result) for digest, result in new.results]
-        self._writers.setdefault(new.key, writer).add_rows(new.tokens, rows)
+        self.collector.add(new.key, new.tokens, rows, len(data))
 
     def close(self) -> None:
-        """Free the indexes, and merge the small files that the job has written."""
+        """Free the indexes, and store the remaining results."""
         for reader in self._readers.values():
             reader.close()
-        for writer in [*self._writers.values()]:
-            writer.close()
+        self.collector.close()
 
     def _to_row(self, digest: bytes, result: CachedCallResult) -> AnswerRow:
         return AnswerRow(

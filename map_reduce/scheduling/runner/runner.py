@@ -79,7 +79,7 @@ from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
-    from map_reduce.messages.orders import ClaimResult, FindResultOwner
+    from map_reduce.messages.orders import ClaimResult, FindResultOwner, StoreItemResults
     from map_reduce.scheduling.runner.attempt_files import AttemptFiles, PartialOutputFiles
     from map_reduce.scheduling.runner.call_journals import CallJournals
     from map_reduce.scheduling.runner.entry_uploads import EntryUploads
@@ -134,6 +134,7 @@ class TaskRunner:
             report sender.
         fetching: a factory for the input fetcher.
         cache: the cache store, for jobs that use the cache.
+        scratch: a folder for temporary files. It is required with ``cache``.
         journals: returns the call journals, for jobs that have any.
         restored: preserves work across restarts. Only set if the node has a data folder.
     """
@@ -151,10 +152,12 @@ class TaskRunner:
         settings: TaskRunnerSettings,
         observers: ExecutorObservers | None = None,
         cache: CacheStore | None = None,
+        scratch: Path | None = None,
         journals: Callable[[], CallJournals] | None = None,
         restored: RestoredJobs | None = None,
     ) -> None:
         self._cache = cache
+        self._scratch = scratch
         self._journals = journals
         observers = observers or ExecutorObservers()
         self._me = me
@@ -298,7 +301,7 @@ class TaskRunner:
         self._reporter.announce_free_capacity()
 
     def stop_calls(self) -> None:
-        """Stop all attempts that make calls, and wait until their call results are stored."""
+        """Stop all attempts that make calls, and wait until all results of calls are stored."""
         with self._lock:
             attempts = list(self._state.call_links)
             for attempt in attempts:
@@ -306,6 +309,8 @@ class TaskRunner:
         for attempt in attempts:
             self._pool.stop(*msgspec.structs.astuple(attempt))
         self._await_journals()
+        if self._item_caches is not None:
+            self._item_caches.store_all_results(JOURNALS_WAIT_S)
 
     def _await_journals(self) -> None:
         """Wait until the last call results of stopped attempts are stored."""
@@ -327,18 +332,31 @@ class TaskRunner:
         self._fetcher.forget_stages(message.job_id, message.shuffles, message.outputs)
         return Done()
 
-    def handle_claim(self, message: FindResultOwner | ClaimResult) -> Message:
-        """Respond to another node's request for a result that is cached by item."""
+    def handle_item_request(
+        self, message: FindResultOwner | ClaimResult | StoreItemResults
+    ) -> Message:
+        """Respond to another node's request about results that are cached by item."""
         return self._get_item_caches().handle(message)
+
+    def store_due_results(self) -> None:
+        """Start to store the collected results by item that have waited long enough."""
+        if self._item_caches is not None:
+            self._item_caches.store_due_results()
 
     def _get_item_caches(self) -> JobItemCaches:
         # Imported lazily, because few jobs cache by item.
         from map_reduce.scheduling.runner.item_results import JobItemCaches
 
         assert self._cache is not None
+        assert self._scratch is not None
         with self._lock:
             self._item_caches = self._item_caches or JobItemCaches(
-                self._me.member, self._cache, self._driver, self._masters.is_over, alone=self._alone
+                self._me.member,
+                self._cache,
+                self._scratch,
+                self._driver,
+                self._masters.is_over,
+                alone=self._alone,
             )
             return self._item_caches
 

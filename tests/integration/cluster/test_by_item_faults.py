@@ -11,6 +11,7 @@ import pytest
 from waiting import eventually, take_time
 
 from map_reduce import Cache, Options, ServerInterface
+from map_reduce.messages.entry_names import OutputName, ResultFileName
 from map_reduce.testing import ChaosCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
@@ -82,6 +83,50 @@ def test_second_run_on_a_ring_survives_a_killed_node(tmp_path, is_shared, victim
         # The results that a killed node could have granted are computed again.
         assert calls == NEW_ITEMS or victim != "nobody"
         check_later_run(server, tmp_path)
+
+
+def count_results(folder):
+    """Return the number of results by item in the cache of ``shared_ring``."""
+    names = (ResultFileName.parse(path.name) for path in (folder / "cache").rglob("*"))
+    return sum(name.rows for name in names if name)
+
+
+@pytest.fixture
+def shared_ring(tmp_path):
+    (tmp_path / "cache").mkdir(mode=0o700)
+    with ChaosCluster(2, settings={"MR_SHARED_CACHE_FOLDER": str(tmp_path / "cache")}) as ring:
+        yield ring
+
+
+@pytest.mark.slow
+def test_ring_has_stored_all_results_when_a_run_ends(shared_ring, tmp_path):
+    function = partial(sample, str(tmp_path))
+    with shared_ring.server() as server:
+        server.read([*range(40)], options=BY_ITEM).map(function).start().wait()
+        assert count_results(tmp_path) == 40
+        assert len([*server.map(function, range(40, 60), options=BY_ITEM)]) == 20
+        assert count_results(tmp_path) == 60
+        with pytest.raises(ZeroDivisionError):
+            server.read([60], options=BY_ITEM).map(function).map(lambda result: 1 / 0).collect()
+        # Each attempt of the failed task has stored a result.
+        assert count_results(tmp_path) > 60
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stopped", [False, True], ids=["after a second", "at shutdown"])
+def test_ring_stores_the_results_of_an_unfinished_job(shared_ring, tmp_path, is_stopped):
+    def count_outputs():
+        return sum(bool(OutputName.parse(path.name)) for path in (tmp_path / "cache").rglob("*"))
+
+    with shared_ring.server() as server:
+        start(server, tmp_path, [*range(60), "gate"])
+        # An attempt passes its results to the node before its output.
+        outputs = eventually(count_outputs)
+        if is_stopped:
+            for node in shared_ring.nodes:
+                node.process.terminate()
+        eventually(lambda: count_results(tmp_path) >= outputs)
+        (tmp_path / "open").touch()
 
 
 SCRIPT = """
