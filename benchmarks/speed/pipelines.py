@@ -6,6 +6,8 @@
     clean    500 MB of JSON lines are filtered, changed and saved; against by hand and Dask bag
     join     5 M orders with 1 M customers, as CSV, and a sum by country; against one loop
     words    100 MB of text, counted in four ways; against ``startup``
+    checks   the lengths of 5 MB of words, with functions that are checked for state or for changed
+             items; against plain functions
 
 ``--scale`` multiplies these sizes. The programs are in ``contenders/pipeline_jobs.py``; all options
 of map-reduce are the defaults. Dask takes part if the interpreter of ``--peers-python`` has it.
@@ -32,7 +34,7 @@ from speed.contenders.pipeline_jobs import JOBS
 
 EVENT_MEGABYTES = 500
 ORDERS = 5_000_000
-TEXT_MEGABYTES = 100
+TEXT_MEGABYTES = {"words": 100, "checks": 5}
 DASK = "Dask bag"
 
 
@@ -41,12 +43,10 @@ def write_input(job: str, folder: Path, scale: float, env: Mapping[str, str]) ->
     program, *arguments = {
         "clean": ("make_orders", "events", folder, round(EVENT_MEGABYTES * scale)),
         "join": ("make_orders", "orders", folder, round(ORDERS * scale)),
-        "words": (
-            "make_text",
-            "--megabytes",
-            TEXT_MEGABYTES * scale,
-            f"--output={folder}/text.txt",
-        ),
+        **{
+            name: ("make_text", "--megabytes", megabytes * scale, f"--output={folder}/text.txt")
+            for name, megabytes in TEXT_MEGABYTES.items()
+        },
     }[job]
     measure.run([sys.executable, "-m", f"lib.{program}", *map(str, arguments)], env)
 

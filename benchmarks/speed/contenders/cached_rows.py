@@ -26,9 +26,9 @@ def add_length(row: dict[str, Any]) -> Any:
     return len(row["text"]) + row["id"]
 
 
-def main(path: str, function: str, cache: str, call_log: str) -> None:
+def main(path: str, function: str, cache: str, call_log: str, place: str) -> None:
     options = Options(cache=Cache(per_item=cache == "by-item"))
-    with ServerInterface(slots=SLOTS, quiet=True) as server:
+    with ServerInterface(slots=None if place == "ring" else SLOTS, quiet=True) as server:
         rows = server.read(JsonLines(path), options=options)
         costly = partial(score, call_log, function == "slow")
         total = sum(rows.map(add_length if function == "trivial" else costly))

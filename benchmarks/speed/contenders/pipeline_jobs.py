@@ -195,6 +195,41 @@ WORD_COUNTS: dict[str, Callable[[Any, Any], Any]] = {
     ),
 }
 
+LENGTHS: dict[str, int] = {"the": 3}
+
+
+def word_rows(line: str) -> Iterator[Row]:
+    for word in line.split():
+        yield {"word": word}
+
+
+def changeable_word_rows(line: str) -> Iterator[Row]:
+    """Yield rows that have to be compared, although no word is empty and so none changes."""
+    for word in line.split():
+        row: Row = {"word": word}
+        yield row
+        if not word:
+            row["word"] += "?"
+
+
+def length(row: Row) -> int:
+    return len(row["word"])
+
+
+def length_from_table(row: Row) -> int:
+    return LENGTHS.get(row["word"]) or len(row["word"])
+
+
+def length_from_memo(row: Row) -> int:
+    return LENGTHS.setdefault(row["word"], len(row["word"]))
+
+
+def count_lengths(rows: Callable[[str], Any], function: Callable[[Row], int], folder: Path) -> Any:
+    with open_server() as server:
+        lengths = server.read(folder / "text.txt").flat_map(rows).map(function)
+        return dict(lengths.count_by(str).collect())
+
+
 JOBS: dict[str, dict[str, Callable[[Path], Any]]] = {
     "clean": {
         "by hand": clean_by_hand,
@@ -210,6 +245,12 @@ JOBS: dict[str, dict[str, Callable[[Path], Any]]] = {
     "words": {
         "startup": count_with_startup,
         **{name: partial(count_with_pipeline, steps) for name, steps in WORD_COUNTS.items()},
+    },
+    "checks": {
+        "plain": partial(count_lengths, word_rows, length),
+        "lookup table": partial(count_lengths, word_rows, length_from_table),
+        "memo": partial(count_lengths, word_rows, length_from_memo),
+        "compared items": partial(count_lengths, changeable_word_rows, length),
     },
 }
 """The contenders of each job. They return their result, or None if it is in the folder "out"."""
