@@ -258,8 +258,7 @@ class FolderSpace:
             if freed_bytes >= wanted_bytes:
                 break
             freed_bytes += size_bytes
-            # Use records go last, so that no output is left without its record.
-            _delete_entries(key, [name] if name else sorted(key.files, key=is_use_record))
+            _delete_entries(key, [name] if name else [*key.files])
             if kind == "answers":
                 with open(self._evictions, "ab", opener=open_descriptor) as evictions:
                     evictions.write(b"\0")

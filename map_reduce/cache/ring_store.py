@@ -38,7 +38,7 @@ from map_reduce.dht.blocks.service import Locate, RingBlocks
 from map_reduce.dht.ring.placement import majority
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import BlockRef, CacheEntry, CacheState, names
-from map_reduce.messages.entry_names import EntryKind, entry_kind, is_use_record
+from map_reduce.messages.entry_names import EntryKind, entry_kind
 from map_reduce.messages.identifiers import Member
 from map_reduce.system.files import discard_file
 
@@ -48,9 +48,6 @@ GROUP_BYTES_MAX = 64 << 20
 """Maximum size of a cache group. A group is evicted as a whole, so a large job uses many."""
 
 OPEN_GROUPS_MAX = 256
-
-USE_RECORDS_MAX = 4096
-"""Number of keys for which a writer remembers the group of the latest use record."""
 
 CLEARING_ROUNDS_MAX = 8
 """Maximum number of times that outdated entries are listed and deleted."""
@@ -97,7 +94,6 @@ class RingStore:
         self._group_bytes_max = group_bytes_max
         self._lock = threading.Lock()
         self._groups: dict[tuple[str, EntryKind], _OpenGroup] = {}  # (job id, kind) -> group
-        self._record_groups: dict[tuple[str, str], _OpenGroup] = {}  # (job id, key) -> group
         self._limit_bytes: int | None = None
         self._result_evictions = 0
         self._paused_until_s = -math.inf
@@ -235,9 +231,6 @@ class RingStore:
                 # The group might have been deleted, so retry with a new one.
                 with self._lock:
                     self._groups.pop((owner.job_id, entry_kind(name)), None)
-                if self._find_record_group(owner, key, name):
-                    log.info("an output was not stored in the cache: its use record may be gone")
-                    return False
                 self._store(key, name, path, owner)
         except FileNotFoundError as error:
             # The job's files have been deleted, which is no reason to pause for other jobs.
@@ -274,27 +267,9 @@ class RingStore:
 
     def _store(self, key: str, name: str, path: Path, owner: EntryOwner) -> None:
         size_bytes = path.stat().st_size
-        if group := self._find_record_group(owner, key, name):
-            with self._lock:
-                group.size_bytes += size_bytes
-        else:
-            group = self._group(owner, entry_kind(name), size_bytes)
+        group = self._group(owner, entry_kind(name), size_bytes)
         block = names.cache_entry(group.id, key, name, time.time_ns() // 1000)
         self._writer.put_copy(BlockRef(block, size_bytes, digest_of_file(path)), path)
-        if is_use_record(name):
-            with self._lock:
-                self._record_groups.pop((owner.job_id, key), None)
-                self._record_groups[owner.job_id, key] = group
-                if len(self._record_groups) > USE_RECORDS_MAX:
-                    del self._record_groups[next(iter(self._record_groups))]
-
-    def _find_record_group(self, owner: EntryOwner, key: str, name: str) -> _OpenGroup | None:
-        """Return the group of the use record that precedes an output, if there is one.
-
-        The output joins that group even if it is full, so that it cannot outlast the record.
-        """
-        with self._lock:
-            return None if is_use_record(name) else self._record_groups.get((owner.job_id, key))
 
     def _group(self, owner: EntryOwner, kind: EntryKind, size_bytes: int) -> _OpenGroup:
         """Reserve space for an entry in the job's current group, and return the group.

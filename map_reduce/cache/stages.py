@@ -5,6 +5,7 @@
     the edition       0, 1, 2, …   the splits of the stage's output
                       sample       the concatenated samples of the stage's keys
                       bad-0, …     the blocks with the stage's bad records
+                      files-…      the states of the files that its tasks have read or named
 
 An *edition* is a random name for one run of a stage. The manifest is stored last. It remains useful
 without the other entries, because the keys of later stages depend on its edition.
@@ -26,6 +27,8 @@ from map_reduce.errors import ConfigError, MapReduceError
 from map_reduce.messages import OutputPart, parts_to_splits
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.cache import CachedStage, CacheEntry, StoredStage
+from map_reduce.messages.call_cache import FileState
+from map_reduce.messages.entry_names import file_note_name
 from map_reduce.readers.storage.checksums import is_unchanged
 from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.secret_values import conceal_file, reveal
@@ -108,6 +111,17 @@ class StageStore:
         names = _bad_record_names(stored)
         entries = self._entries(stored.edition)
         return [entries[name] for name in names] if names and entries.keys() >= set(names) else None
+
+    def read_file_states(self, stored: StoredStage) -> list[FileState] | None:
+        """Return the states of a stage's files, or None if any of its notes is missing."""
+        entries = self._entries(stored.edition) if stored.tally.file_notes else {}
+        states: dict[FileState, None] = {}
+        for digest in stored.tally.file_notes:
+            entry = entries.get(file_note_name(digest))
+            if entry is None or (data := self.read(entry)) is None:
+                return None
+            states |= dict.fromkeys(msgpack_decoder(list[FileState]).decode(data))
+        return [*states]
 
     def read(self, entry: CacheEntry) -> bytes | None:
         """Return an entry's contents, with concealed secrets restored.

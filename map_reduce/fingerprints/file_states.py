@@ -76,6 +76,12 @@ def has_changed(state: FileState) -> bool:
     return not state.content or _digest_content(path, status) != state.content
 
 
+def is_same_file(state: FileState) -> bool:
+    """Return whether a path has its recorded timestamps, unlike a copy on another machine."""
+    status = _read_status(os.fsdecode(state.path))
+    return status is not None and _stamp(status, state.content) == state.stamp
+
+
 def find_changed(states: Iterable[FileState]) -> FileState | None:
     """Return the first state that no longer holds, or None."""
     return next(filter(has_changed, states), None)

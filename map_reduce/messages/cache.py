@@ -35,11 +35,15 @@ class CachedRange(msgspec.Struct, frozen=True, array_like=True):
     """A cache entry with the output of the records first … last - 1 of a split.
 
     If ``last`` is None, the range extends to the end of the split.
+
+    Attributes:
+        checked: a digest of the entry's file states, if the script has checked them for the worker.
     """
 
     first: Count
     last: Count | None
     entry: CacheEntry
+    checked: bytes = b""
 
 
 class ContentStamp(msgspec.Struct, frozen=True, array_like=True):
@@ -156,6 +160,22 @@ class CachedStage(msgspec.Struct, frozen=True, array_like=True):
     sample: BlockRef | None = None
 
 
+class FileRules(msgspec.Struct, frozen=True, array_like=True):
+    """How the attempts of a cached run record the files on which their outputs depend.
+
+    Attributes:
+        has_version: whether only the files that items name count.
+        costly_steps: the numbers of the steps that can access files. 0 is a job without stages.
+        editions: the key of the file notes of each stage that is stored, by the stage's number.
+        label: the job's name, which is shown in listings of the cache.
+    """
+
+    has_version: bool = False
+    costly_steps: frozenset[int] = frozenset()
+    editions: dict[int, CacheKey] = {}
+    label: str = ""
+
+
 class CachePlan(msgspec.Struct, frozen=True, array_like=True):
     """Describes how a job uses the cache.
 
@@ -167,6 +187,7 @@ class CachePlan(msgspec.Struct, frozen=True, array_like=True):
     tokens: ObjectTokens = ()
     summary: str = ""
     stages: tuple[CachedStage, ...] = ()
+    files: FileRules = FileRules()
 
 
 class CacheWork(msgspec.Struct, frozen=True, array_like=True):

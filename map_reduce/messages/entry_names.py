@@ -5,6 +5,7 @@ client can choose entries without opening them::
 
     0-5120.16                    records 0 … 5119, in 16 partitions
     5120-end.16.sums.s.at-9f3c   the rest, with ints summed, bad records skipped, and origins
+    0-end.1.u                    an output that has used files or results by item
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ SUMMED = "sums"
 Map tasks sum integer values without a combiner if the reduce function is a plain sum.
 """
 
-_NAME = re.compile(r"(\d+)-(\d+|end)\.(\d+)(?:\.(sums|[0-9a-f]{8,}))?(\.s)?(?:\.at-([0-9a-f]*))?")
+_NAME = re.compile(
+    r"(\d+)-(\d+|end)\.(\d+)(?:\.(sums|[0-9a-f]{8,}))?(\.s)?(?:\.at-([0-9a-f]*))?(\.u)?"
+)
 _RESULT_FILE = re.compile(
     rf"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{{16}})(\.v3|{re.escape(AUTOMATIC_MARK)})?"
 )
@@ -37,7 +40,10 @@ USED_IDS_PREFIX = "used-"
 """Starts the name of an entry that lists the ids of automatic results that have served an item."""
 
 REUSED_KEYS_PREFIX = "reused-"
-"""Starts the name of an entry that lists the keys of the splits that a run reuses."""
+"""Starts the name of an entry that lists those inside the outputs that a run reuses."""
+
+FILE_NOTE_PREFIX = "files-"
+"""Starts the name of an entry that lists some of the files on which a stage depends."""
 
 EntryKind = Literal["answers", "automatic", "note", "other"]
 
@@ -52,6 +58,7 @@ class OutputName(NamedTuple):
             combined.
         has_skipped: whether bad records were skipped.
         place: the split's location digest, if the output depends on where the records come from.
+        has_uses: whether the entry's summary lists files or results by item.
     """
 
     first: int
@@ -60,6 +67,7 @@ class OutputName(NamedTuple):
     combiner: str = ""
     has_skipped: bool = False
     place: str | None = None
+    has_uses: bool = False
 
     def __str__(self) -> str:
         parts = (
@@ -67,6 +75,7 @@ class OutputName(NamedTuple):
             self.combiner,
             "s" if self.has_skipped else "",
             "" if self.place is None else f"at-{self.place}",
+            "u" if self.has_uses else "",
         )
         return ".".join(filter(None, parts))
 
@@ -75,9 +84,15 @@ class OutputName(NamedTuple):
         """Parse an entry name, or return None if the entry is not a map output."""
         if (match := _NAME.fullmatch(text)) is None:
             return None
-        first, last, partitions, combiner, skipped, place = match.groups()
+        first, last, partitions, combiner, skipped, place, uses = match.groups()
         end = None if last == "end" else int(last)
-        return cls(int(first), end, int(partitions), combiner or "", bool(skipped), place)
+        return cls(
+            int(first), end, int(partitions), combiner or "", bool(skipped), place, bool(uses)
+        )
+
+
+def file_note_name(digest: bytes) -> str:
+    return FILE_NOTE_PREFIX + digest.hex()
 
 
 def journal_name(first: int, last: int, unique: str) -> str:
@@ -143,7 +158,7 @@ def holds_automatic_results(name: str) -> bool:
 
 
 def is_use_record(name: str) -> bool:
-    """Return whether an entry only records which automatic results a split or a run has used."""
+    """Return whether an entry only records which automatic results a run has used."""
     return name.startswith((USED_IDS_PREFIX, REUSED_KEYS_PREFIX))
 
 

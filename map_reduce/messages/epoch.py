@@ -19,7 +19,7 @@ earlier work is then reused, and users are asked before costly work is repeated.
 _KEY_MARK = "0c0c0c"
 
 _WORK_NAME = re.compile(
-    r"\d+-(\d+|end)\.\d+(\..*)?|manifest|sample|(bad-)?\d{1,9}|(re)?used-[0-9a-f]+"
+    r"\d+-(\d+|end)\.\d+(\..*)?|manifest|sample|(bad-)?\d{1,9}|(used|reused|files)-[0-9a-f]+"
 )
 """The names of map outputs, of the parts of stages, and of use records.
 

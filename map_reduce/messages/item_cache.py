@@ -62,7 +62,6 @@ FileStamp = tuple[bytes, bytes]
 
 
 class UseRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The results by item that a split's cached output contains, and the files of their items."""
+    """The results by item that a run is already using."""
 
     ids: list[int]
-    files: set[FileStamp]

@@ -259,8 +259,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         steps: the metrics of a pipeline's steps.
         answers: the results used by cached calls without ``dedupe``.
         left_out: the numbers of all items that a loop's attempt has skipped.
-        items_lost, records_kept, separated: unused. They hold the positions of the later fields in
-            finished jobs, histories and cached stages.
+        items_lost, records_kept, separated, file_readers: unused. They hold the positions of the
+            later fields in finished jobs, histories and cached stages.
         further_items: how many of the skipped records a percentage does not count as records. They
             are in ``levels``, or are additional bad items of a batch with ``per_item``.
         unread_files, unread_bytes: the number and size of the files and parts that an attempt
@@ -271,11 +271,10 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         defaults: how many of the skipped records were replaced by the ``default=`` value.
         extra_failed: the additional items of batches that failed as a whole, and of a fold's or an
             aggregate's skipped keys. Each batch or key is also counted as one record or key.
-        file_readers: the number of tasks whose items name files that no cache entry's note lists.
-            A run that caches by item does not reuse their stage, since it cannot check these files.
         clean_ups: a (node, log id) pair for the workers that need a clean-up. The id is "" unless
             they hold data (``workers/clean_up_log.py``).
         levels: an attempt's items that are not records or keys. A job's tally omits them.
+        file_notes: the digests of the notes that list a stored stage's files (``cache/stages.py``).
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -306,6 +305,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     unread_records: int = 0
     clean_ups: tuple[tuple[str, str], ...] = ()
     levels: tuple[LevelCount, ...] = ()
+    file_notes: tuple[bytes, ...] = ()
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

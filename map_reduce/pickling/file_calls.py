@@ -18,6 +18,7 @@ from types import BuiltinFunctionType, FrameType
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.import_hooks import when_imported
+from map_reduce.pickling.ownership import is_user_module
 from map_reduce.pickling.process_state import PROCESS
 
 QUERY_FUNCTIONS = ("stat", "lstat", "access", "getcwd")
@@ -65,6 +66,7 @@ Listener = Callable[[FileCall], Callable[[Any], object] | None]
 
 _listeners: list[Listener] = []
 _lock = threading.Lock()
+_is_users: dict[str, bool] = {}
 
 
 def add_listener(listener: Listener) -> None:
@@ -106,9 +108,19 @@ def _wrap_functions() -> None:
     _replace_functions(wrappers)
 
 
-def _replace_functions(replacements: Mapping[Any, Any]) -> None:
+def _list_owners() -> Iterator[object]:
+    """Yield the objects that can hold a watched function, as after ``from os import listdir``."""
     for module, _, inner in (name.partition(":") for name in _OWNERS):
-        owner = getattr(sys.modules.get(module), inner, None) if inner else sys.modules.get(module)
+        yield getattr(sys.modules.get(module), inner, None) if inner else sys.modules.get(module)
+    for name, loaded in sys.modules.copy().items():
+        if name not in _is_users:
+            _is_users[name] = is_user_module(loaded)
+        if _is_users[name]:
+            yield loaded
+
+
+def _replace_functions(replacements: Mapping[Any, Any]) -> None:
+    for owner in _list_owners():
         for name, value in [*getattr(owner, "__dict__", {}).items()]:
             function = value.__func__ if type(value) is staticmethod else value
             if type(function) in (BuiltinFunctionType, _Watched) and function in replacements:

@@ -15,10 +15,10 @@ code that maps it.
 - ``outdated_work.py`` stops a run that would repeat the costly work of an earlier epoch, and
   ``old_calls.py`` one that would reuse wrong paid results.
 - ``moved_files.py`` finds the entries of whole files under their former paths.
-- ``item_steps.py`` chooses the functions that are cached by item, and ``outdated_splits.py`` the
-  entries that such a run must ignore.
+- ``item_steps.py`` chooses the functions that are cached by item.
+- ``costly_functions.py`` finds the steps that can access files, and ``outdated_splits.py`` the
+  entries and stages whose files have changed.
 - ``unknown_inputs.py`` warns about inputs that prevent reuse.
-- ``edited_files.py`` warns if a reused item is the path of a file that has been edited.
 
 ``docs/internals/cache.md`` lists the parts of the cache that run in nodes and workers.
 """

@@ -16,6 +16,7 @@ from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.item_runs import find_series
 from map_reduce.client.cache.last_run import save_run_metadata
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
+from map_reduce.client.cache.outdated_splits import read_dependencies
 from map_reduce.client.cache.plan_fingerprints import Fingerprinter
 from map_reduce.client.inputs.files.line_numbers import uses_key
 from map_reduce.client.inputs.kinds import SourceInput
@@ -28,6 +29,7 @@ from map_reduce.messages import CachePlan, ObjectTokens, derive_key
 from map_reduce.messages.cache import CachedFunction, ItemCachePlan
 from map_reduce.messages.entry_names import REUSED_KEYS_PREFIX, ResultFileName, holds_call_results
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.item_cache import UseRecord
 from map_reduce.plan import plan
 from map_reduce.shipping.function_state import keeps_state
 from map_reduce.util.plurals import format_count
@@ -82,10 +84,12 @@ def plan_item_cache(
     planned = ItemCachePlan(run, bool(series), lookup.job_name, registry, (*functions,), tokens)
     if stored:
         splits = (split for read in (cache.inputs if cache else ()) for split in read.splits)
-        keys = [split.key for split in splits if split and split.ranges]
+        entries = (one.entry for split in filter(None, splits) for one in split.ranges)
+        summaries = filter(None, read_dependencies(lookup.store, entries).values())
+        used = UseRecord([result_id for one in summaries for result_id in one.result_ids])
         owner = EntryOwner(job_id, lookup.job_name)
         name = REUSED_KEYS_PREFIX + os.urandom(8).hex()
-        save_run_metadata(lookup.store, owner, planned.notes_key, name, keys)
+        save_run_metadata(lookup.store, owner, planned.notes_key, name, used)
     return planned
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
-from map_reduce.client.cache.edited_files import FileWatch, list_chunk_uses
+from map_reduce.client.cache.costly_functions import can_access_files
 from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part, with_epoch
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
@@ -18,7 +18,8 @@ from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.inputs.stable.contents import get_format_key_fields
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.job import Job
-from map_reduce.messages import BlockRef
+from map_reduce.messages import BlockRef, CachePlan
+from map_reduce.messages.cache import FileRules
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.session.cluster import Session
 
@@ -61,13 +62,11 @@ def look_up_job(
     return lookup.look_up([describe()])
 
 
-def watch_files(use: JobLookupResult) -> FileWatch:
-    """Warn if a job reuses the result for an edited file, and return the watch of its files."""
-    (found,) = use.feeds
-    feed = found.feed
-    watch = FileWatch()
-    watch.check([*list_chunk_uses(feed.fingerprint.digest, feed.contents, found.cached.splits)])
-    return watch
+def plan_job(job: Job, use: JobLookupResult) -> CachePlan:
+    """Return the cache plan of a job without stages."""
+    assert job.options.caching is not None
+    costly = [0] if can_access_files([job.map, job.combine]) else []
+    return use.plan(FileRules(job.options.caching.version is not None, frozenset(costly)))
 
 
 def record_run(lookup: CacheLookup, job: Job, use: JobLookupResult, job_id: str) -> None:

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from map_reduce.cache.store import EntryOwner, find_results
 from map_reduce.client.cache.code_warnings import (
     NAMESPACE_HINT,
@@ -23,12 +25,13 @@ from map_reduce.client.cache.feeds import (
     measure_ranges,
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
-from map_reduce.client.cache.outdated_splits import EDITED_FILE, find_outdated_keys
+from map_reduce.client.cache.outdated_splits import SHARED_RESULTS, EntryCheck, name_few_files
 from map_reduce.client.cache.renamed_functions import NameResolver
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
 from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.job import Options
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
+from map_reduce.messages.cache import FileRules
 from map_reduce.messages.entry_names import OutputName
 from map_reduce.scheduling.jobs.partitioning import CELLS_MAX, partitions_for
 from map_reduce.session.cluster import Session
@@ -48,7 +51,6 @@ class FeedLookupResult(NamedTuple):
             entries.
         is_sweep: whether the last run also happened in this process, as in a parameter sweep.
         per_item: whether the splits without entries can still reuse results by item.
-        has_edited_files: whether entries were ignored, because their items name edited files.
     """
 
     feed: CachedFeed
@@ -58,7 +60,6 @@ class FeedLookupResult(NamedTuple):
     obstacles: Mapping[str, str]
     is_sweep: bool
     per_item: bool
-    has_edited_files: bool
 
     def summary(self, *, is_forecast: bool = False) -> str:
         history = FeedHistory(self.run, self.last_run, self.obstacles)
@@ -92,9 +93,9 @@ class JobLookupResult(NamedTuple):
     def tokens(self) -> ObjectTokens:
         return tuple(sorted({token for found in self.feeds for token in found.tokens()}))
 
-    def plan(self) -> CachePlan:
+    def plan(self, files: FileRules) -> CachePlan:
         inputs = tuple(found.cached for found in self.feeds)
-        return CachePlan(inputs, self.tokens(), self.summary())
+        return CachePlan(inputs, self.tokens(), self.summary(), files=files)
 
     def count_partitions(self, slots: int) -> int:
         """Return the number of partitions to use for shuffling these feeds.
@@ -128,6 +129,7 @@ class CacheLookup:
         assert options.caching is not None
         store = session.cache
         self.is_inline = session.inline is not None
+        self.is_local = self.is_inline or session.is_embedded
         self.session = session
         self.cache = options.caching
         self.names = NameResolver(store, options.caching)
@@ -137,6 +139,10 @@ class CacheLookup:
 
     def look_up(self, feeds: Sequence[CachedFeed]) -> JobLookupResult:
         return JobLookupResult(tuple(map(self._look_up_feed, feeds)))
+
+    def mark_used(self, feed: CachedFeed) -> None:
+        """Delay the eviction of a feed's entries, without checking them."""
+        self.store.find({key for own in feed.list_keys() for key in own})
 
     def record_run(
         self, use: JobLookupResult, job_id: str, others: Iterable[CachedCode] = ()
@@ -185,12 +191,15 @@ class CacheLookup:
     def _look_up_feed(self, feed: CachedFeed) -> FeedLookupResult:
         keys = feed.list_keys()
         entries = find_results(self.store, {key for own in keys for key in own})
-        outdated: dict[str, str] = {}
-        if self.cache.per_item and entries:
-            outdated = find_outdated_keys(self.store, sorted(entries))
-            entries = {key: own for key, own in entries.items() if key not in outdated}
+        found = (entry for own in entries.values() for entry in own)
+        check = EntryCheck(self.store, found, is_local=self.is_local)
+        changed = name_few_files({entry.key: why for entry, why in check.outdated.items() if why})
+        entries = {
+            key: [entry for entry in own if entry not in check.outdated]
+            for key, own in entries.items()
+        }
         splits: list[CachedSplit | None] = []
-        obstacles = dict(outdated)
+        obstacles: dict[str, str] = {}
         for content, own_keys in zip(feed.contents, keys, strict=True):
             if content is None:
                 splits.append(None)
@@ -203,8 +212,17 @@ class CacheLookup:
             }
             key, ranges = max(usable.items(), key=lambda pair: measure_ranges(pair[1]))
             own = entries.get(key, ())
+            is_shared = self.cache.per_item and not check.claim_results([r.entry for r in ranges])
+            ranges = tuple(
+                replace(one, checked=check.checked.get(one.entry, b""))
+                for one in (() if is_shared else ranges)
+            )
             splits.append(CachedSplit(key, content.place, ranges, content.stamps))
-            if len(own) > len(ranges) and not is_complete(ranges, None):
+            if is_complete(ranges, None):
+                continue
+            if is_shared or key in changed:
+                obstacles[key] = SHARED_RESULTS if is_shared else changed[key]
+            elif len(own) > len(ranges):
                 obstacles[key] = explain_unusable_entries(
                     own, content.place, feed.combining, skips=self._skips
                 )
@@ -213,12 +231,5 @@ class CacheLookup:
         run = FeedRun.of(feed, sample_keys([split.key for split in filter(None, splits)]))
         is_sweep = last_run is not None and not _KEYS_RUN_IN_PROCESS.isdisjoint(last_run.keys)
         return FeedLookupResult(
-            feed,
-            cached,
-            run,
-            last_run,
-            obstacles,
-            is_sweep,
-            self.cache.per_item,
-            EDITED_FILE in outdated.values(),
+            feed, cached, run, last_run, obstacles, is_sweep, self.cache.per_item
         )

@@ -270,11 +270,10 @@ class InputSplitter:
         if not self._stable:
             yield from source.chunks or item_chunks(source, self._slots, items_per_chunk)
             return
-        from map_reduce.client.inputs.stable import item_splits, path_items
+        from map_reduce.client.inputs.stable import item_splits
 
-        finder = path_items.PathFinder()
         for chunk in source.chunks or item_splits.stable_chunks(source, items_per_chunk):
-            contents.append(item_splits.describe_chunk(chunk, finder=finder))
+            contents.append(item_splits.describe_chunk(chunk))
             yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:

@@ -96,7 +96,6 @@ class JobMonitor:
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
         self._evictions = submitted.evictions
-        self._file_watch = submitted.file_watch
         self.idle_watch = submitted.idle_watch
         self._long_at_s = time.monotonic() + LONG_JOB_S
         # The session tracks the job, because the user can drop its handle while it runs.
@@ -143,7 +142,6 @@ class JobMonitor:
             if self._session.inline is not None:
                 self._session.inline.clean_up(self._job_id)
             self._unpin_inputs(were_read=status.failure is None)
-            self._stamp_files()
         return status
 
     def cancel(self) -> None:
@@ -162,7 +160,6 @@ class JobMonitor:
             with contextlib.suppress(ClusterError):
                 self._session.check_usable()
                 self._poller.release()
-            self._stamp_files()
 
     def mark_fetched(self) -> None:
         """Notify the cluster that the results were consumed. If that fails, they expire later."""
@@ -273,11 +270,6 @@ class JobMonitor:
                 pause_s_max = min(POLL_S_MAX, deadline_s - now_s)
                 pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_FRACTION), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)
-
-    def _stamp_files(self) -> None:
-        if (watch := self._file_watch) is not None:
-            self._file_watch = None
-            watch.finish_job(self._final_status)
 
     def _warn_of_evictions(self, *, has_ended: bool) -> None:
         if (evictions := self._evictions) is None or self._session.is_closed:

@@ -103,7 +103,6 @@ from map_reduce.util.compression import compress
 from map_reduce.util.user_warnings import get_collected_warnings
 
 if TYPE_CHECKING:
-    from map_reduce.client.cache.edited_files import FileWatch
     from map_reduce.client.cache.evictions import EvictionWatch
     from map_reduce.client.cache.lookup import FeedLookupResult
     from map_reduce.client.checks.required_modules import NeededModule
@@ -151,7 +150,6 @@ class SubmittedJob(NamedTuple):
         master: the node that accepted the job, if known. The client queries this node first.
         inferred_types: the inferred column types of the inputs, as ``explain`` shows them.
         evictions: watches for cache evictions, if the job writes to the cache.
-        file_watch: tracks the files that a cached job's items name.
         suggests_per_item: whether the job repeats work that ``Cache(per_item=True)`` could reuse.
         folds: as for ``describe_slow_fold``.
     """
@@ -161,7 +159,6 @@ class SubmittedJob(NamedTuple):
     inferred_types: tuple[str, ...] = ()
     evictions: EvictionWatch | None = None
     idle_watch: IdleWatch | None = None
-    file_watch: FileWatch | None = None
     suggests_per_item: bool = False
     folds: tuple[tuple[int, StepLabel], ...] = ()
 
@@ -334,13 +331,12 @@ def submit(
             partitions = (
                 1 if job.sort or _needs_single_reducer(job) else use.count_partitions(slots)
             )
-            file_watch = cached_jobs.watch_files(use)
-            cache = use.plan()
+            cache = cached_jobs.plan_job(job, use)
             submission.plan_items(job, sources, job.options, cache)
             submitted = submission.submit(functions, split_input, partitions, cache=cache)
             can_gain = not (lookup.cache.per_item or is_ready_made(job.map))
             suggests_per_item = can_gain and changed_input.repeats_changed_input(use.feeds)
-            return submitted._replace(file_watch=file_watch, suggests_per_item=suggests_per_item)
+            return submitted._replace(suggests_per_item=suggests_per_item)
 
         partitions = _count_partitions(job, split_input, slots)
         bounds = b""
@@ -584,6 +580,8 @@ class _Submission:
         avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
         self.pending.flush()
         rules = make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline))
+        if cache is not None:
+            rules = msgspec.structs.replace(rules, files=cache.files)
         has_spare_partition = partitions < PARTITIONS_MAX
         shares = plan is None and has_spare_partition and shares_small_shuffle(self._job, splits)
         has_order = shares and len(splits) == 1 and partitions > 1 and not self._job.sort

@@ -100,22 +100,13 @@ class CallFeeder:
                 call_ranges[-1].append(CallItem(number, item, self._digest_for_caching(question)))
                 if self._equal_items is not None:
                     self._equal_items.record_call(first, number)
-        if self._cache is not None:
-            self._cache.check_files(group[:handled], found)
         self._group = group[handled:]
         self._calls_saved = handled - sum(map(len, call_ranges))
         for index, calls in enumerate(call_ranges):
             if index:
                 self._run.end_call_range()
             self._send(calls)
-        finished: list[Outcomes] = [
-            *self._reuse_cached_results(reused),
-            *self._count_copies(copies),
-            *uncalled,
-        ]
-        if self._cache is not None:
-            self._cache.stamp_files(finished)
-        return finished
+        return [*self._reuse_cached_results(reused), *self._count_copies(copies), *uncalled]
 
     def record_outcomes(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         if self._cache is not None:
@@ -126,8 +117,6 @@ class CallFeeder:
         if self._equal_items is not None:
             results = self._run.unpickle(outcomes)
             copies = self._count_copies(self._equal_items.record_outcomes(outcomes, results))
-        if self._cache is not None:
-            self._cache.stamp_files([outcomes, *copies])
         return copies
 
     def finish(self) -> None:

@@ -8,7 +8,6 @@ stores a link to the result (``execution/loops/linked_calls.py``).
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -17,13 +16,10 @@ from map_reduce.cache.call_results.reader import CallResultReader
 from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
 from map_reduce.client.cache.call_keys import describe_loop
-from map_reduce.client.cache.edited_files import FileWatch, PathUse
 from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.old_calls import check_old_calls
-from map_reduce.client.inputs.stable.path_items import PathFinder
-from map_reduce.client.loops.feeder import Outcomes
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
 from map_reduce.execution.calls.outcomes import digest_origin
@@ -36,9 +32,6 @@ from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle
 from map_reduce.util.user_warnings import warn
-
-STAMP_INTERVAL_S = 1.0
-"""Interval at which the files of finished items are stamped while other items are running."""
 
 ReadItem = tuple[int, Any, int, CacheQuery | None]
 """A tuple of an item's index, the item, the index of the first equal item, and its cache query."""
@@ -76,13 +69,7 @@ class LoopCache:
         self._function_tokens = calls.fingerprint.tokens
         self._used = None if policy.dedupe else UsedResultIds()
         self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
-        self._finder = PathFinder()
-        self._files = FileWatch()
         self._tracks_files = lookup.cache.per_item
-        # The paths in the unfinished items, by item number.
-        self._running_paths: dict[int, list[PathUse]] = {}
-        self._finished_paths: list[PathUse] = []
-        self._next_stamp_s = 0.0
         self._reader = CallResultReader(store, calls.key)
         # A run without call limits has stored its results by item, so this run can use them.
         if lookup.cache.per_item and self.has_answers:
@@ -131,32 +118,6 @@ class LoopCache:
         self.record_used(answer.stored.id for answer in found if answer is not None)
         return found
 
-    def check_files(
-        self, items: Sequence[ReadItem], found: Sequence[FoundCallResult | None]
-    ) -> None:
-        """Warn if an item with a cached result names an edited file."""
-        uses = []
-        for position, path, _ in self._finder.find(item for _, item, _, _ in items):
-            number, _, _, query = items[position]
-            assert query is not None
-            result_id = self.key.encode() + query.key.digest
-            use = PathUse(path, result_id, found[position] is not None, self._tracks_files)
-            self._running_paths.setdefault(number, []).append(use)
-            uses.append(use)
-        self._files.check(uses)
-
-    def stamp_files(self, finished: Iterable[Outcomes]) -> None:
-        """Stamp the files that finished items name, in batches."""
-        if not self._running_paths:
-            return
-        for outcomes in finished:
-            for number in range(outcomes.first, outcomes.end):
-                self._finished_paths += self._running_paths.pop(number, ())
-        if not self._running_paths or time.monotonic() > self._next_stamp_s:
-            self._files.stamp(self._finished_paths)
-            self._finished_paths = []
-            self._next_stamp_s = time.monotonic() + STAMP_INTERVAL_S
-
     def record_call(self) -> None:
         """Before a call is made for an item, warn if it may repeat an earlier paid call."""
         if self._before_first_call is not None:
@@ -172,4 +133,3 @@ class LoopCache:
 
     def close(self) -> None:
         self._reader.close()
-        self._files.stamp(self._finished_paths)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.call_keys import CachedCalls, describe_steps
 from map_reduce.client.cache.changed_input import repeats_changed_input
 from map_reduce.client.cache.code_warnings import CachedCode
-from map_reduce.client.cache.edited_files import FileWatch
+from map_reduce.client.cache.costly_functions import list_costly_steps
 from map_reduce.client.cache.feeds import JOIN_PART, CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.last_run import STEPS_PART, warn_of_changed_limits
@@ -21,6 +21,7 @@ from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
 from map_reduce.client.cache.moved_files import follow_moves
 from map_reduce.client.cache.old_calls import check_old_calls
+from map_reduce.client.cache.outdated_splits import find_stage_obstacle
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.cache.unknown_inputs import warn_about_pipeline_inputs
@@ -28,7 +29,6 @@ from map_reduce.client.inputs.kinds import AnyInput, SourceInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.client.jobs.reusable_work import list_map_keys
-from map_reduce.client.pipeline.path_readers import PathReaders
 from map_reduce.client.pipeline.planning.planner import CallColumns
 from map_reduce.job import Options
 from map_reduce.messages import (
@@ -42,6 +42,7 @@ from map_reduce.messages import (
     StageInput,
     derive_key,
 )
+from map_reduce.messages.cache import FileRules
 from map_reduce.plan.plan import PipelinePlan, StoreReceipts
 from map_reduce.session.cluster import Session
 
@@ -73,7 +74,6 @@ class PipelineCache:
         names: the names of those sources.
 
     Attributes:
-        file_watch: tracks the files that the items name. :meth:`prepare` sets it.
         suggests_per_item: as in ``SubmittedJob``. :meth:`prepare` sets it.
 
     Raises:
@@ -90,8 +90,9 @@ class PipelineCache:
         job_name: str,
         call_columns: CallColumns = (),
     ) -> None:
-        self.file_watch: FileWatch | None = None
         self.suggests_per_item = False
+        # The reasons why stored stages run again, by their numbers.
+        self._outdated: dict[int, str] = {}
         self._call_columns = call_columns
         self._session = session
         self._plan = pipeline
@@ -185,8 +186,7 @@ class PipelineCache:
             return found is not None
 
         lineage = self._choose_stages(sources, restore)
-        all_feeds = [*self._look_up_all(lineage, sources)]
-        feeds = _without_reused_stages(all_feeds, lineage)
+        feeds = self._look_up(lineage, sources)
         use = JobLookupResult(tuple(feed.found for feed in feeds))
         owner = EntryOwner(job_id, self._job_name)
         for feed in self._list_uncached_feeds(use):
@@ -195,17 +195,11 @@ class PipelineCache:
                 warn_of_changed_limits(self._lookup.store, owner, feed)
         warn_about_pipeline_inputs(self._plan, sources, per_item=self._lookup.cache.per_item)
         self._lookup.record_run(use, job_id, (*self._list_code(lineage), *self._list_item_code()))
-        store = self._lookup.store
-        per_item = self._lookup.cache.per_item
-        readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store, per_item)
-        # Such a run reads the edited files again, so the watch's warning would be false.
-        if not any(found.has_edited_files for found in use.feeds):
-            self.file_watch = readers.watch(sources)
         cached = (one for one in self._plan.stages if not isinstance(one.output, StoreReceipts))
         calls_functions = any(has_functions(stage.operations) for stage in cached)
         if calls_functions and not (self._calls or self._lookup.cache.per_item):
             self.suggests_per_item = repeats_changed_input(use.feeds)
-        sentences = _summarize(lineage, feeds, is_forecast=False)
+        sentences = _summarize(lineage, feeds, self._outdated, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
             calls.warn_if_results_not_reused(self._session.cache, self._job_name)
@@ -215,17 +209,25 @@ class PipelineCache:
                 if call is not None and call.function is function:
                     calls.record_columns(self._session.cache, owner, columns)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_reusable_stages())
+        running = (stage for stage in lineage.list_reusable_stages() if stage.stored is None)
+        files = FileRules(
+            self._lookup.cache.version is not None,
+            list_costly_steps(self._plan),
+            {stage.number: stage.edition for stage in running},
+            self._job_name,
+        )
         return CachePlan(
             tuple(feed.cached for feed in feeds),
             tokens,
             ". ".join(sentences) or ("" if self._calls else self._describe_no_reuse()),
             tuple(stages),
+            files,
         )
 
     def describe_expected_reuse(self, slots: int) -> list[str]:
         """Describe what a run would reuse, in sentences. Raises InputError or ClusterError."""
         lineage, feeds = self._look_ahead(self._split_sources(slots))
-        sentences = _summarize(lineage, feeds, is_forecast=True)
+        sentences = _summarize(lineage, feeds, self._outdated, is_forecast=True)
         sentences += (
             self._describe_change(calls)
             or f"{calls.name}: would reuse the results of successful calls"
@@ -306,14 +308,17 @@ class PipelineCache:
         """Decide which stages are reused and which must run.
 
         A cached stage must run again if a running stage needs its output and that output is gone,
-        or if its bad records cannot be restored. Repeat until no further stage is affected.
+        if one of its files has changed, or if its bad records cannot be restored. Repeat until no
+        further stage is affected.
         """
         lost: frozenset[int] = frozenset()
+        checked: set[str] = set()
+        self._outdated = {}
         while True:
             lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip, lost)
             needed = lineage.list_needed_stages()
-            gone = {n for n, stored in needed.items() if self._store.find_output(stored) is None}
-            gone = gone or self._list_outdated_stages(lineage, sources)
+            gone = self._find_outdated_stage(lineage, checked)
+            gone = gone or {n for n, one in needed.items() if self._store.find_output(one) is None}
             gone = gone or {
                 n for n in lineage.reused if not restore(lineage.stages[n], n in needed)
             }
@@ -321,15 +326,21 @@ class PipelineCache:
                 return lineage
             lost |= gone
 
-    def _list_outdated_stages(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> set[int]:
-        """Return the reused stages whose items name a file that can have been edited."""
-        if not (self._lookup.cache.per_item and lineage.reused):
-            return set()
-        feeds = (lookup.found for lookup in self._look_up_all(lineage, sources))
-        edited = {one.feed.stage for one in feeds if one.has_edited_files}
-        return {
-            n for n, stored in lineage.reused.items() if n in edited or stored.tally.file_readers
-        }
+    def _find_outdated_stage(self, lineage: Lineage, checked: set[str]) -> set[int]:
+        """Return the first reused stage whose files can have changed, if there is one.
+
+        Args:
+            checked: the editions that need no check. This method adds to them.
+        """
+        for number, stored in lineage.reused.items():
+            if stored.edition in checked:
+                continue
+            states = self._store.read_file_states(stored)
+            if (reason := find_stage_obstacle(states, is_local=self._lookup.is_local)) is not None:
+                self._outdated[number] = reason
+                return {number}
+            checked.add(stored.edition)
+        return set()
 
     def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_FeedLookup]:
         """Look up the cache entries of the feeds that might have to run.
@@ -337,11 +348,7 @@ class PipelineCache:
         The feeds of reused stages are looked up too. That keeps their entries from being evicted,
         so that they are still available when an input file is added.
         """
-        return _without_reused_stages(self._look_up_all(lineage, sources), lineage)
-
-    def _look_up_all(
-        self, lineage: Lineage, sources: Sequence[SourceSplits]
-    ) -> Iterator[_FeedLookup]:
+        feeds = []
         reused = lineage.reused
         recognisable = {stage.number for stage in lineage.list_reusable_stages()}
         for number, (stage, codes) in enumerate(
@@ -352,8 +359,12 @@ class PipelineCache:
                 can_recur = {read.stage, *read.broadcasts} <= {0, *recognisable}
                 if code.is_cached and can_recur and lineage.may_be_needed(read):
                     described = self._describe_feed(number, index, read, code, lineage, sources)
-                    (own,) = self._lookup.look_up([described]).feeds
-                    yield _FeedLookup(own, read, not read.stage or read.stage in reused)
+                    if number in reused:
+                        self._lookup.mark_used(described)
+                    else:
+                        (own,) = self._lookup.look_up([described]).feeds
+                        feeds.append(_FeedLookup(own, read, not read.stage or read.stage in reused))
+        return feeds
 
     def _describe_feed(
         self,
@@ -394,11 +405,6 @@ class PipelineCache:
         )
 
 
-def _without_reused_stages(feeds: Iterable[_FeedLookup], lineage: Lineage) -> list[_FeedLookup]:
-    reused = lineage.reused
-    return [lookup for lookup in feeds if lookup.found.feed.stage not in reused]
-
-
 def _with_derived_seed_path(content: SplitContent, code: FeedCode) -> SplitContent:
     return content._replace(place=derive_key(content.place, *code.numbers)[:SEED_PATH_DIGITS])
 
@@ -410,7 +416,13 @@ def _group_splits_by_source(split_input: SplitInput) -> list[SourceSplits]:
     ]
 
 
-def _summarize(lineage: Lineage, feeds: Sequence[_FeedLookup], *, is_forecast: bool) -> list[str]:
+def _summarize(
+    lineage: Lineage,
+    feeds: Sequence[_FeedLookup],
+    outdated: Mapping[int, str],
+    *,
+    is_forecast: bool,
+) -> list[str]:
     sentences = []
     if reused := [n for n, stored in lineage.reused.items() if stored.summary.phase == "done"]:
         labels = (str(lineage.label(number)) for number in reused)
@@ -418,6 +430,11 @@ def _summarize(lineage: Lineage, feeds: Sequence[_FeedLookup], *, is_forecast: b
         sentences.append(f"{'would reuse' if is_forecast else 'reused'} {stages}")
     likely = _list_likely_feeds(lineage, feeds)
     sentences += dict.fromkeys(feed.found.summary(is_forecast=is_forecast) for feed in likely)
+    for number, reason in outdated.items():
+        is_named = any(one.found.obstacles for one in feeds if one.found.feed.stage == number)
+        if reason and not is_named:
+            runs = "would run" if is_forecast else "runs"
+            sentences.append(f"stage {lineage.label(number)} {runs} again: it was {reason}")
     return sentences
 
 

@@ -17,6 +17,7 @@ maps that split instead.
 from __future__ import annotations
 
 import math
+import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -24,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from map_reduce.execution.cache.output_file import (
@@ -39,14 +41,18 @@ from map_reduce.execution.cache.outputs import (
     PartialOutputWriter,
     SegmentMerger,
 )
+from map_reduce.execution.files.task_files import TaskFiles
 from map_reduce.execution.outputs.sharing import can_merge_cached
 from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.tracking.progress import ProgressTracker, return_none
 from map_reduce.execution.tracking.work_stealing import RecordWindow
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.execution.user_code.functions import LoadedFunctions
+from map_reduce.fingerprints.file_states import find_changed, is_same_file, read_state
 from map_reduce.messages.cache import CachedRange, CachedSplit
+from map_reduce.messages.call_cache import FileState
 from map_reduce.messages.entry_names import SUMMED, OutputName
+from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.local_files import LocalEntry, LocalInput
 from map_reduce.messages.splits import SplitGroup, get_split_block, get_split_bytes
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, add_levels, rank_errors
@@ -107,6 +113,7 @@ class CachedAttempt:
         functions: LoadedFunctions,
         map_piece: PartialOutputMapper,
         bad_file: BadRecordFile,
+        files: TaskFiles,
         item_cache: AttemptItemCache | None = None,
     ) -> None:
         assert work.cache is not None
@@ -123,6 +130,7 @@ class CachedAttempt:
         self._functions = functions
         self._map_piece = map_piece
         self._bad_file = bad_file
+        self._files = files
         self._item_cache = item_cache
         # The end of the attempt's records, which decreases if records are released.
         self._last = work.last
@@ -210,14 +218,16 @@ class CachedAttempt:
         assert name is not None
         entry = None if entry is None else restore_entry_secrets(entry)
         summary = None if entry is None else read_summary(entry)
-        if entry is None or summary is None or not self._is_reusable(name):
+        if entry is None or summary is None or not self._adopt(cached, name, summary):
             self._count(entries_unusable=int(summary is None))
             block = self._block_of_split()
+            # A single new entry replaces one whose files have changed.
+            is_whole = name.has_uses
             position: int | None = cached.first
             while position is not None and position != cached.last:
                 # Never release these records to other attempts, which assume that the cache entry
                 # covers them.
-                position = self._map(block, position, cached.last, patience_s=math.inf)
+                position = self._map(block, position, cached.last, math.inf, is_whole=is_whole)
             return
         tokens = self._cache.tokens
         adopt_tokens(summary.tokens, tokens)
@@ -235,9 +245,21 @@ class CachedAttempt:
         records = summary.records
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
 
-    def _is_reusable(self, name: OutputName) -> bool:
-        """Return whether a cache entry contains the output that this attempt would produce."""
-        return not (self._work.again and name.combiner == SUMMED)
+    def _adopt(self, cached: CachedRange, name: OutputName, summary: OutputSummary) -> bool:
+        """Return whether an entry has this attempt's output. If so, the stage gets its files."""
+        if self._work.again and name.combiner == SUMMED:
+            return False
+        is_checked = not summary.files or cached.checked == digest_of(summary.files)
+        if is_checked and not self._files.is_stage_stored:
+            return True
+        if (states := summary.list_states()) is None or (not is_checked and find_changed(states)):
+            return False
+        if cached.checked:
+            self._files.add_to_stage(states)
+        else:
+            # On a cluster, the script reuses a stage only if its files have current timestamps.
+            self._files.add_to_stage(map(_refresh, states))
+        return True
 
     def _map_gap(self, first: int, last: int | None) -> None:
         """Map this attempt's uncached records from ``first`` up to, but not including, ``last``."""
@@ -249,13 +271,20 @@ class CachedAttempt:
             position = self._map(self._block, position, end, self._work.patience_s)
 
     def _map(
-        self, block: Path | None, first: int, last: int | None, patience_s: float
+        self,
+        block: Path | None,
+        first: int,
+        last: int | None,
+        patience_s: float,
+        *,
+        is_whole: bool = False,
     ) -> int | None:
         """Map and cache one partial output. Return the next record, or None at the split's end."""
         tracker = self._tracker
         path = self._output.with_name("piece")
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
         piece_s = PARTIAL_OUTPUT_S_SHORT if self._work.stores_soon else PARTIAL_OUTPUT_S
+        piece_s = math.inf if is_whole else piece_s
         window.limit_to_partial_output(piece_s, tracker.window.rest, self._counts.bytes_in)
         tracker.window = window
         self._bad_file.start_partial_output()
@@ -280,8 +309,6 @@ class CachedAttempt:
         )
         has_reached_end = window.last is None or first + counts.records_in < window.last
         end = None if has_reached_end else window.last
-        if self._item_cache is not None:
-            self._item_cache.end_partial_output(self._prefix)
         self._store(piece, path, first, end, has_sums)
         return end
 
@@ -293,6 +320,8 @@ class CachedAttempt:
         tally = piece.output.tally
         split = self._cache.split
         records = counts.records_in
+        states = self._files.take_states(records)
+        result_ids = [] if self._item_cache is None else self._item_cache.end_partial_output()
         if piece.settled is not None:
             records -= 1
             tally = replace(piece.settled, counters=tally.counters, warnings=tally.warnings)
@@ -307,7 +336,8 @@ class CachedAttempt:
         has_skipped = tally.records_skipped > 0
         place = split.place if has_skipped or self._tracker.was_origin_queried else None
         partitions = self._work.partitions
-        name = OutputName(first, last, partitions, combiner, has_skipped, place)
+        has_uses = bool(states or result_ids)
+        name = OutputName(first, last, partitions, combiner, has_skipped, place, has_uses)
         bad_bytes = self._bad_file.append_partial_output_to(path, tally.records_skipped)
         summary = OutputSummary(
             counts.bytes_out,
@@ -317,6 +347,8 @@ class CachedAttempt:
             tally.without_frames(),
             self._cache.tokens,
             bad_bytes,
+            msgspec.msgpack.encode(states) if states else b"",
+            result_ids,
         )
         append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)
@@ -326,6 +358,14 @@ class CachedAttempt:
         sums = {name: getattr(counts, name) + value for name, value in more.items()}
         self._counts = replace(counts, **sums)
         self._tracker.start_partial_output(self._counts.records_in, self._counts.bytes_in)
+
+
+def _refresh(state: FileState) -> FileState:
+    """Return a state that is known to hold, with the file's current timestamps."""
+    if not state.content or is_same_file(state):
+        return state
+    current = read_state(os.fsdecode(state.path), state.role)
+    return current if current.content == state.content else state
 
 
 def _open_partial_output_writer(path: Path, digests: bool) -> PartialOutputWriter:

@@ -23,6 +23,7 @@ from map_reduce.execution.shuffle.segments import HEADER, SegmentHeader, read_he
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ObjectTokens
+from map_reduce.messages.call_cache import FileState
 from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.tally import Tally
 from map_reduce.pickling.constants import KeysAndValues
@@ -39,7 +40,8 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
         partitions: the number of partitions, or 0 if every reader has to repartition the keys.
         tokens: the tokens by which the output's pickles refer to the script's classes and markers.
         bad_bytes: the size of the skipped records.
-        border_rule: unused.
+        files: the encoded states of the files that the output depends on, or b"".
+        result_ids: the results by item that the output contains.
     """
 
     size_bytes: int
@@ -49,7 +51,15 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
     tally: Tally
     tokens: ObjectTokens
     bad_bytes: int = 0
-    border_rule: str = ""
+    files: bytes = b""
+    result_ids: list[int] = []
+
+    def list_states(self) -> list[FileState] | None:
+        """Return the states of the output's files, or None if they are damaged."""
+        try:
+            return msgpack_decoder(list[FileState]).decode(self.files) if self.files else []
+        except NOT_DECODABLE:
+            return None
 
 
 def append_summary(path: Path, summary: OutputSummary) -> None:

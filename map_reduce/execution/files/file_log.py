@@ -88,7 +88,9 @@ class FileLog:
         with paused():
             paths = list_paths(arguments)
             for path in paths:
-                if (key := os.path.abspath(path)) not in self._named:
+                # A file that an earlier step has written is that step's scratch file or output.
+                key = os.path.abspath(path)
+                if key not in self._named and not self._is_written(key):
                     self._named[key] = self._read_state(path, FileRole.ITEM)
         return bool(paths)
 

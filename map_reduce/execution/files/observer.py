@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Callable, Hashable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from types import FrameType
 from typing import Any
@@ -32,19 +32,43 @@ _WRITING_FUNCTIONS = ("remove", "unlink", "rmdir", "truncate", "rename", "replac
 _SQLITE_WRITES = (9, 18, 23)
 """The authorizer's codes of DELETE, INSERT and UPDATE, which also cover changes of the schema."""
 
+_IO_MODULES = tuple(
+    CALLERS_OF_FUNCTIONS + name for name in ("inputs", "outputs", "reduce", "saving", "shuffle")
+)
+"""The modules that use packages for a task's own input and output."""
+
+_SET_UP_MODULE = "map_reduce.workers.values"
+
+_thread_logs: list[FileLog] = []
+
 
 def observing() -> AbstractContextManager[object]:
     """Make the logs that are opened in the block see file calls. A worker keeps the wrappers."""
-    return file_calls.listening(_record_call) if is_in_script() else nullcontext(_observe_always())
+    if is_in_script():
+        return file_calls.listening(_record_call)
+    observe_from_now_on()
+    return nullcontext()
 
 
 @cache
-def _observe_always() -> None:
+def observe_from_now_on() -> None:
+    """Like :func:`observing`, for the rest of a worker's life."""
     file_calls.add_listener(_record_call)
 
 
+@contextmanager
+def recording_threads(log: FileLog) -> Iterator[None]:
+    """Make a thread-safe log record the threads that the user's code starts, which have no log."""
+    _thread_logs.append(log)
+    try:
+        yield
+    finally:
+        _thread_logs.remove(log)
+
+
 def _record_call(call: FileCall) -> Callable[[Any], object] | None:
-    if not (logs := OPEN_LOGS.get()) or call.name in ("getcwd", "chdir", "chmod", "utime"):
+    logs = OPEN_LOGS.get(tuple(_thread_logs))
+    if not logs or call.name in ("getcwd", "chdir", "chmod", "utime"):
         return None
     with paused():
         site = _find_site(call.caller)
@@ -86,16 +110,29 @@ def _add_to_logs(
 def _find_site(frame: FrameType | None) -> Hashable | None:
     """Return the positions of the user's frames, or None if no job's function makes the call."""
     site = []
+    callee = ""
     while frame is not None:
         module = file_calls.get_frame_module(frame)
         if module.partition(".")[0] == THIS_LIBRARY:
-            return tuple(site) if site or module.startswith(CALLERS_OF_FUNCTIONS) else None
+            return tuple(site) if site or _calls_job_function(module, callee) else None
         if module not in sys.modules or _is_user_module(sys.modules[module]):
             site.append((frame.f_code, frame.f_lasti))
         elif not site and module.startswith(file_calls.SOURCE_READERS):
             return None
+        callee = module
         frame = frame.f_back
-    return tuple(site) or None
+    return tuple(site)
+
+
+def _calls_job_function(module: str, callee: str) -> bool:
+    """Return whether this library has called another module's function for the user.
+
+    The library accesses its own files through the standard library. If such a function is a step,
+    as in ``map(os.stat)``, its item names the file.
+    """
+    is_package = bool(callee) and callee.partition(".")[0] not in sys.stdlib_module_names
+    is_caller = module.startswith(CALLERS_OF_FUNCTIONS) and not module.startswith(_IO_MODULES)
+    return module == _SET_UP_MODULE or (is_package and is_caller)
 
 
 _is_user_module = cache(is_user_module)

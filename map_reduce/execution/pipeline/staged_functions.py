@@ -14,6 +14,7 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
+    from map_reduce.execution.files.task_files import TaskFiles
     from map_reduce.execution.operations.held_records import HeldItemWatch
     from map_reduce.execution.outputs.part_size import PartSizeMeter
     from map_reduce.execution.pipeline.step_meter import StepMeter
@@ -52,6 +53,7 @@ class StageTask(NamedTuple):
             the task's records have one.
         part_size: measures the saved rows, if parts of a ``Source`` can share files.
         checks_order: whether a step whose results depend on earlier items is an error.
+        files: set if the task's output is cached, and so records its files.
     """
 
     stage: int
@@ -73,6 +75,7 @@ class StageTask(NamedTuple):
     labels_without_origin: set[int] | None = None
     part_size: PartSizeMeter | None = None
     checks_order: bool = False
+    files: TaskFiles | None = None
 
 
 class StagedFunctions:

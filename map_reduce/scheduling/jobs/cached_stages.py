@@ -70,7 +70,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
         total_loss="" if earlier.total_loss else total.total_loss,
         further_items=total.further_items - earlier.further_items,
-        file_readers=total.file_readers - earlier.file_readers,
+        file_notes=total.file_notes,
         defaults=total.defaults - earlier.defaults,
         extra_failed=total.extra_failed - earlier.extra_failed,
         unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,

@@ -65,7 +65,7 @@ class JobTally:
         self._defaults = 0
         self._uncertain = 0
         self.levels: tuple[LevelCount, ...] = ()
-        self._file_readers = 0
+        self._file_notes: Counter[bytes] = Counter()
         self.extra_failed = 0
         self._errors: Counter[str] = Counter()
         self._clean_ups: Counter[tuple[str, str]] = Counter()
@@ -127,7 +127,8 @@ class JobTally:
         self._uncertain += tally.uncertain
         if tally.levels:
             self.levels = add_levels(self.levels, tally.levels)
-        self._file_readers += tally.file_readers
+        # The files of the earlier stages do not belong to this one.
+        self._file_notes.update(tally.file_notes if phase else ())
         self.extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
         self._clean_ups.update(tally.clean_ups)
@@ -187,7 +188,7 @@ class JobTally:
         self._uncertain -= tally.uncertain
         lost = (replace(count, items=-count.items, bad=-count.bad) for count in tally.levels)
         self.levels = add_levels(self.levels, lost)
-        self._file_readers -= tally.file_readers
+        self._file_notes.subtract(tally.file_notes)
         self.extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
         self._clean_ups.subtract(tally.clean_ups)
@@ -225,7 +226,6 @@ class JobTally:
             total_loss=self._total_loss,
             steps=() if self._steps is None else self._steps.shown(),
             further_items=self.further_items,
-            file_readers=self._file_readers,
             unread_share=self._unread_share,
             unread_records=self._unread_records,
             has_printed=self._has_printed,
@@ -241,4 +241,5 @@ class JobTally:
         """
         blocks = chain.from_iterable(self._bad_blocks[task] for task in sorted(self._bad_blocks))
         answers = None if self._result_ids is None else self._result_ids.get_job_ids()
-        return replace(self.shown(), bad_blocks=tuple(blocks), answers=answers)
+        notes = tuple(sorted(+self._file_notes))
+        return replace(self.shown(), bad_blocks=tuple(blocks), answers=answers, file_notes=notes)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from map_reduce.messages import MapOutput
 from map_reduce.messages.base import msgpack_decoder
+from map_reduce.messages.entry_names import FILE_NOTE_PREFIX
 from map_reduce.messages.local_files import (
     BAD_RECORDS_FILE,
     PARTIAL_OUTPUT_FILE,
@@ -38,6 +39,7 @@ class AttemptFiles:
         take_partial_output: receives the files of each partial output
             (``execution/calls/partial_outputs.py``).
         take_entry: receives journals and cache entries.
+        take_file_note: receives the lists of the files on which a stored stage depends.
         bad_records: the file with the records that were skipped since the last partial output.
         spool: the file with the records of a ``Source`` that the attempt has left to other tasks.
         run_journal: the file with the finished parts of a failed run.
@@ -46,6 +48,7 @@ class AttemptFiles:
     def __init__(self) -> None:
         self.take_partial_output: Callable[[PartialOutputFiles], None] = lambda piece: None
         self.take_entry: Callable[[str, Path], None] = lambda name, path: discard_file(path)
+        self.take_file_note = self.take_entry
         self.bad_records: Path | None = None
         self.spool: Path | None = None
         self.run_journal: Path | None = None
@@ -58,6 +61,8 @@ class AttemptFiles:
     def add(self, name: str, path: Path) -> None:
         if name.startswith(BAD_RECORDS_FILE):
             self.bad_records = path
+        elif name.startswith(FILE_NOTE_PREFIX):
+            self.take_file_note(name, path)
         elif name == SPOOL_FILE:
             self.spool = path
         elif name.startswith(PARTIAL_RESULTS_FILE):

@@ -91,21 +91,11 @@ class JobItemCaches:
         start = partial(self._driver.start, ThreadGroup.FETCHERS)
         run = self._driver.finish if self._alone else start
         assignment.look_up = lambda request: run(results.look_up(attempt, link, request))
-        is_note_missing = False
 
         def put(name: str, path: Path) -> None:
-            nonlocal is_note_missing
             if name == RUN_IDS_FILE or name.startswith(RESULTS_FILE):
                 results.put(name, path)
             elif put_other is None:
-                discard_file(path)
-            elif USED_IDS_PREFIX in name:
-                # The flag also stays set if storing the note raises an error.
-                is_note_missing = True
-                is_note_missing = not put_other(name, path)
-            elif is_note_missing:
-                # Without its note, the results in this output could also serve other items.
-                is_note_missing = False
                 discard_file(path)
             else:
                 put_other(name, path)
@@ -274,15 +264,12 @@ class ItemResults:
         """
         store = self._store
         notes = store.find([self._plan.notes_key]).get(self._plan.notes_key, [])
-        lists = [store.read(note) for note in notes if note.name.startswith(REUSED_KEYS_PREFIX)]
-        if not lists or None in lists:
+        if not any(note.name.startswith(REUSED_KEYS_PREFIX) for note in notes):
             return None
-        keys = {key for data in lists for key in msgpack_decoder(list[str]).decode(data or b"")}
-        for entries in store.find(keys).values():
-            notes += entries
         in_use = IdSet()
         for note in notes:
-            if note.name.startswith(USED_IDS_PREFIX) and (data := store.read(note)):
-                for result_id in msgpack_decoder(UseRecord).decode(data).ids:
-                    in_use.add(result_id)
+            if (data := store.read(note)) is None:
+                return None
+            for result_id in msgpack_decoder(UseRecord).decode(data).ids:
+                in_use.add(result_id)
         return in_use

@@ -454,18 +454,24 @@ class TaskRunner:
                 put = self._get_item_caches().serve(assignment, put)
             is_part = isinstance(getattr(order.work, "split", None), SourcePart)
             can_spool = is_part or is_part_run(order.work)
-            if put is not None or order.skipping is not None or can_spool:
+            put_note = self._make_note_callback(order)
+            if put is not None or put_note or order.skipping is not None or can_spool:
                 from map_reduce.scheduling.runner import attempt_files
 
                 files = attempt_files.AttemptFiles()
                 assignment.made_entry = files.add
                 if is_part_run(order.work):
                     files.take_entry = files.keep_run_journal
-            if put is not None and files is not None:
+            if (store := put or put_note) is not None and files is not None:
                 from map_reduce.scheduling.runner import entry_uploads
 
-                uploads = entry_uploads.EntryUploads(self._driver, put, in_order=is_by_item)
-                files.take_entry = uploads.add
+                uploads = entry_uploads.EntryUploads(self._driver, store, in_order=is_by_item)
+                if put is not None:
+                    files.take_entry = uploads.add
+                if put_note is not None:
+                    files.take_file_note = lambda name, path: uploads.start(
+                        as_steps(partial(put_note, name, path))
+                    )
                 files.take_partial_output = lambda piece: uploads.start(
                     self._store_partial_output(order, piece)
                 )
@@ -531,6 +537,16 @@ class TaskRunner:
         owner = cache_store.EntryOwner(order.attempt.job_id, work.cache.label)
         locate = work.cache.locate
         return lambda file_name, path: store.put(*locate(file_name), path, owner)
+
+    def _make_note_callback(self, order: StartAttempt) -> Callable[[str, Path], object] | None:
+        """Return a callback that stores an attempt's file notes, if its stage is cached."""
+        rules = order.rules.files
+        if rules is None or self._cache is None or order.attempt.stage not in rules.editions:
+            return None
+        from map_reduce.cache.store import EntryOwner
+
+        owner = EntryOwner(order.attempt.job_id, rules.label)
+        return partial(self._cache.put, rules.editions[order.attempt.stage], owner=owner)
 
     def _store_partial_output(self, order: StartAttempt, files: PartialOutputFiles) -> Steps[None]:
         """Store and report a running attempt's partial output. On error, fail the attempt."""

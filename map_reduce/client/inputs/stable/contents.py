@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -11,9 +11,6 @@ from msgspec.structs import astuple, replace
 from map_reduce.messages.cache import ContentStamp, ObjectTokens
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.splits import TextFormat
-
-if TYPE_CHECKING:
-    from map_reduce.client.inputs.stable.path_items import PathItem
 
 
 class SplitContent(NamedTuple):
@@ -27,7 +24,6 @@ class SplitContent(NamedTuple):
         stamps: see :class:`~map_reduce.messages.cache.CachedSplit`.
         tokens: the tokens of the script's classes and markers that occur in the split's items.
         former: the digests of the same files under other paths (``client/cache/moved_files.py``).
-        paths: the file paths among the split's items.
         unknown: the parts of the items that make ``digest`` differ in every run, if there are any.
         pathless: for whole files, whose keys are their paths, a digest of the records alone.
     """
@@ -38,7 +34,6 @@ class SplitContent(NamedTuple):
     stamps: tuple[ContentStamp, ...] = ()
     tokens: ObjectTokens = ()
     former: tuple[bytes, ...] = ()
-    paths: Sequence[PathItem] = ()
     unknown: str = ""
     pathless: bytes = b""
 

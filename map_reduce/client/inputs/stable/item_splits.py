@@ -20,7 +20,6 @@ from map_reduce.client.inputs.items.chunking import (
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.chunk_meter import ChunkMeter
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
-from map_reduce.client.inputs.stable.path_items import PathFinder
 from map_reduce.fingerprints import Fingerprint, describe_unknown, fingerprint_items
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
@@ -52,14 +51,11 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
         size = smallest << max(0, (items_max // smallest).bit_length() - 1)
 
 
-def describe_chunk(chunk: InlineItems, *, finder: PathFinder | None = None) -> SplitContent | None:
+def describe_chunk(chunk: InlineItems) -> SplitContent | None:
     """Return the content description of a pickled chunk, or None if it cannot be fingerprinted.
 
     The fingerprint is computed from an unpickled copy, which is what ``map`` receives. The original
     items can differ, because pickling consumes any iterators inside them.
-
-    Args:
-        finder: finds the paths among the input's items.
     """
     try:
         items = unpickle(chunk.data)
@@ -69,11 +65,9 @@ def describe_chunk(chunk: InlineItems, *, finder: PathFinder | None = None) -> S
     except Exception as error:  # noqa: BLE001  a user's unpickling code can raise anything
         log.info("cannot cache item %d and later items: %r", chunk.first_index, error)
         return None
-    paths = tuple(finder.find(items)) if finder else ()
     return SplitContent(
         _digest(chunk, fingerprint),
         tokens=fingerprint.tokens,
-        paths=paths,
         unknown=describe_unknown(fingerprint.parts),
     )
 

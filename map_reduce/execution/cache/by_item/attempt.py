@@ -18,7 +18,6 @@ from map_reduce.execution.cache.by_item.sites import ItemFunction, Site, replace
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.messages.cache import CachedFunction, ItemCachePlan
-from map_reduce.messages.entry_names import USED_IDS_PREFIX
 from map_reduce.messages.item_cache import RESULTS_FILE, RUN_IDS_FILE, NewResults, UseRecord
 from map_reduce.messages.work import MapOutput, Outcome, ReduceOutput
 from map_reduce.pickling import PROCESS
@@ -72,7 +71,7 @@ class AttemptItemCache:
                 self._log.channel.settle()
                 self._flush()
                 if self._plan.is_series and self._log.reused_ids:
-                    self._hand_over(RUN_IDS_FILE, UseRecord(self._log.reused_ids, set()))
+                    self._hand_over(RUN_IDS_FILE, UseRecord(self._log.reused_ids))
 
     def wrap_operation(self, operation: plan.ItemOperation) -> plan.ItemOperation:
         """Return an operation whose functions use the cache."""
@@ -98,17 +97,11 @@ class AttemptItemCache:
 
         return call
 
-    def end_partial_output(self, prefix: str) -> None:
-        """Record which results a cache entry contains. Call this before the entry is stored.
-
-        Args:
-            prefix: the prefix of the entry's file name.
-        """
+    def end_partial_output(self) -> list[int]:
+        """Return the ids of the results in a partial output. Call this before it is stored."""
         self._flush()
-        used = UseRecord(self._log.used_ids, self._log.files.take_stamps())
-        if used.ids or used.files:
-            self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}", used)
-            self._log.used_ids = []
+        used, self._log.used_ids = self._log.used_ids, []
+        return used
 
     def finish(self, outcome: Outcome) -> Outcome:
         """Add the number of reused results, and the warnings, to a successful outcome."""
@@ -119,8 +112,6 @@ class AttemptItemCache:
         log = self._log
         warnings = log.losses.list_warnings()
         tally = replace(outcome.tally, warnings=join_warnings(outcome.tally.warnings, warnings))
-        if log.files.take_stamps():
-            tally = replace(tally, file_readers=1)
         counts = replace(outcome.counts, results_reused=len(log.reused_ids))
         return replace(outcome, tally=tally, counts=counts)
 

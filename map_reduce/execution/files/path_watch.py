@@ -1,0 +1,139 @@
+"""Searches the items and results of a costly function for paths, which compiled code can read.
+
+Searching every item would double the time of a fast function. So it searches:
+
+- every call, once the function has named an existing file;
+- the function's first calls;
+- calls that are slow enough to have opened a file, within a fraction of the function's time.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice, repeat, takewhile
+from time import perf_counter
+from types import GeneratorType
+from typing import Any
+
+from map_reduce.execution.files.file_log import FileLog, paused
+from map_reduce.execution.files.named_paths import list_paths
+
+FIRST_CALLS = 32
+FIRST_CREDIT_S = 0.002
+"""The first calls are searched up to this number, or for this time."""
+
+OPEN_S = 10e-6
+"""A faster call has read no file. Opening, reading and closing an empty one takes about as long."""
+
+BUDGET = 0.03
+"""The fraction of the slow calls' time that can be spent on searches that find nothing."""
+
+
+class _Sampler:
+    """Decides which of a function's items, or of its results, are searched.
+
+    Attributes:
+        is_due: whether to search the next value, however fast its call is.
+    """
+
+    def __init__(self) -> None:
+        self.is_due = True
+        self._has_files = False
+        self._first_left = FIRST_CALLS
+        self._credit_s = FIRST_CREDIT_S
+
+    def search(self, add: Callable[[Any], bool], value: Any, values: Sequence[Any]) -> None:
+        """Pass ``value`` to a log's method. ``values`` are the values that it searches."""
+        if self._has_files:
+            add(value)
+            return
+        start_s = perf_counter()
+        if add(value):
+            with paused():
+                self._has_files = any(map(os.path.exists, list_paths(values)))
+        self._credit_s -= perf_counter() - start_s
+        self._first_left -= 1
+        self.is_due = self._has_files or (self._first_left > 0 and self._credit_s > 0)
+
+    def can_afford(self, duration_s: float) -> bool:
+        """Add a slow call's share to the budget, and return whether to search that call."""
+        self._credit_s += BUDGET * duration_s
+        return self._credit_s > 0
+
+
+class PathWatch:
+    """What a worker has learned about the paths of one function."""
+
+    def __init__(self) -> None:
+        self._items = _Sampler()
+        self._results = _Sampler()
+
+    def wrap(
+        self, function: Callable[..., Any], log: FileLog, *, has_output: bool, skip: int = 0
+    ) -> Callable[..., Any]:
+        """Return an equivalent function that adds the paths of its calls to a log.
+
+        Args:
+            has_output: whether the results can reach the task's output without passing through
+                another costly function. Otherwise a file that they name can be a scratch file.
+            skip: the number of leading arguments that are not searched.
+        """
+        items, results = self._items, self._results
+
+        def search_item(arguments: Sequence[Any]) -> None:
+            items.search(log.add_item, arguments[skip:], arguments[skip:])
+
+        def search_result(result: Any) -> Any:
+            if has_output:
+                results.search(log.add_result, result, [result])
+            return result
+
+        def follow(generator: Iterator[Any], unsearched: Sequence[Any] | None) -> Iterator[Any]:
+            # A variable that held an item would look as if the user's generator reused it.
+            start_s = perf_counter()
+            try:
+                if has_output and results.is_due:
+                    yield from map(search_result, _take_while_due(generator, results))
+                elif has_output and results.can_afford(0):
+                    yield from map(search_result, islice(generator, 1))
+                yield from generator
+            finally:
+                if (duration_s := perf_counter() - start_s) >= OPEN_S:
+                    results.can_afford(duration_s)
+                    if unsearched and items.can_afford(duration_s):
+                        search_item(unsearched)
+
+        def call(*arguments: Any) -> Any:
+            if was_due := items.is_due:
+                search_item(arguments)
+            start_s = perf_counter()
+            try:
+                result = function(*arguments)
+            except Exception:
+                # A missing or bad file is a likely cause, and the record can be skipped for it.
+                search_item(arguments)
+                raise
+            duration_s = perf_counter() - start_s
+            if type(result) is GeneratorType:
+                return follow(result, None if was_due else arguments)
+            if duration_s >= OPEN_S:
+                if not was_due and items.can_afford(duration_s):
+                    search_item(arguments)
+                if results.is_due or results.can_afford(duration_s):
+                    search_result(result)
+            elif has_output and results.is_due:
+                search_result(result)
+            return result
+
+        vars(call)["__wrapped__"] = function
+        return call
+
+
+def _take_while_due(values: Iterator[Any], sampler: _Sampler) -> Iterator[Any]:
+    """Return an iterator that stops, without consuming a value, once no search is due."""
+    return map(_second, takewhile(lambda _: sampler.is_due, repeat(None)), values)
+
+
+def _second(_: object, value: Any) -> Any:
+    return value
