@@ -26,6 +26,7 @@ from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.file_calls import unwrap_watched
 from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
 from map_reduce.pickling.pickler import Pickler, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
@@ -151,6 +152,9 @@ class ValueDigester:
         kind: Any = type(value)
         if (encode := _ATOMS.get(kind)) is not None:
             return digest_short(encode(self.without_secrets(value) if self._secrets else value))
+        # No digest can depend on whether this process is observing its file calls.
+        value = unwrap_watched(value)
+        kind = type(value)
         if (known := self._known.get(id(value))) is not None:
             if known[2] is not None:
                 self.record_shared(value, known[2])

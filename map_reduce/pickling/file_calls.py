@@ -97,7 +97,7 @@ def _list_functions() -> list[tuple[Any, tuple[str, ...]]]:
     found.append((open, ("file",)))
     if connect := getattr(sys.modules.get("sqlite3"), "connect", None):
         found.append((connect, ("database",)))
-    return [(one.__wrapped__ if type(one) is _Watched else one, names) for one, names in found]
+    return [(unwrap_watched(one), names) for one, names in found]
 
 
 def _wrap_functions() -> None:
@@ -165,6 +165,11 @@ class _Watched:
 
 
 _wrap = functools.cache(_Watched)
+
+
+def unwrap_watched(value: Any) -> Any:
+    """Return the built-in function that a value wraps, or any other value unchanged."""
+    return value.__wrapped__ if type(value) is _Watched else value
 
 
 def get_frame_module(frame: FrameType | None) -> str:

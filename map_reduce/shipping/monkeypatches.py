@@ -43,6 +43,7 @@ from typing import Any
 from map_reduce.analysis.bytecode import NameUse, find_imports, has_calls, inner_code
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
+from map_reduce.pickling.file_calls import unwrap_watched
 from map_reduce.pickling.introspection import dispatch_implementations, is_mock, owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.pickling.pickler import DeferredCall
@@ -102,7 +103,7 @@ _SIGNALS = signals.filter_supported_signals("SIGALRM", "SIGVTALRM", "SIGPROF", "
 _CONSTANTS = ("None", "True", "False", "Ellipsis", "NotImplemented", "IOError", "EnvironmentError")
 
 _BUILTINS = {
-    name: value
+    name: unwrap_watched(value)
     for name, value in vars(builtins).items()
     if name in _CONSTANTS
     or (
@@ -334,7 +335,7 @@ def added_builtins() -> dict[str, Any]:
     return {
         name: value
         for name, value in [*vars(builtins).items()]
-        if _BUILTINS.get(name, _BUILTINS) is not value
+        if _BUILTINS.get(name, _BUILTINS) is not unwrap_watched(value)
         and not name.startswith("__")
         and name not in console_names
         # Workers need the real function (``pickling/mocked_open.py``).

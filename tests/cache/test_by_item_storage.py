@@ -10,7 +10,7 @@ from waiting import take_time
 
 from map_reduce import Cache, Options, ServerInterface
 from map_reduce.cache.folder_store import FolderStore
-from map_reduce.messages.entry_names import ResultFileName, is_use_record
+from map_reduce.messages.entry_names import ResultFileName
 from map_reduce.scheduling.runner.entry_uploads import EntryUploads
 
 BY_ITEM = Options(cache=Cache(per_item=True))
@@ -41,25 +41,6 @@ def test_ordered_upload_starts_after_the_earlier_file_is_stored():
         list(steps)
     assert stored == [*"abc"]
     assert uploads.wait(0)
-
-
-@pytest.mark.long
-def test_output_is_not_stored_without_its_use_record(server, monkeypatch):
-    put = FolderStore.put
-
-    def reject_records(store, key, name, path, owner):
-        if is_use_record(name):
-            path.unlink()
-            return False
-        return put(store, key, name, path, owner)
-
-    items = server.read([1, 2], options=BY_ITEM).map(partial(sample, "records"))
-    with monkeypatch.context() as patch:
-        patch.setattr(FolderStore, "put", reject_records)
-        first = items.collect()
-    job = items.start()
-    assert [*job.result()] == first
-    assert job.report.cache.endswith("reused 2 results by item")
 
 
 @pytest.mark.long

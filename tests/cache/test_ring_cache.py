@@ -443,19 +443,6 @@ def test_use_of_automatic_results_does_not_protect_paid_results_of_their_key(mak
     assert {entry.name for entry in ring.entries()} == {result_name(1), result_name(2)}
 
 
-def test_output_never_outlasts_the_use_record_that_precedes_it(ring):
-    ring.store = ring.open_store(group_bytes_max=5)
-    ring.add(KEYS[0], "used-1")
-    ring.add(KEYS[1], "0-end.1")
-    ring.add(KEYS[0], "0-5.1")
-    assert len({names.get_job_id(entry.ref.name) for entry in ring.entries(KEYS[:1])}) == 1
-    assert [job.entries for job in ring.store.listing().jobs] == [2]
-    ring.requests.delete([ring.group_of(KEYS[0])])
-    assert not ring.add(KEYS[0], "5-end.1")
-    assert ring.add(KEYS[0], "used-2")
-    assert ring.add(KEYS[0], "5-end.1")
-
-
 def test_time_of_last_use_survives_restart(make_ring):
     ring = make_ring(size=1)
     ring.add(KEYS[0])

@@ -129,13 +129,17 @@ class CacheLookup:
         assert options.caching is not None
         store = session.cache
         self.is_inline = session.inline is not None
-        self.is_local = self.is_inline or session.is_embedded
         self.session = session
         self.cache = options.caching
         self.names = NameResolver(store, options.caching)
         self.store = store
         self.job_name = job_name
         self._skips = options.skip is not None
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the workers certainly see the same files as this process."""
+        return self.is_inline or self.session.is_embedded
 
     def look_up(self, feeds: Sequence[CachedFeed]) -> JobLookupResult:
         return JobLookupResult(tuple(map(self._look_up_feed, feeds)))

@@ -320,7 +320,7 @@ class CachedAttempt:
         tally = piece.output.tally
         split = self._cache.split
         records = counts.records_in
-        states = self._files.take_states(records)
+        states = self._files.take_states(has_calls=True)
         result_ids = [] if self._item_cache is None else self._item_cache.end_partial_output()
         if piece.settled is not None:
             records -= 1

@@ -3,8 +3,7 @@
 - ``named_paths.py`` searches items and results for paths, which covers readers in compiled code.
 - ``file_log.py`` collects the states of the files of one call, set-up or partial output.
 - ``observer.py`` adds the files that Python code accesses to the open logs.
-- ``task_files.py`` is the log of a task. ``path_watch.py`` chooses the calls that it searches, and
-  ``worker_reads.py`` adds the files that the process has read for earlier tasks.
+- ``task_files.py`` is the log of a task. ``path_watch.py`` chooses the calls that it searches.
 
 ``fingerprints/file_states.py`` compares the states later.
 See "Files" in ``docs/internals/cache.md``.

@@ -42,7 +42,7 @@ class EarlierReads:
     A call that does not reach the site of such a read presumably uses a lazy global or a memo.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, function: object = None) -> None:
         self._sites: dict[Hashable, dict[str, FileState] | None] = {}
         self._skipped: set[Hashable] = set()
 

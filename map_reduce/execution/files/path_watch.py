@@ -9,6 +9,7 @@ Searching every item would double the time of a fast function. So it searches:
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice, repeat, takewhile
@@ -42,6 +43,7 @@ class _Sampler:
         self._has_files = False
         self._first_left = FIRST_CALLS
         self._credit_s = FIRST_CREDIT_S
+        self._search_s_min = math.inf
 
     def search(self, add: Callable[[Any], bool], value: Any, values: Sequence[Any]) -> None:
         """Pass ``value`` to a log's method. ``values`` are the values that it searches."""
@@ -52,14 +54,17 @@ class _Sampler:
         if add(value):
             with paused():
                 self._has_files = any(map(os.path.exists, list_paths(values)))
-        self._credit_s -= perf_counter() - start_s
+        search_s = perf_counter() - start_s
+        self._credit_s -= search_s
+        self._search_s_min = min(self._search_s_min, search_s)
         self._first_left -= 1
         self.is_due = self._has_files or (self._first_left > 0 and self._credit_s > 0)
 
     def can_afford(self, duration_s: float) -> bool:
         """Add a slow call's share to the budget, and return whether to search that call."""
         self._credit_s += BUDGET * duration_s
-        return self._credit_s > 0
+        # A debt can stem from a pause of the process, so it does not stop a call that pays itself.
+        return self._credit_s > 0 or BUDGET * duration_s >= self._search_s_min
 
 
 class PathWatch:

@@ -15,10 +15,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.execution.files.file_log import FileLog
+from map_reduce.execution.files.file_log import EarlierReads, FileLog, paused
 from map_reduce.execution.files.observer import observing, recording_threads
 from map_reduce.execution.files.path_watch import PathWatch
-from map_reduce.execution.files.worker_reads import WORKER_READS, FeedId
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.call_cache import FileRole, FileState
 from map_reduce.messages.entry_names import file_note_name
@@ -33,7 +32,8 @@ class _JobMemory:
     """What this process keeps between the attempts of a job."""
 
     def __init__(self) -> None:
-        self.watches: dict[tuple[int, str], PathWatch] = {}
+        self.watches: dict[tuple[int, str], tuple[PathWatch, EarlierReads]] = {}
+        self.unwatched: dict[tuple[int, int | None], EarlierReads] = {}
         self.notes: set[bytes] = set()
 
 
@@ -57,12 +57,13 @@ class TaskFiles(FileLog):
             _latest_job.clear()
         self._job = _latest_job.setdefault(attempt.job_id, _JobMemory())
         self._rules = order.rules.files
-        self._feed = FeedId(attempt.job_id, attempt.stage, getattr(order.work, "input", None))
+        self._feed = attempt.stage, getattr(order.work, "input", None)
         self._edition = self._rules.editions.get(attempt.stage)
         self._tracker = tracker
         self._output = output
         self._lock = threading.RLock()
-        self._functions: dict[tuple[int, str], object] = {}
+        self._has_read = False
+        self._earlier: set[EarlierReads] = set()
         self._of_stage: set[FileState] = set()
 
     @contextmanager
@@ -72,31 +73,51 @@ class TaskFiles(FileLog):
             with self.recording(), recording_threads(self):
                 yield self
         finally:
-            self.take_states(0)
+            self.take_states(has_calls=False)
 
     def is_costly(self, step: int) -> bool:
         """Return whether a step's functions can access files."""
         return step in self._rules.costly_steps
 
     def watch(
-        self, step: int, role: str, function: Callable[..., Any], *, has_output: bool, skip: int = 0
+        self,
+        site: tuple[int, str],
+        function: Callable[..., Any],
+        root: object,
+        *,
+        has_output: bool,
+        skip: int = 0,
     ) -> Callable[..., Any]:
         """Return a function that also records the paths that its calls name.
 
         Args:
-            role: distinguishes the functions of one step.
+            site: the number of the function's step, and the function's role in that step.
+            root: the function as the plan has it, without the wrappers of this attempt.
             has_output, skip: see :meth:`PathWatch.wrap`.
         """
-        self._functions[step, role] = function
-        watch = self._job.watches.setdefault((step, role), PathWatch())
+        if site not in self._job.watches:
+            with paused():
+                self._job.watches[site] = PathWatch(), EarlierReads(root)
+        watch, earlier = self._job.watches[site]
+        self._earlier.add(earlier)
         return watch.wrap(function, self, has_output=has_output, skip=skip)
 
-    def take_states(self, records: int) -> list[FileState]:
-        """Return the states of the partial output that has just ended, and start the next one."""
+    def take_states(self, *, has_calls: bool) -> list[FileState]:
+        """Return the states of the partial output that has just ended, and start the next one.
+
+        Args:
+            has_calls: whether the functions have run, so that they can have used earlier reads.
+        """
+        if not self._earlier and self._feed not in self._job.unwatched:
+            self._job.unwatched[self._feed] = EarlierReads()
         with self._lock:
-            earlier = WORKER_READS.view(self._feed, self._functions.values(), records)
-            states = self.finish(earlier)
+            is_active = has_calls or self._has_read
+            functions = (
+                (self._earlier or [self._job.unwatched[self._feed]]) if is_active else [None]
+            )
+            states = {state: None for earlier in functions for state in self.finish(earlier)}
             super().__init__()
+            self._has_read = False
         counts = (FileRole.ITEM,) if self._rules.has_version else tuple(FileRole)
         counted = [state for state in states if state.role in counts]
         self.add_to_stage(counted)
@@ -111,9 +132,9 @@ class TaskFiles(FileLog):
         if self._edition is not None:
             self._of_stage.update(states)
 
-    def add_note(self, tally: Tally, records: int) -> Tally:
+    def add_note(self, tally: Tally, *, has_calls: bool) -> Tally:
         """Pass the files since the last note to the node, and return a tally that names them."""
-        self.take_states(records)
+        self.take_states(has_calls=has_calls)
         if not self._of_stage:
             return tally
         data = msgspec.msgpack.encode(sorted(self._of_stage, key=lambda state: state.path))
@@ -141,6 +162,7 @@ class TaskFiles(FileLog):
 
     def add_read(self, *arguments: Any, **keywords: Any) -> None:
         with self._lock:
+            self._has_read = True
             super().add_read(*arguments, **keywords)
 
     def add_write(self, *arguments: Any, **keywords: Any) -> None:

@@ -40,9 +40,9 @@ def watch_step(
         if files.is_costly(one.label.number)
     )
     watched = files.watch(
-        step,
-        type(operation).__name__ + str(getattr(operation, "is_left", "")),
+        (step, type(operation).__name__ + str(getattr(operation, "is_left", ""))),
         function.direct if isinstance(function, plan.PlanFunction) else function,
+        getattr(operation, "function", getattr(operation, "key", None)),
         has_output=isinstance(operation, _TRANSFORMING) and not is_replaced,
     )
     vars(watched)[UNCHECKED] = getattr(function, "__dict__", {}).get(UNCHECKED, function)
@@ -60,7 +60,7 @@ def watch_reducers(
             return replace(function, function=watch(role, function.function))
         if function is None or isinstance(function, Reducer):
             return function
-        return files.watch(step, role, function, has_output=True)
+        return files.watch((step, role), function, function, has_output=True)
 
     if not files.is_costly(step) or isinstance(output.reduce, Reducer):
         return functions

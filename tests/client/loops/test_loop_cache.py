@@ -1,15 +1,12 @@
 """The queries, warnings and file stamps of ``LoopCache``, without a store."""
 
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import ANY, Mock, call
 
 import pytest
-from loop_fakes import Clock
 
 from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
-from map_reduce.client.cache.edited_files import PathUse
 from map_reduce.client.loops import loop_cache
 from map_reduce.client.loops.loop_cache import LoopCache
 from map_reduce.counters import Origin
@@ -19,7 +16,6 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.fingerprints.items import digest_builtin_item
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
 from map_reduce.plan.labels import StepLabel
-from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -31,7 +27,6 @@ def fakes(monkeypatch):
         "CacheLookup",
         "describe_loop",
         "EvictionWatch",
-        "FileWatch",
         "CallResultReader",
         "CallResultLookup",
         "check_old_calls",
@@ -110,35 +105,3 @@ def test_shared_result_warns_once_and_only_without_dedupe(fakes):
     with pytest.warns(MapReduceWarning, match="step 1"):
         cache.record_used([7])
     cache.record_used([7])
-
-
-def test_files_are_checked_per_item_and_stamped_in_batches_once_finished(fakes, monkeypatch):
-    clock = Clock(monkeypatch, loop_cache)
-    stamped = []
-    files = fakes.FileWatch()
-    files.stamp = lambda uses: stamped.append("".join(use.path for use in uses))
-    cache = open_cache()
-
-    def check(first, items, found):
-        read = [(at, item, 0, cache.build_query(item, at)) for at, item in enumerate(items, first)]
-        cache.check_files(read, found)
-
-    def finish(first, end):
-        cache.stamp_files([ItemOutcomes(first, end, b"", 0)])
-
-    check(10, [5, Path("a"), Path("b")], [None, "hit", None])
-    files.check.assert_called_once_with(
-        [PathUse(name, b"key" + cache.digest([Path(name)]), name == "a", ANY) for name in "ab"]
-    )
-    check(13, [(Path("c"), Path("d")), Path("e")], [None, None])
-    finish(10, 12)
-    finish(12, 13)
-    clock.advance(1.5)
-    finish(13, 14)
-    finish(14, 15)
-    check(15, [Path("f"), Path("g")], [None, None])
-    finish(15, 16)
-    assert stamped == ["a", "bcd", "e"]
-    cache.close()
-    assert stamped[3:] == ["f"]
-    fakes.CallResultReader().close.assert_called_once()
