@@ -160,7 +160,7 @@ class CachedStage(msgspec.Struct, frozen=True, array_like=True):
     sample: BlockRef | None = None
 
 
-class FileRules(msgspec.Struct, frozen=True, array_like=True):
+class FileTracking(msgspec.Struct, frozen=True, array_like=True):
     """How the attempts of a cached run record the files on which their outputs depend.
 
     Attributes:
@@ -187,7 +187,7 @@ class CachePlan(msgspec.Struct, frozen=True, array_like=True):
     tokens: ObjectTokens = ()
     summary: str = ""
     stages: tuple[CachedStage, ...] = ()
-    files: FileRules = FileRules()
+    files: FileTracking = FileTracking()
 
 
 class CacheWork(msgspec.Struct, frozen=True, array_like=True):

@@ -7,7 +7,7 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from map_reduce.messages.base import Count, MebiBytes, Priority, Seconds
-from map_reduce.messages.cache import CacheWork, FileRules, ItemCachePlan
+from map_reduce.messages.cache import CacheWork, FileTracking, ItemCachePlan
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split, SplitGroup
@@ -490,7 +490,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     tracks_files: bool = False
     shares_small_shuffle: bool = False
     has_order_partition: bool = False
-    files: FileRules | None = None
+    files: FileTracking | None = None
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

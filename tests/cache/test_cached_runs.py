@@ -19,7 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 pytestmark = pytest.mark.long
 
 SCRIPT = """\
-{comments}import dataclasses, json, os, sys
+{comments}import dataclasses, io, json, os, sys
 from pathlib import Path
 from map_reduce import Options, ServerInterface, counter, reducers
 import rules
@@ -33,11 +33,16 @@ class Group:
 def weigh(number):
     return number * {factor} + OFFSET
 
+def read_control(name):
+    # Read a file that the cache cannot see, so that the test's own changes repeat nothing.
+    with io.FileIO(name + ".control") as file:
+        return file.read().decode()
+
 def parse(line_number, line):
     with open("calls", "a") as calls:
         print(line, file=calls)
-    if Path("kill-at").read_text() == line:
-        os.kill(int(Path("pid").read_text()), 9)
+    if read_control("kill-at") == line:
+        os.kill(int(read_control("pid")), 9)
     counter("lines").add()
     number = int(line.split()[1])
     return [(Group(rules.group(number)), weigh(number) + line_number)]
@@ -48,7 +53,7 @@ def outcome(server, cache):
     results = sorted((key.number, value) for key, value in job.result().items())
     return [results, job.counters, sorted(map(str, job.skipped))], job.report.cache
 
-Path("pid").write_text(str(os.getpid()))
+Path("pid.control").write_text(str(os.getpid()))
 with ServerInterface(slots={slots}, quiet=True, progress=False) as server:
     cached, said = outcome(server, True)
     calls = Path("calls").read_text().splitlines()
@@ -90,7 +95,7 @@ class Project:
         rules = f"{comments}def group(number):\n    return number % {self.code['modulus']}\n"
         (folder / "rules.py").write_text(rules)
         (folder / "calls").write_text("")
-        (folder / "kill-at").write_text(kill_at)
+        (folder / "kill-at.control").write_text(kill_at)
         (folder / "tmp").mkdir(exist_ok=True)  # a killed script leaves its temporary files
         env = {"MR_CACHE_FOLDER": str(folder / "cache"), "TMPDIR": str(folder / "tmp")}
         done = subprocess.run(

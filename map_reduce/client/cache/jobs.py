@@ -19,7 +19,7 @@ from map_reduce.client.inputs.stable.contents import get_format_key_fields
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, CachePlan
-from map_reduce.messages.cache import FileRules
+from map_reduce.messages.cache import FileTracking
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.session.cluster import Session
 
@@ -66,7 +66,7 @@ def plan_job(job: Job, use: JobLookupResult) -> CachePlan:
     """Return the cache plan of a job without stages."""
     assert job.options.caching is not None
     costly = [0] if can_access_files([job.map, job.combine]) else []
-    return use.plan(FileRules(job.options.caching.version is not None, frozenset(costly)))
+    return use.plan(FileTracking(job.options.caching.version is not None, frozenset(costly)))
 
 
 def record_run(lookup: CacheLookup, job: Job, use: JobLookupResult, job_id: str) -> None:

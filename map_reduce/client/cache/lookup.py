@@ -31,7 +31,7 @@ from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
 from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.job import Options
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
-from map_reduce.messages.cache import FileRules
+from map_reduce.messages.cache import FileTracking
 from map_reduce.messages.entry_names import OutputName
 from map_reduce.scheduling.jobs.partitioning import CELLS_MAX, partitions_for
 from map_reduce.session.cluster import Session
@@ -93,7 +93,7 @@ class JobLookupResult(NamedTuple):
     def tokens(self) -> ObjectTokens:
         return tuple(sorted({token for found in self.feeds for token in found.tokens()}))
 
-    def plan(self, files: FileRules) -> CachePlan:
+    def plan(self, files: FileTracking) -> CachePlan:
         inputs = tuple(found.cached for found in self.feeds)
         return CachePlan(inputs, self.tokens(), self.summary(), files=files)
 

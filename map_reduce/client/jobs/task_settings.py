@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from map_reduce.errors import ConfigError
 from map_reduce.job import Job, Options
 from map_reduce.messages.base import SECONDS_MAX
-from map_reduce.messages.cache import FileRules
+from map_reduce.messages.cache import FileTracking
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.work import TaskRules
 from map_reduce.pickling.buffers import without_buffers
@@ -143,5 +143,5 @@ def make_task_rules(
         avoided_nodes=avoided,
         divide_by_time=options.divide_by_time,
         tracks_files=options.caching is not None and options.caching.per_item,
-        files=None if options.caching is None else FileRules(),
+        files=None if options.caching is None else FileTracking(),
     )

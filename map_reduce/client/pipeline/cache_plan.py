@@ -42,7 +42,7 @@ from map_reduce.messages import (
     StageInput,
     derive_key,
 )
-from map_reduce.messages.cache import FileRules
+from map_reduce.messages.cache import FileTracking
 from map_reduce.plan.plan import PipelinePlan, StoreReceipts
 from map_reduce.session.cluster import Session
 
@@ -210,7 +210,7 @@ class PipelineCache:
                     calls.record_columns(self._session.cache, owner, columns)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_reusable_stages())
         running = (stage for stage in lineage.list_reusable_stages() if stage.stored is None)
-        files = FileRules(
+        files = FileTracking(
             self._lookup.cache.version is not None,
             list_costly_steps(self._plan),
             {stage.number: stage.edition for stage in running},

@@ -30,6 +30,8 @@ OPEN_S = 10e-6
 BUDGET = 0.03
 """The fraction of the slow calls' time that can be spent on searches that find nothing."""
 
+_ABSENT = object()
+
 
 class _Sampler:
     """Decides which of a function's items, or of its results, are searched.
@@ -38,8 +40,8 @@ class _Sampler:
         is_due: whether to search the next value, however fast its call is.
     """
 
-    def __init__(self) -> None:
-        self.is_due = True
+    def __init__(self, *, is_due: bool = True) -> None:
+        self.is_due = is_due
         self._has_files = False
         self._first_left = FIRST_CALLS
         self._credit_s = FIRST_CREDIT_S
@@ -77,28 +79,28 @@ class PathWatch:
     def wrap(
         self, function: Callable[..., Any], log: FileLog, *, has_output: bool, skip: int = 0
     ) -> Callable[..., Any]:
-        """Return an equivalent function that adds the paths of its calls to a log.
+        """Wrap a function of one or two arguments, so that it adds the paths of its calls to a log.
 
         Args:
             has_output: whether the results can reach the task's output without passing through
                 another costly function. Otherwise a file that they name can be a scratch file.
             skip: the number of leading arguments that are not searched.
         """
-        items, results = self._items, self._results
+        items = self._items
+        results = self._results if has_output else _Sampler(is_due=False)
 
         def search_item(arguments: Sequence[Any]) -> None:
             items.search(log.add_item, arguments[skip:], arguments[skip:])
 
         def search_result(result: Any) -> Any:
-            if has_output:
-                results.search(log.add_result, result, [result])
+            results.search(log.add_result, result, [result])
             return result
 
         def follow(generator: Iterator[Any], unsearched: Sequence[Any] | None) -> Iterator[Any]:
             # A variable that held an item would look as if the user's generator reused it.
             start_s = perf_counter()
             try:
-                if has_output and results.is_due:
+                if results.is_due:
                     yield from map(search_result, _take_while_due(generator, results))
                 elif has_output and results.can_afford(0):
                     yield from map(search_result, islice(generator, 1))
@@ -109,30 +111,39 @@ class PathWatch:
                     if unsearched and items.can_afford(duration_s):
                         search_item(unsearched)
 
-        def call(*arguments: Any) -> Any:
-            if was_due := items.is_due:
-                search_item(arguments)
+        def finish(result: Any, duration_s: float, unsearched: Sequence[Any] | None) -> Any:
+            if type(result) is GeneratorType:
+                return follow(result, unsearched)
+            is_slow = duration_s >= OPEN_S
+            if unsearched and is_slow and items.can_afford(duration_s):
+                search_item(unsearched)
+            if has_output and (results.is_due or (is_slow and results.can_afford(duration_s))):
+                search_result(result)
+            return result
+
+        # Unpacking *arguments would double the time that this adds to a fast call.
+        def call(first: Any, second: Any = _ABSENT) -> Any:
+            if was_searched := items.is_due:
+                search_item(_to_arguments(first, second))
             start_s = perf_counter()
             try:
-                result = function(*arguments)
+                result = function(first) if second is _ABSENT else function(first, second)
             except Exception:
                 # A missing or bad file is a likely cause, and the record can be skipped for it.
-                search_item(arguments)
+                search_item(_to_arguments(first, second))
                 raise
             duration_s = perf_counter() - start_s
-            if type(result) is GeneratorType:
-                return follow(result, None if was_due else arguments)
-            if duration_s >= OPEN_S:
-                if not was_due and items.can_afford(duration_s):
-                    search_item(arguments)
-                if results.is_due or results.can_afford(duration_s):
-                    search_result(result)
-            elif has_output and results.is_due:
-                search_result(result)
+            if duration_s >= OPEN_S or results.is_due or type(result) is GeneratorType:
+                unsearched = None if was_searched else _to_arguments(first, second)
+                return finish(result, duration_s, unsearched)
             return result
 
         vars(call)["__wrapped__"] = function
         return call
+
+
+def _to_arguments(first: Any, second: Any) -> tuple[Any, ...]:
+    return (first,) if second is _ABSENT else (first, second)
 
 
 def _take_while_due(values: Iterator[Any], sampler: _Sampler) -> Iterator[Any]:

@@ -255,13 +255,11 @@ def test_edited_file_in_an_unchanged_list_costs_one_call(server, runs, paths, na
     assert run(BY_ITEM) == (["a", "b2", "c2"], 1, [])
 
 
-def test_file_whose_result_is_from_a_run_without_the_option_causes_the_warning(server, runs, paths):
+def test_edited_file_is_read_again_after_a_run_without_the_option(server, runs, paths):
     run = partial(runs.run, READERS["map"], server, paths, partial(read_file, runs.pay))
     run(PLAIN)
     Path(paths[1]).write_text("b2")
-    result, calls, [text] = run(BY_ITEM)
-    assert (result, calls) == (["a", "b", "c"], 0)
-    assert "was modified" in text
+    assert run(BY_ITEM)[0] == ["a", "b2", "c"]
 
 
 def test_edited_file_stays_fresh_when_a_later_step_changes(server, runs, paths):
@@ -273,16 +271,3 @@ def test_edited_file_stays_fresh_when_a_later_step_changes(server, runs, paths):
     Path(paths[1]).write_text("b2")
     run(BY_ITEM, lambda text: text)
     assert runs.run(run, BY_ITEM, lambda text: text.upper()) == (["A", "B2", "C"], 0, [])
-
-
-def test_result_from_a_run_without_the_option_warns_of_an_edited_file(server, runs, paths):
-    def run(options):
-        items = server.read(iter(paths), options=options)
-        return items.map(partial(read_file, runs.pay), retry=1).collect()
-
-    runs.run(run, Options(cache=True))
-    Path(paths[1]).write_text("b2")
-    for _ in range(2):
-        result, calls, [text] = runs.run(run, BY_ITEM)
-        assert (result, calls) == (["a", "b", "c"], 0)
-        assert "was modified" in text

@@ -28,9 +28,7 @@ from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.long
 
-reports_no_edit = pytest.mark.filterwarnings(
-    "ignore:.* starts over", "error:the file .* was modified"
-)
+can_start_over = pytest.mark.filterwarnings("ignore:.* starts over")
 
 BY_ITEM = Options(cache=Cache(per_item=True))
 COUNT = 24
@@ -405,7 +403,7 @@ def read_slowly(slow, path):
     return Path(path).read_text()
 
 
-@reports_no_edit
+@can_start_over
 @pytest.mark.parametrize("name", make_file_programs(None))
 def test_only_the_edited_file_is_read_again(anywhere, calls, tmp_path, name):
     program = make_file_programs(partial(read_slowly, calls.slow))[name]
@@ -416,7 +414,7 @@ def test_only_the_edited_file_is_read_again(anywhere, calls, tmp_path, name):
         assert (program(anywhere, paths, BY_ITEM), calls.take()) == (["0", "1", "edited"], count)
 
 
-@reports_no_edit
+@can_start_over
 @pytest.mark.parametrize("name", ["with_column", "loop"])
 def test_paid_call_is_repeated_only_for_new_content(server, calls, tmp_path, name):
     program = make_file_programs(partial(read_slowly, calls.slow))[name]
@@ -431,7 +429,7 @@ def test_paid_call_is_repeated_only_for_new_content(server, calls, tmp_path, nam
         assert (program(server, paths, options), calls.take()) == (["0", "1", "2"], 0)
 
 
-@reports_no_edit
+@can_start_over
 @pytest.mark.parametrize("limits", [{}, {"retry": 1}])
 def test_quick_step_reads_an_edited_file_again(anywhere, tmp_path, limits):
     paths = [tmp_path / f"{number}.txt" for number in range(1500)]
