@@ -183,10 +183,10 @@ def test_entries_keep_their_bad_records_but_not_transient_failures(runs, token):
     assert not runs.take_entries()
 
 
-def make_entry(folder, tally, rule=""):
+def make_entry(folder, tally):
     path = folder / "entry"
     path.write_bytes(b"")
-    append_summary(path, OutputSummary(0, 1, 4, 0, tally, (), 0, rule))
+    append_summary(path, OutputSummary(0, 1, 4, 0, tally, ()))
     return LocalEntry(None, path.read_bytes())
 
 

@@ -18,11 +18,10 @@ from urllib.parse import unquote, urlsplit
 
 from map_reduce.execution.files.file_log import OPEN_LOGS, FileLog, paused
 from map_reduce.messages.call_cache import FileRole
-from map_reduce.pickling import file_calls
+from map_reduce.pickling import PROCESS, file_calls
 from map_reduce.pickling.file_calls import CALLERS_OF_FUNCTIONS, QUERY_FUNCTIONS, FileCall
 from map_reduce.pickling.ownership import THIS_LIBRARY, install_folders, is_user_module
 from map_reduce.util.environment import PACKAGE_FOLDER
-from map_reduce.util.job_local import is_in_script
 
 _DEVICE_FOLDERS = ("/proc/", "/sys/", "/dev/")
 _SYSTEM_FOLDERS = ("/etc/", "/run/", "/var/run/", "/usr/lib", "/usr/share/", "/usr/bin/", "/lib")
@@ -44,7 +43,7 @@ _thread_logs: list[FileLog] = []
 
 def observing() -> AbstractContextManager[object]:
     """Make the logs that are opened in the block see file calls. A worker keeps the wrappers."""
-    if is_in_script():
+    if not PROCESS.is_worker:
         return file_calls.listening(_record_call)
     observe_from_now_on()
     return nullcontext()

@@ -19,6 +19,7 @@ from map_reduce.execution.files.file_log import EarlierReads, FileLog, paused
 from map_reduce.execution.files.observer import observing, recording_threads
 from map_reduce.execution.files.path_watch import PathWatch
 from map_reduce.execution.tracking.progress import ProgressTracker
+from map_reduce.messages.cache import FileTracking
 from map_reduce.messages.call_cache import FileRole, FileState
 from map_reduce.messages.entry_names import file_note_name
 from map_reduce.messages.identifiers import digest_of
@@ -51,12 +52,11 @@ class TaskFiles(FileLog):
 
     def __init__(self, order: StartAttempt, tracker: ProgressTracker, output: Path) -> None:
         super().__init__()
-        assert order.rules.files is not None
         attempt = order.attempt
         if attempt.job_id not in _latest_job:
             _latest_job.clear()
         self._job = _latest_job.setdefault(attempt.job_id, _JobMemory())
-        self._rules = order.rules.files
+        self._rules = order.rules.files or FileTracking()
         self._feed = attempt.stage, getattr(order.work, "input", None)
         self._edition = self._rules.editions.get(attempt.stage)
         self._tracker = tracker
@@ -175,10 +175,10 @@ def observe_attempt(
     order: StartAttempt, tracker: ProgressTracker, output: Path
 ) -> Iterator[TaskFiles | None]:
     """Observe an attempt of a cached run. Yield its log, if any of its output is stored."""
-    assert order.rules.files is not None
+    editions = {} if order.rules.files is None else order.rules.files.editions
     is_cached = getattr(order.work, "cache", None) is not None
     with observing():
-        if is_cached or order.attempt.stage in order.rules.files.editions:
+        if is_cached or order.attempt.stage in editions:
             with TaskFiles(order, tracker, output).running() as files:
                 yield files
         else:

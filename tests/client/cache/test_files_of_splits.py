@@ -247,9 +247,8 @@ def test_stage_on_a_cluster_is_not_reused_on_the_evidence_of_a_copy(paths):
 
 
 def test_inline_run_leaves_no_wrappers(inline, paths):
-    before = builtins.open, os.stat, listdir
     assert inline.read(paths, options=CACHED).map(os.path.getsize).collect() == [3] * 4
-    assert (builtins.open, os.stat, listdir) == before
+    assert {*map(type, (builtins.open, os.stat, listdir))} == {type(len)}
 
 
 class Document:
