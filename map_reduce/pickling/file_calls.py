@@ -74,7 +74,7 @@ def add_listener(listener: Listener) -> None:
     with _lock:
         if not _listeners:
             _wrap_functions()
-            when_imported({"sqlite3": lambda _: _listeners and _wrap_functions()})
+            when_imported({"sqlite3": lambda _: _wrap_functions() if _listeners else None})
         _listeners.append(listener)
 
 

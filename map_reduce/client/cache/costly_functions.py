@@ -8,6 +8,7 @@ from typing import Any
 from map_reduce.analysis.harmless import HarmlessValues
 from map_reduce.client.cache.plan_fingerprints import list_functions
 from map_reduce.execution.cache.by_item.sites import is_users
+from map_reduce.execution.pipeline.program import list_parts
 from map_reduce.maps import is_ready_made
 from map_reduce.plan import plan
 from map_reduce.reducers import Reducer
@@ -27,5 +28,5 @@ def can_access_files(functions: Iterable[Any]) -> bool:
 
 def list_costly_steps(pipeline: plan.PipelinePlan) -> frozenset[int]:
     """Return the numbers of the steps that can access files."""
-    parts = (part for stage in pipeline.stages for part in (*stage.operations, stage.output))
+    parts = list_parts(pipeline)
     return frozenset(part.label.number for part in parts if can_access_files(list_functions(part)))

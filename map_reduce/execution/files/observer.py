@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -108,7 +108,7 @@ def _add_to_logs(
 
 def _find_site(frame: FrameType | None) -> Hashable | None:
     """Return the positions of the user's frames, or None if no job's function makes the call."""
-    site = []
+    site: list[tuple[CodeType, int]] = []
     callee = ""
     while frame is not None:
         module = file_calls.get_frame_module(frame)

@@ -96,6 +96,11 @@ PROGRAMS = {
     "batch": lambda names, path: names.map(path).map_batches(
         lambda b: [*map(read_unseen, b)], size=2
     ),
+    "join": lambda names, path: (
+        names.map(path)
+        .join(names.map(lambda n: ["old", "new"][n % 2]), left_on=read_unseen, right_on=str)
+        .map(lambda pair: pair[1])
+    ),
     "key": lambda names, path: names.map(path).count_by(read_unseen).map(lambda pair: pair[0]),
     "reducer": lambda names, path: (
         names.map(lambda name: (name, path(name)))
@@ -109,8 +114,16 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_edited_file_is_named_and_read_again_once(anywhere, paths, tmp_path, program):
-    names = anywhere.read(range(4), options=CACHED)
+def test_edited_file_is_named_and_read_again_once(inline, paths, tmp_path, program):
+    check_edit(inline, paths, tmp_path, program)
+
+
+def test_workers_record_the_files_of_splits_and_of_reduce_tasks(anywhere, paths, tmp_path):
+    check_edit(anywhere, paths, tmp_path, "group")
+
+
+def check_edit(server, paths, tmp_path, program):
+    names = server.read(range(4), options=CACHED)
     texts = PROGRAMS[program](names, partial("{}{}{}.txt".format, tmp_path, os.sep))
     stamped = texts.distinct().map(stamp)
     first, _ = run(stamped)
