@@ -18,8 +18,7 @@ import msgspec
 
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.walk import NameWalk, read_cells
-from map_reduce.pickling.file_calls import unwrap_watched
-from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, unwrap_watched
 from map_reduce.system.paths import real_path, relative_path
 from map_reduce.util.environment import known_secrets
 

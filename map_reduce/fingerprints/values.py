@@ -26,8 +26,7 @@ from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.file_calls import unwrap_watched
-from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
+from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class, unwrap_watched
 from map_reduce.pickling.pickler import Pickler, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local

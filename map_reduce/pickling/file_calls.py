@@ -18,7 +18,7 @@ from types import BuiltinFunctionType, FrameType
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.import_hooks import when_imported
-from map_reduce.pickling.ownership import is_user_module
+from map_reduce.pickling.ownership import BuiltinWrapper, is_user_module, unwrap_watched
 from map_reduce.pickling.process_state import PROCESS
 
 QUERY_FUNCTIONS = ("stat", "lstat", "access", "getcwd")
@@ -127,13 +127,12 @@ def _replace_functions(replacements: Mapping[Any, Any]) -> None:
                 setattr(owner, name, replacements[function])
 
 
-class _Watched:
+class _Watched(BuiltinWrapper):
     """A wrapper that reports the calls of a built-in function.
 
     Like a built-in function, it is pickled by name and is never bound as a method.
     """
 
-    __wrapped__: Callable[..., Any]
     __name__: str
 
     def __init__(self, function: Callable[..., Any], parameters: tuple[str, ...]) -> None:
@@ -165,11 +164,6 @@ class _Watched:
 
 
 _wrap = functools.cache(_Watched)
-
-
-def unwrap_watched(value: Any) -> Any:
-    """Return the built-in function that a value wraps, or any other value unchanged."""
-    return value.__wrapped__ if type(value) is _Watched else value
 
 
 def get_frame_module(frame: FrameType | None) -> str:

@@ -18,7 +18,8 @@ import os
 import site
 import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from map_reduce.pickling.working_folder import current_folder
 
@@ -206,3 +207,14 @@ def find_import_site() -> tuple[str, int] | None:
                 return name, frame.f_lineno
         frame = frame.f_back
     return None
+
+
+class BuiltinWrapper:
+    """Base class of this library's replacements for built-in functions (``file_calls.py``)."""
+
+    __wrapped__: Callable[..., Any]
+
+
+def unwrap_watched(value: Any) -> Any:
+    """Return the built-in function that a value wraps, or any other value unchanged."""
+    return value.__wrapped__ if issubclass(type(value), BuiltinWrapper) else value

@@ -43,9 +43,8 @@ from typing import Any
 from map_reduce.analysis.bytecode import NameUse, find_imports, has_calls, inner_code
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
-from map_reduce.pickling.file_calls import unwrap_watched
 from map_reduce.pickling.introspection import dispatch_implementations, is_mock, owning_module
-from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module, unwrap_watched
 from map_reduce.pickling.pickler import DeferredCall
 from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
 from map_reduce.shipping.used_names import (

@@ -86,6 +86,7 @@ class PathWatch:
                 another costly function. Otherwise a file that they name can be a scratch file.
             skip: the number of leading arguments that are not searched.
         """
+        previous_s = perf_counter()
         items = self._items
         results = self._results if has_output else _Sampler(is_due=False)
 
@@ -123,16 +124,18 @@ class PathWatch:
 
         # Unpacking *arguments would double the time that this adds to a fast call.
         def call(first: Any, second: Any = _ABSENT) -> Any:
+            nonlocal previous_s
             if was_searched := items.is_due:
                 search_item(_to_arguments(first, second))
-            start_s = perf_counter()
             try:
                 result = function(first) if second is _ABSENT else function(first, second)
             except Exception:
                 # A missing or bad file is a likely cause, and the record can be skipped for it.
                 search_item(_to_arguments(first, second))
                 raise
-            duration_s = perf_counter() - start_s
+            # This reads the clock only once, so the time of the other steps is included.
+            duration_s = (now_s := perf_counter()) - previous_s
+            previous_s = now_s
             if duration_s >= OPEN_S or results.is_due or type(result) is GeneratorType:
                 unsearched = None if was_searched else _to_arguments(first, second)
                 return finish(result, duration_s, unsearched)
