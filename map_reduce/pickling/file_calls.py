@@ -18,6 +18,7 @@ from types import BuiltinFunctionType, FrameType
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.import_hooks import when_imported
+from map_reduce.pickling.ownership import BuiltinWrapper, is_user_module, unwrap_watched
 from map_reduce.pickling.process_state import PROCESS
 
 QUERY_FUNCTIONS = ("stat", "lstat", "access", "getcwd")
@@ -65,6 +66,7 @@ Listener = Callable[[FileCall], Callable[[Any], object] | None]
 
 _listeners: list[Listener] = []
 _lock = threading.Lock()
+_is_users: dict[str, bool] = {}
 
 
 def add_listener(listener: Listener) -> None:
@@ -72,7 +74,7 @@ def add_listener(listener: Listener) -> None:
     with _lock:
         if not _listeners:
             _wrap_functions()
-            when_imported({"sqlite3": lambda _: _listeners and _wrap_functions()})
+            when_imported({"sqlite3": lambda _: _wrap_functions() if _listeners else None})
         _listeners.append(listener)
 
 
@@ -95,7 +97,7 @@ def _list_functions() -> list[tuple[Any, tuple[str, ...]]]:
     found.append((open, ("file",)))
     if connect := getattr(sys.modules.get("sqlite3"), "connect", None):
         found.append((connect, ("database",)))
-    return [(one.__wrapped__ if type(one) is _Watched else one, names) for one, names in found]
+    return [(unwrap_watched(one), names) for one, names in found]
 
 
 def _wrap_functions() -> None:
@@ -106,22 +108,31 @@ def _wrap_functions() -> None:
     _replace_functions(wrappers)
 
 
-def _replace_functions(replacements: Mapping[Any, Any]) -> None:
+def _list_owners() -> Iterator[object]:
+    """Yield the objects that can hold a watched function, as after ``from os import listdir``."""
     for module, _, inner in (name.partition(":") for name in _OWNERS):
-        owner = getattr(sys.modules.get(module), inner, None) if inner else sys.modules.get(module)
+        yield getattr(sys.modules.get(module), inner, None) if inner else sys.modules.get(module)
+    for name, loaded in sys.modules.copy().items():
+        if name not in _is_users:
+            _is_users[name] = is_user_module(loaded)
+        if _is_users[name]:
+            yield loaded
+
+
+def _replace_functions(replacements: Mapping[Any, Any]) -> None:
+    for owner in _list_owners():
         for name, value in [*getattr(owner, "__dict__", {}).items()]:
             function = value.__func__ if type(value) is staticmethod else value
             if type(function) in (BuiltinFunctionType, _Watched) and function in replacements:
                 setattr(owner, name, replacements[function])
 
 
-class _Watched:
+class _Watched(BuiltinWrapper):
     """A wrapper that reports the calls of a built-in function.
 
     Like a built-in function, it is pickled by name and is never bound as a method.
     """
 
-    __wrapped__: Callable[..., Any]
     __name__: str
 
     def __init__(self, function: Callable[..., Any], parameters: tuple[str, ...]) -> None:

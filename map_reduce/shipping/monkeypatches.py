@@ -44,7 +44,7 @@ from map_reduce.analysis.bytecode import NameUse, find_imports, has_calls, inner
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.introspection import dispatch_implementations, is_mock, owning_module
-from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module, unwrap_watched
 from map_reduce.pickling.pickler import DeferredCall
 from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
 from map_reduce.shipping.used_names import (
@@ -102,7 +102,7 @@ _SIGNALS = signals.filter_supported_signals("SIGALRM", "SIGVTALRM", "SIGPROF", "
 _CONSTANTS = ("None", "True", "False", "Ellipsis", "NotImplemented", "IOError", "EnvironmentError")
 
 _BUILTINS = {
-    name: value
+    name: unwrap_watched(value)
     for name, value in vars(builtins).items()
     if name in _CONSTANTS
     or (
@@ -334,7 +334,7 @@ def added_builtins() -> dict[str, Any]:
     return {
         name: value
         for name, value in [*vars(builtins).items()]
-        if _BUILTINS.get(name, _BUILTINS) is not value
+        if _BUILTINS.get(name, _BUILTINS) is not unwrap_watched(value)
         and not name.startswith("__")
         and name not in console_names
         # Workers need the real function (``pickling/mocked_open.py``).

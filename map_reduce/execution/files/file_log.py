@@ -42,7 +42,7 @@ class EarlierReads:
     A call that does not reach the site of such a read presumably uses a lazy global or a memo.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, function: object = None) -> None:
         self._sites: dict[Hashable, dict[str, FileState] | None] = {}
         self._skipped: set[Hashable] = set()
 
@@ -88,7 +88,9 @@ class FileLog:
         with paused():
             paths = list_paths(arguments)
             for path in paths:
-                if (key := os.path.abspath(path)) not in self._named:
+                # A file that an earlier step has written is that step's scratch file or output.
+                key = os.path.abspath(path)
+                if key not in self._named and not self._is_written(key):
                     self._named[key] = self._read_state(path, FileRole.ITEM)
         return bool(paths)
 
