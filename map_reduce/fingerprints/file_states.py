@@ -81,6 +81,11 @@ def find_changed(states: Iterable[FileState]) -> FileState | None:
     return next(filter(has_changed, states), None)
 
 
+def is_changed_since(path: str, time_ns: int) -> bool:
+    """Return whether a file, or a file in a folder, has been written after a time."""
+    return (status := _read_status(path)) is not None and status.changed_ns >= time_ns
+
+
 def _stamp(status: _Status, content: bytes) -> bytes:
     of_file = status.size_bytes, status.modified_ns
     stamped = of_file if status.entries is None else [*status.entries]

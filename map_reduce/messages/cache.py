@@ -206,6 +206,9 @@ class CachedFunction(msgspec.Struct, frozen=True, array_like=True):
         obstacle: why no call can be reused, or "". The key is then not used.
         owns_items: whether no other code can see what the function changes inside its item.
         uses_key: whether a job's map function can read its first argument.
+        drops_items: whether the step discards each item after its call.
+        passes_results: whether a later step gets the results themselves, rather than their pickles.
+        has_version: whether only the files that an item names can invalidate a result.
     """
 
     step: int
@@ -216,6 +219,9 @@ class CachedFunction(msgspec.Struct, frozen=True, array_like=True):
     obstacle: str = ""
     owns_items: bool = False
     uses_key: bool = True
+    drops_items: bool = True
+    passes_results: bool = False
+    has_version: bool = False
 
 
 class ItemCachePlan(msgspec.Struct, frozen=True, array_like=True):

@@ -80,6 +80,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
         duration_s: how long the call took, or 0 if its step has call limits.
         is_recorded: whether the result is a list of the items of the iterator that was returned.
         files: the files whose edits invalidate the result, if its step has call limits.
+        is_shared: whether a later step could tell the result from its copy (``by_item/copies.py``).
     """
 
     id: int
@@ -92,6 +93,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     duration_s: float = 0.0
     is_recorded: bool = False
     files: tuple[FileState, ...] = ()
+    is_shared: bool = False
 
 
 FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]

@@ -76,6 +76,10 @@ def add_listener(listener: Listener) -> None:
         _listeners.append(listener)
 
 
+def has_listener(listener: Listener) -> bool:
+    return listener in _listeners
+
+
 @contextmanager
 def listening(listener: Listener) -> Iterator[None]:
     """Like :func:`add_listener`, but only within the block, for a process that is the user's."""

@@ -24,6 +24,7 @@ import itertools
 import logging
 import sys
 import threading
+import time
 import traceback
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
@@ -66,6 +67,8 @@ from map_reduce.workers.frames import (
 if TYPE_CHECKING:
     import asyncio
 
+    from map_reduce.execution.files.set_ups import SetUpFiles
+
 log = logging.getLogger(__name__)
 
 
@@ -100,6 +103,8 @@ class _Value:
         self.is_for_write = False
         self.is_generator = False
         self.is_file = False
+        self._started_ns = time.time_ns()
+        self._files = _create_file_record(maker)
 
     def record_use(self) -> None:
         """Record on whose behalf the caller fetches this value."""
@@ -107,6 +112,15 @@ class _Value:
             set_ups[-1]._dependencies.add(self)
         if is_writing() or (set_ups and set_ups[-1].is_for_write):
             self._assign_to_write()
+        if self._files is None and _OBSERVER in sys.modules:
+            self._files = _create_file_record(self.maker)
+            if self._files is not None:
+                self._files.add_unobserved(self._started_ns)
+        if self._files is not None:
+            self._files.record_use()
+
+    def recording_files(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._files is None else self._files.recording()
 
     def _assign_to_write(self) -> None:
         if not self.is_for_write:
@@ -256,6 +270,7 @@ class _Store:
 
 
 _NONE = object()
+_OBSERVER = "map_reduce.execution.files.observer"
 _numbers = itertools.count()
 _stores = JobLocal(_Store, _Store.end_inline_job)
 # A forked child holds on to its parent's values, so that the garbage collector does not run their
@@ -317,6 +332,16 @@ def reporting_clean_up_errors(name: str, store: _Store | None = None) -> Iterato
             store.failure = store.failure or text
 
 
+def _create_file_record(maker: PerWorkerFunction) -> SetUpFiles | None:
+    """Return a record for the files of a value, or None unless a run with the cache is active."""
+    # Only such a run imports the observer, and another thread can still be importing it.
+    if not getattr(sys.modules.get(_OBSERVER), "is_observing", bool)():
+        return None
+    from map_reduce.execution.files.set_ups import SetUpFiles
+
+    return SetUpFiles(maker)
+
+
 def _can_hold_state(value: Any) -> bool:
     """Return whether a new value is an empty container or a counter, unlike a lookup table."""
     kind = type(value)
@@ -348,7 +373,7 @@ def _claim(maker: PerWorkerFunction, loop: asyncio.AbstractEventLoop | None) -> 
 def _set_up(value: _Value) -> None:
     thread = threading.get_ident()
     with value.setting_up(lambda: traceback.extract_stack(sys._current_frames().get(thread))):
-        with _set_up_seeding_context(value.name) as results:
+        with value.recording_files(), _set_up_seeding_context(value.name) as results:
             made = value.maker.__wrapped__()
             results.append(
                 _check_yielded_value(next(made, _NONE)) if inspect.isgenerator(made) else made
@@ -397,7 +422,7 @@ async def _hold_async_value(value: _Value) -> None:
         made = value.maker.__wrapped__()
         try:
             yields = inspect.isasyncgen(made)
-            with _set_up_seeding_context(value.name) as results:
+            with value.recording_files(), _set_up_seeding_context(value.name) as results:
                 results.append(
                     _check_yielded_value(await anext(made, _NONE)) if yields else await made
                 )

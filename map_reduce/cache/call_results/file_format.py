@@ -59,6 +59,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     duration_s: float = 0.0
     is_recorded: bool = False
     files: tuple[FileState, ...] = ()
+    is_shared: bool = False
 
 
 class IndexRow(NamedTuple):

@@ -38,6 +38,7 @@ _SEED = (
 )
 
 _KEEP_ITEMS_APART = (plan.MapItems, plan.FilterItems, plan.SampleItems)
+_ONLY_STORE_ITEMS = (plan.StoreItems, plan.CountItems, plan.WriteFiles)
 
 
 class _Use(NamedTuple):
@@ -143,7 +144,7 @@ def _derive_keys(
         elif lookup.cache.version is not None:
             codes.append(CachedCode(fingerprint, [key], "calls", is_automatic=True))
         tokens.update(fingerprint.tokens)
-        functions.append(replace(cached, key=key))
+        functions.append(replace(cached, key=key, has_version=lookup.cache.version is not None))
     return _Functions(functions, tuple(sorted(tokens)), codes)
 
 
@@ -165,25 +166,33 @@ def _list_job_uses(job: Job) -> list[_Use]:
 def _list_plan_uses(pipeline: plan.PipelinePlan, sources: Sequence[object]) -> list[_Use]:
     """Return each function once, even if several feeds have its step."""
     uses: dict[tuple[int, int], _Use] = {}
-    for operation, has_own_items in _iter_operations(pipeline, sources):
+    for operation, has_own_items, is_last in _iter_operations(pipeline, sources):
         label = operation.label
         obstacle = "" if getattr(operation, "seeder", None) is None else _SEED
         for site in list_sites(operation):
             cached = CachedFunction(label.number, site.position, label.text, obstacle=obstacle)
             earlier = uses.get((label.number, site.position))
             owns_items = has_own_items and site.consumes
+            # A filter uses only the truth value of a result.
+            passes_results = not (is_last or isinstance(operation, plan.FilterItems))
             if earlier is not None:
                 assert earlier.function is site.function
                 owns_items &= earlier.cached.owns_items
-            cached = replace(cached, owns_items=owns_items)
+                passes_results |= earlier.cached.passes_results
+            cached = replace(
+                cached,
+                owns_items=owns_items,
+                drops_items=site.consumes,
+                passes_results=passes_results,
+            )
             uses[label.number, site.position] = _Use(site.function, cached)
     return [*uses.values()]
 
 
 def _iter_operations(
     pipeline: plan.PipelinePlan, sources: Sequence[object]
-) -> Iterator[tuple[plan.ItemOperation, bool]]:
-    """Yield each operation, and whether each of its items is a separate copy."""
+) -> Iterator[tuple[plan.ItemOperation, bool, bool]]:
+    """Yield each operation, whether its items are separate copies, and whether it is the last."""
     has_readers = any(isinstance(source, SourceInput) for source in sources)
     for stage in pipeline.stages:
         # The reader of a Source can keep its records, and a join can repeat its rows.
@@ -193,4 +202,6 @@ def _iter_operations(
         for operations, has_own_items in chains:
             for count, operation in enumerate(operations):
                 is_apart = all(isinstance(one, _KEEP_ITEMS_APART) for one in operations[:count])
-                yield operation, bool(has_own_items) and is_apart
+                is_stored = operations is later or isinstance(stage.output, _ONLY_STORE_ITEMS)
+                is_last = is_stored and count == len(operations) - 1
+                yield operation, bool(has_own_items) and is_apart, is_last

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.execution.calls.named_files import is_edited
+from map_reduce.fingerprints.file_states import find_changed
 from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.base import ObjectTokens
@@ -180,7 +180,7 @@ class CallResultLookup:
         # A file has a result for each of its versions, so those do not count towards the limit.
         outdated: list[CachedCallResult] = []
         while stored is not None and len(key.rejected) - len(outdated) < REJECTED_MAX:
-            if any(map(is_edited, stored.files)):
+            if find_changed(stored.files) is not None:
                 outdated.append(stored)
             elif (found := self._try_to_load(key, stored)) is not None:
                 return found

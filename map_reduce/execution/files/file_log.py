@@ -13,13 +13,16 @@ written, and not named                                 not at all: it is a log o
 from __future__ import annotations
 
 import os
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
+from map_reduce.execution.files.earlier_reads import EarlierReads as EarlierReads
+from map_reduce.execution.files.earlier_reads import Site, States, forget_read, remember_read
 from map_reduce.execution.files.named_paths import list_paths
 from map_reduce.fingerprints.file_states import (
     DIGESTED_BYTES_MAX,
@@ -29,32 +32,11 @@ from map_reduce.fingerprints.file_states import (
 )
 from map_reduce.messages.call_cache import FileRole, FileState
 
-KEPT_FILES_MAX = 32
-"""Number of files beyond which a call site reads a file for each item, rather than for a memo."""
-
 OPEN_LOGS: ContextVar[tuple[FileLog, ...]] = ContextVar("the open file logs", default=())
 """The logs that record the file calls of the running code, outermost first."""
 
-
-class EarlierReads:
-    """The files that a function's earlier calls have read, and that it can have kept in memory.
-
-    A call that does not reach the site of such a read presumably uses a lazy global or a memo.
-    """
-
-    def __init__(self) -> None:
-        self._sites: dict[Hashable, dict[str, FileState] | None] = {}
-        self._skipped: set[Hashable] = set()
-
-    def exchange(self, reads: dict[Hashable, dict[str, FileState]]) -> dict[str, FileState]:
-        """Add a call's reads, and return the earlier ones that count for it too."""
-        self._skipped |= self._sites.keys() - reads.keys()
-        for site, states in reads.items():
-            if (known := self._sites.setdefault(site, {})) is not None:
-                known.update(states)
-                self._sites[site] = known if len(known) <= KEPT_FILES_MAX else None
-        kept = filter(None, map(self._sites.get, self._skipped))
-        return {key: state for states in kept for key, state in states.items()}
+SET_UP_LOGS: WeakKeyDictionary[Any, FileLog] = WeakKeyDictionary()
+"""The log of the latest value of each ``per_worker`` function."""
 
 
 class FileLog:
@@ -62,9 +44,13 @@ class FileLog:
 
     Args:
         bytes_max: the size up to which a file's content is compared.
+
+    Attributes:
+        is_used_unseen: whether a thread without a log has used the value of this set-up.
     """
 
     def __init__(self, bytes_max: int = DIGESTED_BYTES_MAX) -> None:
+        self.is_used_unseen = False
         self._bytes_max = bytes_max
         # These are all keyed by absolute paths. A listed folder's key ends with a separator.
         self._named: dict[str, FileState] = {}
@@ -72,7 +58,8 @@ class FileLog:
         self._read: dict[str, FileState] = {}
         self._updated: set[str] = set()
         self._written: dict[str, str] = {}
-        self._sites: dict[Hashable, list[str]] = {}
+        self._sites: dict[Site, set[str]] = {}
+        self._set_ups: set[FileLog] = set()
 
     @contextmanager
     def recording(self) -> Iterator[FileLog]:
@@ -92,6 +79,10 @@ class FileLog:
                     self._named[key] = self._read_state(path, FileRole.ITEM)
         return bool(paths)
 
+    def list_item_states(self) -> list[FileState]:
+        """Return the states that :meth:`add_item` has recorded."""
+        return [*self._named.values()]
+
     def add_result(self, result: Any) -> bool:
         """Record the paths in a result. Return whether it has any."""
         with paused():
@@ -100,12 +91,19 @@ class FileLog:
         return bool(paths)
 
     def add_states(self, states: Iterable[FileState]) -> None:
-        """Record the files of other work that this work uses: a set-up, or a reused result."""
-        with paused():
-            for state in states:
-                self._read.setdefault(_make_key(os.fsdecode(state.path), state.role), state)
+        """Record the files of other work that this work uses, such as a reused result."""
+        for state in states:
+            key = _make_key(os.fsdecode(state.path), state.role)
+            known = self._read.setdefault(key, state)
+            # A version ignores all other roles.
+            if state.role == FileRole.ITEM and known.role != FileRole.ITEM:
+                self._read[key] = replace(known, role=FileRole.ITEM)
 
-    def add_read(self, path: str, role: FileRole, site: Hashable, *, can_write: bool) -> None:
+    def add_set_up(self, log: FileLog) -> None:
+        """Record the use of a ``per_worker`` value, through which the work can still write."""
+        self._set_ups.add(log)
+
+    def add_read(self, path: str, role: FileRole, site: Site, *, can_write: bool) -> None:
         """Record a path that is about to be read.
 
         Args:
@@ -118,37 +116,69 @@ class FileLog:
                 return
             if key not in self._read:
                 self._read[key] = self._named.get(key) or self._read_state(path, role)
-            self._sites.setdefault(site, []).append(key)
+            self._sites.setdefault(site, set()).add(key)
+            if key in self._named:
+                forget_read(key)
+            else:
+                remember_read(site, key, self._read[key])
             if can_write:
                 self._updated.add(key)
 
     def add_write(self, path: str) -> None:
         """Record a file that the work writes or deletes, or a folder that it creates."""
         with paused():
-            self._written[os.path.abspath(path)] = path
+            self._written[key := os.path.abspath(path)] = path
+            forget_read(key)
 
     def finish(self, earlier: EarlierReads | None = None) -> tuple[FileState, ...]:
         """Return the states that must hold for the work's result to be reused."""
         with paused():
-            for key in self._updated:
-                if has_changed(state := self._read[key]):
-                    self._written[key] = os.fsdecode(state.path)
-            states = self._read if earlier is None else self._exchange(earlier) | self._read
-            states = {key: state for key, state in states.items() if not self._is_written(key)}
+            if earlier is not None:
+                self.add_earlier_reads(earlier)
+            states = self._list_set_up_inputs() | self._list_inputs()
             for key, state in self._named.items():
                 states.update(self._finish_named(key, state))
             for key in self._returned.keys() - self._named.keys() - states.keys():
                 states.update(self._read_output(key, self._returned[key]))
         return tuple(states.values())
 
-    def _exchange(self, earlier: EarlierReads) -> dict[str, FileState]:
-        own = {key for key in self._read if not (key in self._named or self._is_written(key))}
-        return earlier.exchange(
-            {
-                site: {key: self._read[key] for key in keys if key in own}
-                for site, keys in self._sites.items()
-            }
-        )
+    def add_earlier_reads(self, earlier: EarlierReads) -> None:
+        """Record the files that the work's function can have kept in memory, after the work."""
+        own = self._list_inputs().keys() - self._named.keys()
+        reads = {
+            site: {key: self._read[key] for key in keys & own}
+            for site, keys in [*self._sites.items()]
+        }
+        for key, state in earlier.exchange(reads, self._is_output).items():
+            self._read.setdefault(key, state)
+        for maker in earlier.set_ups:
+            log = SET_UP_LOGS.get(maker)
+            if log is not None and (log.is_used_unseen or maker in earlier.kept_set_ups):
+                self.add_set_up(log)
+
+    def _list_inputs(self) -> States:
+        for key in [*self._updated]:
+            if key not in self._written and (state := self._read.get(key)) and has_changed(state):
+                self.add_write(os.fsdecode(state.path))
+        return {key: one for key, one in self._read.copy().items() if not self._is_written(key)}
+
+    def _list_set_up_inputs(self) -> States:
+        """Return the files of the set-ups, except for those that any of their users has written."""
+        logs = [*self._set_ups]
+        states: States = {}
+        # A set-up can use other set-ups, so the list grows during the loop.
+        for log in logs:
+            logs += log._set_ups.difference(logs)
+            for key, state in log._list_inputs().items():
+                if self._is_output(key):
+                    # Unlike add_write, this keeps the other files in a folder.
+                    log._read.pop(key, None)
+                else:
+                    states[key] = state
+        return states
+
+    def _is_output(self, key: str) -> bool:
+        return bool(self._written) and (self._is_written(key) or bool(self._list_written(key)))
 
     def _finish_named(self, key: str, before: FileState) -> dict[str, FileState]:
         if not (self._is_written(key) or has_changed(before)):

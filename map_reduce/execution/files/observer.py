@@ -9,13 +9,14 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from types import FrameType
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from map_reduce.execution.files.earlier_reads import Site
 from map_reduce.execution.files.file_log import OPEN_LOGS, FileLog, paused
 from map_reduce.messages.call_cache import FileRole
 from map_reduce.pickling import file_calls
@@ -38,6 +39,11 @@ def observing() -> AbstractContextManager[object]:
     return file_calls.listening(_record_call) if is_in_script() else nullcontext(_observe_always())
 
 
+def is_observing() -> bool:
+    """Return whether this process is working for a cached run."""
+    return file_calls.has_listener(_record_call)
+
+
 @cache
 def _observe_always() -> None:
     file_calls.add_listener(_record_call)
@@ -52,7 +58,7 @@ def _record_call(call: FileCall) -> Callable[[Any], object] | None:
 
 
 def _add_to_logs(
-    call: FileCall, logs: tuple[FileLog, ...], site: Hashable
+    call: FileCall, logs: tuple[FileLog, ...], site: Site
 ) -> Callable[[Any], object] | None:
     def read(path: str, role: FileRole = FileRole.OTHER, *, can_write: bool = False) -> None:
         if not _is_ignored(path, call):
@@ -83,7 +89,7 @@ def _add_to_logs(
     return None
 
 
-def _find_site(frame: FrameType | None) -> Hashable | None:
+def _find_site(frame: FrameType | None) -> Site | None:
     """Return the positions of the user's frames, or None if no job's function makes the call."""
     site = []
     while frame is not None:

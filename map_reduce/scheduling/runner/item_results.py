@@ -200,6 +200,8 @@ class ItemResults:
             edit=result.edit,
             duration_s=result.duration_s,
             is_recorded=result.is_recorded,
+            files=result.files,
+            is_shared=result.is_shared,
         )
 
     def _find(self, attempt: AttemptId, query: ItemQuery) -> Steps[ItemReply]:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from map_reduce.execution.cache.by_item.memo import STATE, AttemptLog, ItemMemo, Losses
 from map_reduce.execution.cache.by_item.sites import ItemFunction, Site, replace_functions
+from map_reduce.execution.files.observer import observing
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.counting import CountingMap
 from map_reduce.messages.cache import CachedFunction, ItemCachePlan
@@ -65,7 +66,7 @@ class AttemptItemCache:
     @contextmanager
     def running(self) -> Iterator[AttemptItemCache]:
         """Wrap the attempt. Its results are stored even if it fails."""
-        with self._digesters:
+        with self._digesters, observing():
             try:
                 yield self
             finally:
@@ -105,7 +106,7 @@ class AttemptItemCache:
             prefix: the prefix of the entry's file name.
         """
         self._flush()
-        used = UseRecord(self._log.used_ids, self._log.files.take_stamps())
+        used = UseRecord(self._log.used_ids, set())
         if used.ids or used.files:
             self._hand_over(f"{prefix}{USED_IDS_PREFIX}{os.urandom(8).hex()}", used)
             self._log.used_ids = []
@@ -119,8 +120,6 @@ class AttemptItemCache:
         log = self._log
         warnings = log.losses.list_warnings()
         tally = replace(outcome.tally, warnings=join_warnings(outcome.tally.warnings, warnings))
-        if log.files.take_stamps():
-            tally = replace(tally, file_readers=1)
         counts = replace(outcome.counts, results_reused=len(log.reused_ids))
         return replace(outcome, tally=tally, counts=counts)
 

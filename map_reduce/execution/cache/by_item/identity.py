@@ -1,4 +1,4 @@
-"""Computes the digest under which a call's result is stored: the item, and the files it names."""
+"""Computes the digest under which a call's result is stored."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from map_reduce.execution.shuffle.disk_list import DiskValues
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.fingerprints.plain import digest_short
-from map_reduce.messages.item_cache import FileStamp
+from map_reduce.messages.call_cache import FileState
 
 
 def digest_arguments(digester: ItemDigester, arguments: Sequence[Any]) -> bytes:
@@ -36,6 +36,6 @@ def is_immutable(value: Any) -> bool:
     return type(value) is str or type(value) in SCALARS
 
 
-def add_stamps(digest: bytes, stamps: Sequence[FileStamp]) -> bytes:
-    """Return the digest of an item together with its files."""
-    return digest_short(digest + repr(stamps).encode()) if stamps else digest
+def add_contents(digest: bytes, states: Sequence[FileState]) -> bytes:
+    """Return the digest of an item together with the contents of its files."""
+    return digest_short(b"".join([digest, *(state.content or state.stamp for state in states)]))

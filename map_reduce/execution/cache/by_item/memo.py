@@ -3,6 +3,10 @@
 The memo wraps the function inside the fused chain, so it sees only the records that a task maps.
 A call is known to be slow only afterwards, but its item must be digested before it. So calls are
 *watched* only while slow calls pay for that. Timing decides what is stored, but no plan or key.
+
+A result is stored with the states of its files, and is reused only while they hold. A scratch file
+can hold another document for each call, and a lookup would have to try all these results. So if the
+job itself has written an item's file, the file's content is also part of the result's digest.
 """
 
 from __future__ import annotations
@@ -11,25 +15,29 @@ import os
 import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from time import perf_counter, thread_time
+from time import perf_counter, thread_time, time_ns
 from typing import Any
+
+from msgspec.structs import replace
 
 from map_reduce.counters import Counter
 from map_reduce.execution.cache.by_item import identity
 from map_reduce.execution.cache.by_item.channel import ItemChannel
+from map_reduce.execution.cache.by_item.copies import is_like_its_copy
 from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
-from map_reduce.execution.cache.by_item.file_log import FileLog
 from map_reduce.execution.cache.by_item.recording import Recording
-from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
-from map_reduce.execution.calls.file_stamps import is_awaited, list_paths, read_stamps
+from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
 from map_reduce.execution.calls.outcomes import pickle_result
+from map_reduce.execution.files.file_log import OPEN_LOGS, EarlierReads, FileLog, paused
+from map_reduce.execution.files.named_paths import list_paths
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.state_watch import StateWatch
+from map_reduce.fingerprints.file_states import is_changed_since
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CachedFunction
-from map_reduce.messages.call_cache import CachedCallResult, CallResultKey
-from map_reduce.messages.item_cache import CHUNK_BITS, FileStamp
+from map_reduce.messages.call_cache import CachedCallResult, CallResultKey, FileRole, FileState
+from map_reduce.messages.item_cache import CHUNK_BITS
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
@@ -50,8 +58,8 @@ FIRST_LOOKUP_CREDIT_S = 0.05
 BYTES_PER_S_MAX = 20 << 20
 """A result is not stored if its function produces it faster than this."""
 
-PATHS_CHECKED = 8
-"""Number of an item's first paths that are tested for being missing files."""
+STATE_BYTES = 100
+"""The approximate size of a file's stored state."""
 
 WARNING_S_MIN = 0.05
 """The time that a worker's calls of one step must lose before the reason is reported."""
@@ -65,7 +73,12 @@ _ORIGIN = "it calls origin(). Add the origin to the item in an earlier step"
 _UNKNOWN_ITEMS = "its items are too large, or cannot be identified. Pass plain values"
 _CHANGED_ITEMS = "it changes an object inside its item, which other steps can see. Change a copy"
 _CHANGED_RESULTS = (
-    "it or a later step changes its results after yielding them. Yield a complete copy"
+    "it or a later step changes its results or their files after yielding them. Yield a complete "
+    "copy"
+)
+_SHARED_RESULTS = (
+    "the next step could tell its results from their stored copies: other code refers to them, or "
+    "their class pickles only a part. Return new dicts, dataclasses or arrays, or a key"
 )
 _UNSTORABLE = "its results cannot be pickled, or are very large. Return plain values"
 
@@ -106,7 +119,6 @@ class AttemptLog:
         on_new: is called with the size of each new result.
         new: the results that the node has not received yet, by memo.
         used_ids: the results in the current partial output, both reused and new.
-        files: the files that the items of the current partial output name.
         reused_ids: the results that the attempt has reused.
     """
 
@@ -124,7 +136,6 @@ class AttemptLog:
         self.on_new = on_new
         self.new: dict[ItemMemo, list[tuple[bytes, CachedCallResult]]] = {}
         self.used_ids: list[int] = []
-        self.files = FileLog()
         self.reused_ids: list[int] = []
 
     def add_result(self, name: str, result: CachedCallResult) -> None:
@@ -141,14 +152,10 @@ class _Call:
         self.digest = digest
         item = arguments[-1]
         self.row = dict(item) if type(item) is dict else None
-        self.paths = list_paths(arguments)
+        self.files = FileLog()
         self.duration_s = 0.0
         self.counts: dict[str, int] = {}
         self.needs_origin = False
-
-    def read_stamps(self) -> list[FileStamp]:
-        """Return the stamps of the item's files, as they are now."""
-        return read_stamps(self.paths, self.arguments[-1]) if self.paths else []
 
     def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         tracker = self.log.tracker
@@ -158,13 +165,66 @@ class _Call:
         tracker.was_origin_queried = False
         start_s = perf_counter()
         try:
-            return function(*arguments)
+            with self.files.recording():
+                return function(*arguments)
         finally:
             self.duration_s += perf_counter() - start_s
             self.needs_origin |= tracker.was_origin_queried
             tracker.was_origin_queried |= was_queried
             for name, count in counters.items() - before.items():
                 self.counts[name] = self.counts.get(name, 0) + count - before.get(name, 0)
+
+
+class _Lookup:
+    """Finds the stored results of one function that its step can use."""
+
+    def __init__(
+        self,
+        cached: CachedFunction,
+        channel: ItemChannel,
+        digester: StageDigester,
+        tokens: ObjectTokens,
+    ) -> None:
+        self.results = CallResultLookup(self._claim, digester, tokens, pickle.loads)
+        self._cached = cached
+        self._channel = channel
+        self._arguments: Sequence[Any] = ()
+
+    def find(self, digest: bytes, arguments: Sequence[Any]) -> FoundCallResult | None:
+        self._arguments = arguments
+        try:
+            with paused():
+                # Without the values, the lookup tries no other digests.
+                return self.results.look_up([CacheQuery(CallResultKey(digest, b""), ())])[0]
+        finally:
+            self._arguments = ()
+
+    def _claim(self, keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
+        cached = self._cached
+        while (stored := self._channel.find(cached.key, keys[0].digest)) is not None:
+            if not (stored.is_shared and cached.passes_results) and self._covers_item(stored):
+                if cached.has_version:
+                    named = tuple(one for one in stored.files if one.role == FileRole.ITEM)
+                    stored = replace(stored, files=named) if named != stored.files else stored
+                break
+        return [stored]
+
+    def _covers_item(self, stored: CachedCallResult) -> bool:
+        """Return whether a result has a state for each of the item's files, unlike an old one."""
+        if not (paths := list_paths(self._arguments)):
+            return True
+        known = {os.path.abspath(os.fsdecode(state.path)) for state in stored.files}
+        # A folder into which the call has written is represented by the call's own files.
+        return all(
+            any(one.startswith(path + os.sep) for one in known) or not os.path.exists(path)
+            for path in {*map(os.path.abspath, paths)} - known
+        )
+
+
+def _pass_on(files: Sequence[FileState]) -> None:
+    """Add a result's files to the split or the stage that contains the result."""
+    for log in OPEN_LOGS.get():
+        log.add_states(files)
 
 
 class ItemMemo:
@@ -179,7 +239,9 @@ class ItemMemo:
         self._tokens = tokens
         self._credit_s = FIRST_LOOKUP_CREDIT_S if cached.has_results else FIRST_CREDIT_S
         self._has_watched = False
-        self._names_files = False
+        self._started_ns = time_ns()
+        with paused():
+            self._earlier = EarlierReads(function)
         self._next_id = 0
 
     def has_state(self, *, is_exact: bool = False) -> bool:
@@ -197,11 +259,7 @@ class ItemMemo:
     ) -> Callable[..., Any]:
         """Return a function that has the same results, but can take them from the cache."""
         previous_s = perf_counter()
-
-        def find(keys: Sequence[CallResultKey]) -> list[CachedCallResult | None]:
-            return [log.channel.find(self.cached.key, keys[0].digest)]
-
-        lookup = CallResultLookup(find, self.digester, self._tokens, pickle.loads)
+        lookup = _Lookup(self.cached, log.channel, self.digester, self._tokens)
 
         def call(*arguments: Any) -> Any:
             nonlocal previous_s
@@ -216,8 +274,6 @@ class ItemMemo:
                 if self._credit_s > 0:
                     return call(*arguments)
             previous_s = now_s
-            if self._names_files:
-                log.files.add(list_paths(arguments), arguments[-1])
             return function(*arguments)
 
         return call
@@ -227,7 +283,7 @@ class ItemMemo:
         function: Callable[..., Any],
         arguments: tuple[Any, ...],
         log: AttemptLog,
-        lookup: CallResultLookup,
+        lookup: _Lookup,
         *,
         expands: bool,
     ) -> Any:
@@ -235,54 +291,51 @@ class ItemMemo:
         values = arguments if self.cached.uses_key else (None, arguments[-1])
         has_state = self.has_state()
         call = _Call(log, values, b"" if has_state else self._digest(values))
-        self._check_for_files(call)
         can_find = call.digest and self.cached.has_results
-        found = self._find(call, lookup, expands=expands) if can_find else None
+        found = self._find(call, call.digest, lookup, expands=expands) if can_find else None
         # The first call also pays for imports, and for the digests of classes.
         if self._has_watched:
             self._credit_s -= thread_time() - start_s
         self._has_watched = True
+        # Reading the files is not charged, because the split's log needs their digests anyway.
+        if found is None and call.digest and call.files.add_item(values) and can_find:
+            digest = identity.add_contents(call.digest, call.files.list_item_states())
+            found = self._find(call, digest, lookup, expands=expands)
         if found is not None:
             return found[0]
-        result = call.run(function, *arguments)
+        # The list has the only reference, so that any other shows that the result is shared.
+        held = [call.run(function, *arguments)]
         if has_state:
             log.losses.add(self.cached.name, STATE, call.duration_s)
         elif not call.digest:
             log.losses.add(self.cached.name, _UNKNOWN_ITEMS, call.duration_s)
-        elif expands and isinstance(result, Iterator):
-            return self._record(call, result)
+        elif expands and isinstance(held[0], Iterator):
+            return self._record(call, held.pop())
         elif call.duration_s >= SLOW_S:
-            self._store(call, result)
-        return result
-
-    def _check_for_files(self, call: _Call) -> None:
-        """Record a call's paths if the function's items name files. Its output depends on them."""
-        if self._names_files:
-            call.log.files.add(call.paths, call.arguments[-1])
-        elif call.read_stamps() or any(map(is_awaited, call.paths[:PATHS_CHECKED])):
-            self._names_files = True
-            self._check_for_files(call)
+            is_plain = is_like_its_copy(held, values if self.cached.drops_items else ())
+            self._store(call, held[0], is_shared=not is_plain)
+        return held.pop()
 
     def _digest(self, arguments: Sequence[Any]) -> bytes:
         return identity.digest_arguments(self.digester, arguments)
 
-    def _find(self, call: _Call, lookup: CallResultLookup, *, expands: bool) -> tuple[Any] | None:
+    def _find(
+        self, call: _Call, digest: bytes, lookup: _Lookup, *, expands: bool
+    ) -> tuple[Any] | None:
         """Repeat the effects of a stored call, and return its result in a tuple."""
-        key = CallResultKey(identity.add_stamps(call.digest, call.read_stamps()), b"")
-        # Without the values, the lookup tries no other digests.
-        [found] = lookup.look_up([CacheQuery(key, ())])
-        if found is None:
+        if (found := lookup.find(digest, call.arguments)) is None:
             return None
         result, stored = found.result, found.stored
         if stored.is_recorded and not expands:
             return None
         if stored.edit:
-            edit = lookup.load_part(stored, stored.edit)
+            edit = lookup.results.load_part(stored, stored.edit)
             result = apply_edit(edit, call.arguments[-1], result)
         elif stored.changes_item and not self.cached.owns_items:
             return None
         for name, count in stored.counters.items():
             Counter(name).add(count)
+        _pass_on(stored.files)
         call.log.add_result(self.cached.name, stored)
         call.log.reused_ids.append(stored.id)
         # A step with call limits does not record its durations, but its calls are worth a lookup.
@@ -305,12 +358,20 @@ class ItemMemo:
         if recording.has_changed_items():
             call.log.losses.add(self.cached.name, _CHANGED_RESULTS, call.duration_s)
         else:
-            self._store(call, recording.to_list(), is_recorded=True)
+            is_shared = not recording.is_like_its_copy
+            self._store(call, recording.to_list(), is_shared=is_shared, is_recorded=True)
 
-    def _store(self, call: _Call, result: Any, *, is_recorded: bool = False) -> None:
+    def _store(
+        self, call: _Call, result: Any, *, is_shared: bool, is_recorded: bool = False
+    ) -> None:
         log = call.log
         name = self.cached.name
         self._credit_s += BUDGET * call.duration_s
+        # The next steps get a generator's items one by one, so each of them is a whole value.
+        for part in result if is_recorded else [result]:
+            call.files.add_result(part)
+        files = call.files.finish(self._earlier)
+        _pass_on(files)
         if call.needs_origin:
             log.losses.add(name, _ORIGIN, call.duration_s)
             return
@@ -321,8 +382,12 @@ class ItemMemo:
             log.losses.add(name, _CHANGED_ITEMS, call.duration_s)
             return
         pickled = b"" if isinstance(result, Iterator) else pickle_result(result)
-        if not 0 < len(pickled) <= call.duration_s * BYTES_PER_S_MAX:
+        size_bytes = len(pickled) + STATE_BYTES * len(files)
+        if not pickled or size_bytes > call.duration_s * BYTES_PER_S_MAX:
             log.losses.add(name, _UNSTORABLE, call.duration_s)
+            return
+        if is_shared and self.cached.passes_results:
+            log.losses.add(name, _SHARED_RESULTS, call.duration_s)
             return
         secrets = known_secrets()
         stored = CachedCallResult(
@@ -335,12 +400,22 @@ class ItemMemo:
             edit=edit and conceal(edit, secrets),
             duration_s=call.duration_s,
             is_recorded=is_recorded,
+            files=files,
+            is_shared=is_shared,
         )
-        # The files are inspected after the call, which can have written them.
-        digest = identity.add_stamps(call.digest, call.read_stamps())
-        log.new.setdefault(self, []).append((digest, stored))
+        log.new.setdefault(self, []).append((self._choose_digest(call, files), stored))
         log.add_result(name, stored)
-        log.on_new(len(pickled))
+        log.on_new(size_bytes)
+
+    def _choose_digest(self, call: _Call, files: Sequence[FileState]) -> bytes:
+        states = call.files.list_item_states()
+        paths = (os.fsdecode(state.path) for state in states)
+        # A later lookup sees other contents if the call has written one of the files.
+        if states and {*states} <= {*files}:
+            with paused():
+                if any(is_changed_since(path, self._started_ns) for path in paths):
+                    return identity.add_contents(call.digest, states)
+        return call.digest
 
     def _pickle_edit(self, call: _Call, result: Any) -> bytes:
         """Return the call's change of its item, or b"" unless it has only changed columns."""
@@ -348,7 +423,9 @@ class ItemMemo:
         # The shallow copy shares its values with the row, so it shows any deeper change.
         if call.row is None or self._digest((*others, call.row)) != call.digest:
             return b""
-        return pickle_result(find_edit(call.row, item, result))
+        edit = find_edit(call.row, item, result)
+        # The row has the new values too, so they are tested like the parts of an item.
+        return pickle_result(edit) if is_like_its_copy([edit], [edit]) else b""
 
     def _make_id(self) -> int:
         if not self._next_id % (1 << CHUNK_BITS):

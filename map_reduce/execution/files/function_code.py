@@ -1,0 +1,233 @@
+"""Finds what a function's code can reach: the paths that it names, and its memoized loaders.
+
+Compiled code opens files unobserved, such as the weights in ``InferenceSession("model.onnx")``. The
+code names such a file in a literal or a variable, or in parts: a folder, and a name inside it.
+"""
+
+from __future__ import annotations
+
+import dis
+import gc
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cache, partial
+from inspect import getattr_static
+from pathlib import PurePath
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import Any
+
+from map_reduce.analysis.bytecode import (
+    NameUse,
+    find_dotted_names,
+    find_rebound_names,
+    global_names,
+    inner_code,
+)
+from map_reduce.execution.files.named_paths import PATH_CHARACTERS_MAX
+from map_reduce.pickling.ownership import (
+    PER_WORKER_MODULE,
+    THIS_LIBRARY,
+    is_user_class,
+    is_user_module,
+)
+
+ELEMENTS_MAX = 100
+"""Length beyond which a sequence is data, rather than a list of settings."""
+
+JOINS_MAX = 10_000
+"""Maximum number of combinations of a folder and a name that are tried."""
+
+_MEMO = type(cache(len))
+_WRITING_NAMES = frozenset(("makedirs", "mkdir", "touch", "write_text", "write_bytes"))
+_WRITING_MODES = frozenset(kind + rest for kind in "awx" for rest in ("", "b", "t", "+", "b+"))
+
+
+class FunctionCode:
+    """The user's code that a function can call, and the strings that this code names.
+
+    Args:
+        is_set_up: whether the function runs once. A function that runs for each item presumably
+            reads only a part of a folder or of a list of paths, so these do not count for it.
+
+    Attributes:
+        functions: the user's functions, starting with the outermost one.
+        memos: the functions that are decorated with ``functools.cache`` or ``lru_cache``.
+        set_ups: the ``per_worker`` functions. Their code is not searched.
+    """
+
+    def __init__(self, function: object, *, is_set_up: bool = False) -> None:
+        self._is_set_up = is_set_up
+        self._words: set[str] = set()
+        self._output_words: set[str] = set()
+        count = -1
+        # An attribute or a key counts if any of the code mentions it, and can lead to more code.
+        while count < len(self._words):
+            count = len(self._words)
+            self._search(function)
+
+    def list_paths(self) -> list[str]:
+        """Return the existing paths that the code names, except for its logs and its outputs."""
+        names = {text.strip("/") for text in self._texts} - {""}
+        found = [(text, text) for text in sorted(self._texts) if os.path.exists(text)]
+        found += [(folder, "") for folder in sorted(self._code_folders)]
+        outputs = {"", *self._outputs, *(text.strip("/") for text in self._outputs)}
+        paths = []
+        folders = set()
+        # This is a breadth-first search, so the list grows during the loop.
+        for path, name in found:
+            inner = []
+            if os.path.isdir(path):
+                if (real := os.path.realpath(path)) in folders:
+                    continue
+                folders.add(real)
+                if len(folders) * len(names) <= JOINS_MAX:
+                    joined = ((os.path.join(path, one), one) for one in sorted(names - {".", ".."}))
+                    inner = [pair for pair in joined if os.path.exists(pair[0])]
+                    found += inner
+                if inner or not self._is_set_up or _is_general_folder(real):
+                    continue
+            if name not in outputs and not path.endswith((".log", ".py")):
+                paths.append(path)
+        return paths
+
+    def _search(self, function: object) -> None:
+        self.functions: list[FunctionType] = []
+        self.memos: list[Any] = []
+        self.set_ups: list[Any] = []
+        self._texts: set[str] = set()
+        self._outputs: set[str] = set()
+        self._code_folders: set[str] = set()
+        reached: list[tuple[str, Any]] = [("", function)]
+        seen = set()
+        for word, value in reached:
+            if issubclass(type(value), str | PurePath):
+                self._add_text(word, os.fspath(value))
+            elif id(value) not in seen:
+                seen.add(id(value))
+                reached += self._list_parts(value)
+
+    def _add_text(self, word: str, text: str) -> None:
+        if len(text) > PATH_CHARACTERS_MAX or "\n" in text or "\0" in text:
+            return
+        if word == "__file__":
+            self._code_folders.add(os.path.dirname(text))
+            return
+        texts = {text, os.path.expanduser(text), os.environ.get(text, text)}
+        self._texts |= texts
+        if word in self._output_words:
+            self._outputs |= texts
+
+    def _list_parts(self, value: Any) -> Iterable[tuple[str, Any]]:
+        """Return the values inside a value, with their names, without running the user's code."""
+        kind = type(value)
+        if kind is FunctionType:
+            return self._list_variables(value)
+        if kind.__module__ == PER_WORKER_MODULE:
+            self.set_ups.append(value)
+            return ()
+        if kind is _MEMO:
+            self.memos.append(value)
+            return [("", value.__wrapped__)]
+        if kind is partial:
+            return [*_without_names([value.func, *value.args]), *value.keywords.items()]
+        if kind in (MethodType, staticmethod, classmethod, property):
+            return _without_names(gc.get_referents(value))
+        if str(kind.__module__).partition(".")[0] == THIS_LIBRARY:
+            parts = [*gc.get_referents(value), *getattr(value, "__dict__", {}).values()]
+            return _without_names(one for one in parts if callable(one) or type(one) is tuple)
+        if issubclass(kind, dict):
+            return [(key, dict.get(value, key)) for key in self._words]
+        if kind in (list, tuple, frozenset):
+            parts = value if len(value) <= ELEMENTS_MAX else ()
+            return _without_names(parts if self._is_set_up else filter(callable, parts))
+        return self._iter_attributes(value) if _has_user_attributes(value) else ()
+
+    def _list_variables(self, function: FunctionType) -> list[tuple[str, Any]]:
+        module = sys.modules.get(function.__module__)
+        if module is not None and not is_user_module(module):
+            return [("", getattr(function, "__wrapped__", None))]
+        self.functions.append(function)
+        code = function.__code__
+        found = [(name, function.__globals__.get(name)) for name in global_names(code)]
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            # Unlike cell_contents, this does not raise if the cell is empty.
+            found += [(name, value) for value in gc.get_referents(cell)]
+        arguments = code.co_varnames[: code.co_argcount]
+        found += zip(arguments[::-1], (function.__defaults__ or ())[::-1], strict=False)
+        found += (function.__kwdefaults__ or {}).items()
+        for part in inner_code(code):
+            literals = [*_iter_literals(part.co_consts)]
+            found += zip(literals, literals, strict=True)
+            # A module that the function imports itself is not among its globals.
+            found += [(name, sys.modules.get(name)) for name in part.co_names]
+            self._words.update(part.co_names, literals)
+            self._output_words |= _find_output_words(part)
+        return found
+
+    def _iter_attributes(self, value: Any) -> Iterator[tuple[str, Any]]:
+        is_class = issubclass(type(value), type)
+        for name in ("__init__", "__post_init__") if is_class else ("__call__",):
+            yield name, getattr_static(value, name, None)
+        for name in sorted(self._words):
+            found = getattr_static(value, name, None)
+            is_field = type(found) is MemberDescriptorType or type(found).__name__ == "_tuplegetter"
+            if is_field and not is_class:
+                try:
+                    found = found.__get__(value)  # type: ignore[union-attr]
+                except AttributeError:
+                    continue
+            yield name, found
+
+
+def assigns_shared_variable(function: FunctionType) -> bool:
+    """Return whether a function can keep a value in a global or a closure, like a lazy loader."""
+    code = function.__code__
+    shared = frozenset(code.co_freevars)
+    uses = {use for part in inner_code(code) for _, use in find_dotted_names(part, shared)}
+    is_rebound = not find_rebound_names(code).isdisjoint({*global_names(code), *shared})
+    return is_rebound or not uses.isdisjoint((NameUse.SETS, NameUse.CHANGES_ITEM))
+
+
+def _without_names(values: Iterable[Any]) -> list[tuple[str, Any]]:
+    return [("", value) for value in values]
+
+
+def _has_user_attributes(value: Any) -> bool:
+    kind = type(value)
+    if issubclass(kind, ModuleType):
+        return is_user_module(value)
+    if issubclass(kind, type):
+        return is_user_class(value)
+    return kind.__name__ in ("Namespace", "SimpleNamespace") or is_user_class(kind)
+
+
+def _iter_literals(constants: Iterable[Any]) -> Iterator[str]:
+    for constant in constants:
+        if type(constant) is str:
+            yield constant
+        elif type(constant) is tuple:
+            yield from _iter_literals(constant)
+
+
+def _find_output_words(code: CodeType) -> set[str]:
+    """Return the names and literals in the lines that write a file, or create a folder."""
+    starts = dict(dis.findlinestarts(code))
+    lines: defaultdict[int | None, set[str]] = defaultdict(set)
+    line = None
+    for step in dis.get_instructions(code):
+        line = starts.get(step.offset, line)
+        lines[line].update(_iter_literals([step.argval]))
+    return {
+        word
+        for words in lines.values()
+        if words & _WRITING_NAMES or ("open" in words and words & _WRITING_MODES)
+        for word in words
+    }
+
+
+def _is_general_folder(folder: str) -> bool:
+    """Return whether a folder holds more than a model: the project, or everyone's files."""
+    is_above = os.path.join(os.getcwd(), "").startswith(os.path.join(folder, ""))
+    return is_above or folder in ("/tmp", "/var/tmp", "/dev/shm", os.path.expanduser("~"))
