@@ -16,7 +16,10 @@ from map_reduce.fingerprints.file_states import UNTRUSTED, read_state
 from map_reduce.messages.call_cache import FileRole, FileState
 
 MODEL_BYTES_MAX = 512 << 20
-"""Size up to which the content of a file that a process loads once is compared."""
+"""Size up to which the content of a file that a process loads once is compared.
+
+Digesting 400 MiB took 1.5 s on a processor without SHA instructions.
+"""
 
 KEPT_FILES_MAX = 32
 """Number of files beyond which a call site reads a file for each item, rather than for a memo."""
