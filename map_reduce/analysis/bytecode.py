@@ -175,6 +175,17 @@ def global_names(code: types.CodeType) -> Mapping[str, None]:
     return names
 
 
+def list_operands_by_line(code: types.CodeType) -> list[list[Any]]:
+    """Return the names and constants that each line uses, without those of nested code."""
+    starts = dict(dis.findlinestarts(code))
+    lines: dict[int | None, list[Any]] = {}
+    line = None
+    for step in _decode(code):
+        line = starts.get(step.offset, line)
+        lines.setdefault(line, []).append(step.argval)
+    return [*lines.values()]
+
+
 def uses_argument(code: types.CodeType, name: str) -> bool:
     """Return whether a function, or any code nested in it, refers to the argument ``name``."""
     return name in code.co_cellvars or any(

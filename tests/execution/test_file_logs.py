@@ -1,5 +1,6 @@
 """A log records the files that a call reads or names, but not its logs and scratch files."""
 
+import asyncio
 import functools
 import glob
 import os
@@ -7,6 +8,7 @@ import shutil
 import sqlite3
 import subprocess
 import tempfile
+import time
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +18,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+from map_reduce import per_worker
 from map_reduce.execution.files import observer
 from map_reduce.execution.files.file_log import EarlierReads, FileLog
 from map_reduce.execution.files.named_paths import list_paths
@@ -124,6 +127,57 @@ def test_file_of_a_memo_counts_for_later_calls_but_the_files_of_other_items_do_n
         Path(f"in/{name}.txt").write_text("1")
         states = record(lambda name: load("a") + read(name), name, earlier)
         assert {state.path for state in states} == {b"in/a.txt", f"in/{name}.txt".encode()}
+
+
+def test_optional_file_counts_only_for_its_own_item():
+    def read(name):
+        return (path := Path(f"in/{name}.txt")).exists() and path.read_text()
+
+    earlier = EarlierReads(read)
+    for name in "abc":
+        assert [state.path for state in record(read, name, earlier)] == [f"in/{name}.txt".encode()]
+
+
+def test_file_that_a_call_without_its_own_log_has_loaded_counts_for_later_calls():
+    loaded = []
+
+    def read(name):
+        if not loaded:
+            loaded.append(Path(f"in/{name}.txt").read_text())
+
+    earlier = EarlierReads(read)
+    record(read, "a")
+    assert [state.path for state in record(read, "b", earlier)] == [b"in/a.txt"]
+
+
+def test_value_from_before_the_run_is_outdated_if_its_file_is_newer():
+    model = per_worker(lambda: Path("in/a.txt").read_text())
+    model()
+    assert find_changed(record(lambda _: model())) is None
+    outdated = per_worker(lambda: Path("in/a.txt").read_text())
+    outdated()
+    loaded_ns = time.time_ns()
+    while os.stat("in/a.txt").st_ctime_ns < loaded_ns:
+        edit()
+    assert find_changed(record(lambda _: outdated()))
+
+
+def test_file_of_an_async_set_up_counts_for_each_use():
+    @per_worker
+    async def model(name="a"):
+        return Path(f"in/{name}.txt").read_text()
+
+    async def use():
+        log = FileLog()
+        with log.recording():
+            await model()
+        return [state.path for state in log.finish()]
+
+    async def use_twice():
+        return [await use(), await use()]
+
+    with file_calls.listening(observer._record_call):
+        assert asyncio.run(use_twice()) == [[b"in/a.txt"]] * 2
 
 
 def test_replacement_with_the_same_size_and_time_is_noticed(monkeypatch):

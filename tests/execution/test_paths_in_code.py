@@ -55,6 +55,7 @@ def _project(tmp_path, monkeypatch):
         lambda: load(FOLDER / "a.bin"),
         lambda: load(os.path.join("models", "a.bin")),
         lambda: load(f"{FOLDER}/a.bin"),
+        lambda name="a": load(f"models/{name}.bin"),
         lambda: load(SETTINGS["weights"]),
         lambda: load(ARGUMENTS.weights),
         lambda: load(os.environ["WEIGHTS"]),

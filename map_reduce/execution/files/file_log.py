@@ -59,6 +59,7 @@ class FileLog:
         self._updated: set[str] = set()
         self._written: dict[str, str] = {}
         self._sites: dict[Site, set[str]] = {}
+        self._last_key = ""
         self._set_ups: set[FileLog] = set()
 
     @contextmanager
@@ -116,11 +117,14 @@ class FileLog:
                 return
             if key not in self._read:
                 self._read[key] = self._named.get(key) or self._read_state(path, role)
-            self._sites.setdefault(site, set()).add(key)
             if key in self._named:
+                self._sites.setdefault(site, set())
                 forget_read(key)
-            else:
+            # After a test for an optional file, a call that does not open it has kept nothing.
+            elif key != self._last_key or site in self._sites:
+                self._sites.setdefault(site, set()).add(key)
                 remember_read(site, key, self._read[key])
+            self._last_key = key
             if can_write:
                 self._updated.add(key)
 

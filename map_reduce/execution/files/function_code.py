@@ -6,11 +6,9 @@ code names such a file in a literal or a variable, or in parts: a folder, and a 
 
 from __future__ import annotations
 
-import dis
 import gc
 import os
 import sys
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cache, partial
 from inspect import getattr_static
@@ -24,6 +22,7 @@ from map_reduce.analysis.bytecode import (
     find_rebound_names,
     global_names,
     inner_code,
+    list_operands_by_line,
 )
 from map_reduce.execution.files.named_paths import PATH_CHARACTERS_MAX
 from map_reduce.pickling.ownership import (
@@ -70,6 +69,8 @@ class FunctionCode:
     def list_paths(self) -> list[str]:
         """Return the existing paths that the code names, except for its logs and its outputs."""
         names = {text.strip("/") for text in self._texts} - {""}
+        extensions = [name for name in names if name.startswith(".") and name[1:].isalnum()]
+        names |= {name + extension for name in names for extension in extensions}
         found = [(text, text) for text in sorted(self._texts) if os.path.exists(text)]
         found += [(folder, "") for folder in sorted(self._code_folders)]
         outputs = {"", *self._outputs, *(text.strip("/") for text in self._outputs)}
@@ -140,8 +141,8 @@ class FunctionCode:
         if issubclass(kind, dict):
             return [(key, dict.get(value, key)) for key in self._words]
         if kind in (list, tuple, frozenset):
-            parts = value if len(value) <= ELEMENTS_MAX else ()
-            return _without_names(parts if self._is_set_up else filter(callable, parts))
+            elements = value if len(value) <= ELEMENTS_MAX else ()
+            return _without_names(elements if self._is_set_up else filter(callable, elements))
         return self._iter_attributes(value) if _has_user_attributes(value) else ()
 
     def _list_variables(self, function: FunctionType) -> list[tuple[str, Any]]:
@@ -175,7 +176,7 @@ class FunctionCode:
             is_field = type(found) is MemberDescriptorType or type(found).__name__ == "_tuplegetter"
             if is_field and not is_class:
                 try:
-                    found = found.__get__(value)  # type: ignore[union-attr]
+                    found = found.__get__(value)
                 except AttributeError:
                     continue
             yield name, found
@@ -213,15 +214,10 @@ def _iter_literals(constants: Iterable[Any]) -> Iterator[str]:
 
 def _find_output_words(code: CodeType) -> set[str]:
     """Return the names and literals in the lines that write a file, or create a folder."""
-    starts = dict(dis.findlinestarts(code))
-    lines: defaultdict[int | None, set[str]] = defaultdict(set)
-    line = None
-    for step in dis.get_instructions(code):
-        line = starts.get(step.offset, line)
-        lines[line].update(_iter_literals([step.argval]))
+    lines = ({*_iter_literals(operands)} for operands in list_operands_by_line(code))
     return {
         word
-        for words in lines.values()
+        for words in lines
         if words & _WRITING_NAMES or ("open" in words and words & _WRITING_MODES)
         for word in words
     }

@@ -92,7 +92,7 @@ def _list_cells(value: Any, package: str) -> Iterable[Any]:
         is_column = name in ("Series", "Index")
         return value.tolist() if is_column and value.dtype.kind in "OU" else ()
     if name in ("DataFrame", "Table", "RecordBatch"):
-        return value.get_columns() if package == "polars" else value.columns
+        return [*(value.get_columns() if package == "polars" else value.columns)]
     if name == "Series":
         return () if value.dtype.is_numeric() else value.to_list()
     has_text = hasattr(value, "to_pylist") and "string" in str(getattr(value, "type", ""))

@@ -101,7 +101,7 @@ class _Parts:
         numpy = sys.modules.get("numpy")
         if numpy is not None and issubclass(kind, numpy.ndarray):
             if value.dtype.hasobject:
-                self.has_unknown_type |= not all(_is_value(type(one)) for one in value.flat)
+                self.has_unknown_type |= not all(map(_is_value, {*map(type, value.flat)}))
             if not isinstance(value.base, numpy.ndarray):
                 return ()
             self._views[id(value.base)].append(value.nbytes)
