@@ -9,13 +9,14 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from types import CodeType, FrameType
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from map_reduce.execution.files.earlier_reads import Site
 from map_reduce.execution.files.file_log import OPEN_LOGS, FileLog, paused
 from map_reduce.messages.call_cache import FileRole
 from map_reduce.pickling import PROCESS, file_calls
@@ -49,6 +50,11 @@ def observing() -> AbstractContextManager[object]:
     return nullcontext()
 
 
+def is_observing() -> bool:
+    """Return whether this process is working for a cached run."""
+    return file_calls.has_listener(_record_call)
+
+
 @cache
 def observe_from_now_on() -> None:
     """Like :func:`observing`, for the rest of a worker's life."""
@@ -75,7 +81,7 @@ def _record_call(call: FileCall) -> Callable[[Any], object] | None:
 
 
 def _add_to_logs(
-    call: FileCall, logs: tuple[FileLog, ...], site: Hashable
+    call: FileCall, logs: tuple[FileLog, ...], site: Site
 ) -> Callable[[Any], object] | None:
     def read(path: str, role: FileRole = FileRole.OTHER, *, can_write: bool = False) -> None:
         if not _is_ignored(path, call):
@@ -106,7 +112,7 @@ def _add_to_logs(
     return None
 
 
-def _find_site(frame: FrameType | None) -> Hashable | None:
+def _find_site(frame: FrameType | None) -> Site | None:
     """Return the positions of the user's frames, or None if no job's function makes the call."""
     site: list[tuple[CodeType, int]] = []
     callee = ""
