@@ -106,6 +106,7 @@ class CallPolicy(msgspec.Struct, frozen=True):
         calls_spent: the number of calls that the run's earlier jobs have used out of ``calls_max``.
         per_item: whether a call on a batch returns one result per item, each of which depends only
             on its own item.
+        has_limits: False if the calls are managed for another reason, as in ``with_column``.
     """
 
     concurrency: int = 0
@@ -117,6 +118,7 @@ class CallPolicy(msgspec.Struct, frozen=True):
     calls_spent: int = 0
     per_item: bool = False
     is_dry: bool = False
+    has_limits: bool = True
 
 
 def choose_policy(

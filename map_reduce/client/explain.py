@@ -148,7 +148,7 @@ class JobReport(msgspec.Struct, frozen=True):
             reading_share=_library_time_fraction(figures, figures.reading_s),
             grouping_share=_library_time_fraction(figures, figures.grouping_s),
             writing_share=_library_time_fraction(figures, figures.writing_s),
-            cache=describe_cache(figures),
+            cache=describe_cache(figures, job.tally.file_change),
             records_reused=figures.records_reused,
             calls=figures.calls_started,
             calls_retried=figures.calls_retried,
@@ -184,12 +184,13 @@ class JobReport(msgspec.Struct, frozen=True):
         )
 
 
-def describe_cache(figures: Figures) -> str:
+def describe_cache(figures: Figures, file_change: str = "") -> str:
     """Describe what a job reused from the cache, or return "" if it does not use the cache."""
     text = figures.cache
     needed = figures.calls_needed
     if needed:
         calls = f"reused {figures.calls_reused:,} of {needed:,} call{'' if needed == 1 else 's'}"
+        calls += f" ({file_change})" if file_change else ""
         text = f"{calls}. {text}" if text else calls
     if figures.results_reused:
         results = f"reused {format_count(figures.results_reused, 'result')} by item"

@@ -81,6 +81,20 @@ def find_changed(states: Iterable[FileState]) -> FileState | None:
     return next(filter(has_changed, states), None)
 
 
+def read_change_time_ns(state: FileState) -> int:
+    """Return when a state's path was last changed, or 0 if it is missing."""
+    path = os.fsdecode(state.path)
+    try:
+        # A link that was redirected is newer than its target.
+        own = os.lstat(path), os.stat(path)
+    except (OSError, ValueError):
+        return 0
+    times = [changed_at_ns(one) or one.st_mtime_ns for one in own]
+    if state.role != FileRole.LISTED and (status := _read_status(path)) is not None:
+        times.append(status.changed_ns or status.modified_ns)
+    return max(times)
+
+
 def _stamp(status: _Status, content: bytes) -> bytes:
     of_file = status.size_bytes, status.modified_ns
     stamped = of_file if status.entries is None else [*status.entries]

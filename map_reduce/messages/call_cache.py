@@ -17,6 +17,9 @@ SCRIPT_PREFIX = b"script:"
 The row under such a digest is a *link*: it contains the worker's digest instead of a result.
 """
 
+UNCHECKED_DIGEST = SCRIPT_PREFIX + bytes(DIGEST_BYTES)
+"""The digest of a loop's item that has results whose files a worker must check. It gets no link."""
+
 
 def is_script_digest(digest: bytes) -> bool:
     return len(digest) > DIGEST_BYTES and digest.startswith(SCRIPT_PREFIX)
@@ -79,7 +82,8 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
         edit: the pickled change, if it can be applied again (``execution/cache/by_item/edits.py``).
         duration_s: how long the call took, or 0 if its step has call limits.
         is_recorded: whether the result is a list of the items of the iterator that was returned.
-        files: the files whose edits invalidate the result, if its step has call limits.
+        files: the states that must hold for the result to be reused.
+        stored_at_ms: the time at which a managed call's result with ``files`` was stored, or 0.
     """
 
     id: int
@@ -92,6 +96,7 @@ class CachedCallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     duration_s: float = 0.0
     is_recorded: bool = False
     files: tuple[FileState, ...] = ()
+    stored_at_ms: int = 0
 
 
 FindCallResults = Callable[[Sequence[CallResultKey]], list[CachedCallResult | None]]

@@ -27,6 +27,22 @@ RESERVED_PROBES = 2
 """The part of ``INITIAL_ERRORS_MAX`` that a worker calls only if the scheduler asks for a probe."""
 
 
+class FileRules(msgspec.Struct, frozen=True, array_like=True):
+    """How a step's cached call results depend on files (``execution/calls/changed_files.py``).
+
+    Attributes:
+        is_paid: whether the step has call limits, so that its calls can cost money.
+        has_version: whether only the files that an item names count.
+        is_local: whether the script and all workers see the same files.
+        codes: the run's ``Cache.take_over``.
+    """
+
+    is_paid: bool = False
+    has_version: bool = False
+    is_local: bool = True
+    codes: tuple[str, ...] = ()
+
+
 class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     """The limits on a stage's calls, as stored in the job's specification.
 
@@ -40,6 +56,7 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
         items_stage: if this stage only receives the distinct items, the number of the stage that
             has all the step's items. Otherwise 0.
         has_batches: whether each record of the stage is a batch of items.
+        files: applies if the stage has a ``cache_key``.
     """
 
     concurrency: Count = 0
@@ -50,6 +67,7 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     step: str = "map"
     items_stage: Count = 0
     has_batches: bool = False
+    files: FileRules = FileRules()
 
 
 class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):

@@ -273,6 +273,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
             aggregate's skipped keys. Each batch or key is also counted as one record or key.
         file_readers: the number of tasks whose items name files that no cache entry's note lists.
             A run that caches by item does not reuse their stage, since it cannot check these files.
+        file_change: describes the first changed file that has caused a managed call.
         clean_ups: a (node, log id) pair for the workers that need a clean-up. The id is "" unless
             they hold data (``workers/clean_up_log.py``).
         levels: an attempt's items that are not records or keys. A job's tally omits them.
@@ -306,6 +307,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     unread_records: int = 0
     clean_ups: tuple[tuple[str, str], ...] = ()
     levels: tuple[LevelCount, ...] = ()
+    file_change: str = ""
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

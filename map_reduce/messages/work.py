@@ -464,7 +464,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
         avoided_nodes: the nodes that get no tasks because their packages do not match.
         sends_lines: whether printed lines are sent to the loop's script instead of being stored.
         item_cache: set if the results of slow calls are cached by item.
-        tracks_files: whether managed calls record the files that their items name.
+        tracks_files: unused. It holds the position of the later fields in stored jobs.
         shares_small_shuffle: whether a ``startup`` job's map tasks are shared if its shuffle stays
             small, and its map function keeps no state.
         has_order_partition: whether the job's last partition is reserved for the order of its keys

@@ -392,10 +392,10 @@ def test_linker_looks_up_only_missing_results_and_also_their_former_digests(stre
         linked_calls, "pickle", SimpleNamespace(loads=lambda data: resolve(data.decode()))
     )
     stream.cache.add(b"former", pickled=b"old", tokens=(("Point", "old"),))
-    linker = CallLinker(stream.loop, stream.tracker, has_answers=True, tracks_files=False)
+    linker = CallLinker(stream.loop, stream.tracker, CallLimits(), has_answers=True)
     linker.link(FeedCallStream(LANE, (), tokens=TOKENS), [])
     assert link(linker, is_restored=True).to_rows() == []
-    link(CallLinker(stream.loop, stream.tracker, has_answers=False, tracks_files=False))
+    link(CallLinker(stream.loop, stream.tracker, CallLimits(), has_answers=False))
     assert stream.cache.keys == []
     assert not link(linker).is_cached
     stream.cache.is_old = True

@@ -59,6 +59,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     duration_s: float = 0.0
     is_recorded: bool = False
     files: tuple[FileState, ...] = ()
+    stored_at_ms: int = 0
 
 
 class IndexRow(NamedTuple):
@@ -145,6 +146,7 @@ def to_row(row: JournalRow, answer_id: int, token_set: int) -> AnswerRow:
         token_set,
         row.changes_item,
         files=row.files,
+        stored_at_ms=row.stored_at_ms,
     )
 
 

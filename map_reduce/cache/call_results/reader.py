@@ -246,6 +246,7 @@ def _to_result(index: CallResultIndex, row: AnswerRow) -> CachedCallResult:
         row.duration_s,
         row.is_recorded,
         row.files,
+        row.stored_at_ms,
     )
 
 

@@ -32,7 +32,7 @@ from map_reduce.client.cache.last_run import (
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.plan_fingerprints import Fingerprinter
 from map_reduce.client.cache.renamed_functions import Namesake
-from map_reduce.errors import ConfigError, shortened
+from map_reduce.errors import shortened
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
 from map_reduce.fingerprints.names import FOLDER_PART
@@ -41,7 +41,7 @@ from map_reduce.job import Options
 from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import LAST_RUN_NOTE, has_old_call_results
 from map_reduce.plan.labels import StepLabel
-from map_reduce.plan.plan import PipelinePlan
+from map_reduce.plan.plan import CallItems, PipelinePlan
 from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import warn
 
@@ -241,6 +241,29 @@ def list_old_files(
     }
 
 
+def check_namesakes(
+    session: Session, options: Options, calls: Iterable[tuple[str, CallItems]]
+) -> None:
+    """Raise ConfigError if a version would mix the results of two of a run's named steps.
+
+    A job checks only its own steps, and ``take``, ``limit`` and ``persist`` run several jobs.
+    """
+    assert options.caching is not None
+    has_version = options.caching.version is not None
+    versioned = [
+        (step, call)
+        for step, call in calls
+        if call.policy.version is not None or (has_version and is_named_function(call.function))
+    ]
+    if len(versioned) < 2:
+        return
+    lookup = CacheLookup(session, "", options)
+    fingerprinter = Fingerprinter(lookup)
+    for step, call in versioned:
+        fingerprint = fingerprinter.fingerprint_functions([call.function], call.policy.version)
+        lookup.names.check_unique(call.function, fingerprint, step)
+
+
 def describe_loop(loop: LoopFunction, version: str | None, lookup: CacheLookup) -> CachedCalls:
     """Return the cache key of a loop's calls. Raises ConfigError for a missing dependency.
 
@@ -271,20 +294,10 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
         fingerprint = fingerprinter.fingerprint_functions([function], version)
         first = first_by_digest.setdefault(fingerprint.digest, fingerprint)
         has_namesake = first.ignored != fingerprint.ignored
-        has_own_name = isinstance(function, FunctionType) and "<" not in function.__qualname__
+        has_own_name = is_named_function(function)
         key = derive_call_key(fingerprint)
-        if version is not None and has_namesake:
-            raise ConfigError(
-                f"{label.text}: an earlier step has another function with the same name and "
-                "version, so the cache would mix their results. Give them different versions"
-            )
-        # The step keeps its key, because a new one would repeat the calls that are cached.
-        if has_namesake and has_own_name:
-            warn(
-                f"{label.text}: an earlier step has another function with the same name. "
-                "Cache(version=…) identifies functions by name, so each step can get the other's "
-                "results. Rename both functions, which makes their calls again"
-            )
+        if version is not None or has_own_name:
+            lookup.names.check_unique(function, fingerprint, label.text)
         if version is None and cache.version is not None and not has_own_name:
             own = derive_call_key(fingerprint, label.number)
             key = own if has_namesake else _find_numbered_key(store, fingerprint, own)
@@ -295,6 +308,11 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
             function_name = ascii((file, function.__qualname__, fingerprinter.declared.digest))
         described[number] = CachedCalls(number, name, fingerprint, key, step, function_name)
     return described
+
+
+def is_named_function(function: Any) -> bool:
+    """Return whether a callable is a ``def`` that its name alone identifies, unlike a closure."""
+    return isinstance(function, FunctionType) and "<" not in function.__qualname__
 
 
 def derive_call_key(fingerprint: Fingerprint, step_number: int = 0) -> str:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.cache.store import EntryOwner
-from map_reduce.client.cache.call_keys import derive_call_key
+from map_reduce.client.cache.call_keys import derive_call_key, is_named_function
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.item_runs import find_series
 from map_reduce.client.cache.last_run import save_run_metadata
@@ -135,6 +135,8 @@ def _derive_keys(
         # No later run has the same key, and another warning says so.
         if any(UNKNOWN_PART in name for name in fingerprint.parts):
             continue
+        if is_named_function(function):
+            lookup.names.check_unique(function, fingerprint, cached.name)
         key = derive_call_key(fingerprint)
         has_namesake = code_by_key.setdefault(key, fingerprint.ignored) != fingerprint.ignored
         # A version identifies a function by its name, which cannot tell two lambdas apart.

@@ -25,7 +25,7 @@ from __future__ import annotations
 import functools
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -35,6 +35,7 @@ from map_reduce.cache.store import CacheStore, EntryOwner, find_results
 from map_reduce.client.cache.code_warnings import CachedCode, sample_keys
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.last_run import decode_run_metadata, encode_name, save_run_metadata
+from map_reduce.errors import ConfigError
 from map_reduce.fingerprints import Fingerprint, Name, describe_change
 from map_reduce.fingerprints.walk import ROLE_PART
 from map_reduce.job import Cache
@@ -98,6 +99,18 @@ class NameResolver:
         self._find_results = functools.partial(find_results, store, is_automatic=cache.per_item)
         # Keyed by each name's exact digest.
         self._choices: dict[bytes, _Choice] = {}
+        # The first function with each digest, and the parts that its version replaces.
+        self._named: dict[bytes, tuple[object, Mapping[str, bytes]]] = {}
+
+    def check_unique(self, function: object, fingerprint: Fingerprint, step: str) -> None:
+        """Raise ConfigError if a version gives a function the results of a different one."""
+        first, code = self._named.setdefault(fingerprint.digest, (function, fingerprint.ignored))
+        if first is not function and code != fingerprint.ignored:
+            raise ConfigError(
+                f"{step}: another step has a different function with the same name and version, "
+                "so the cache would mix their results. Rename both functions, or give the steps "
+                "different versions. Their calls are then made again"
+            )
 
     def choose(self, codes: Iterable[CachedCode], unlisted: Iterable[Namesake] = ()) -> bool:
         """Choose a digest for each name in ``codes`` that does not have one yet.

@@ -141,5 +141,4 @@ def make_task_rules(
         gpus_per_worker=0 if is_inline else options.gpus_per_worker,
         avoided_nodes=avoided,
         divide_by_time=options.divide_by_time,
-        tracks_files=options.caching is not None and options.caching.per_item,
     )

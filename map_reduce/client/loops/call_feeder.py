@@ -70,7 +70,7 @@ class CallFeeder:
 
     def feed(self) -> Iterable[Outcomes]:
         group = self._group or self._read_group()
-        found: Sequence[FoundCallResult | None] = [None] * len(group)
+        found: Sequence[FoundCallResult | bytes | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
         # Each range holds the calls between two cached items.
@@ -87,7 +87,7 @@ class CallFeeder:
                 for copy in self._equal_items.copy(first, number):
                     copies.append(copy)
                     copied_bytes += len(copy.results)
-            elif answer is not None:
+            elif not (answer is None or isinstance(answer, bytes)):
                 reused.append((number, first, answer))
                 # A duplicate never had a call of its own, so it does not end a failure streak.
                 if number == first and (call_ranges[-1] or len(call_ranges) == 1):
@@ -95,27 +95,19 @@ class CallFeeder:
             elif self._stand_in is not ...:
                 uncalled.append(ReusedResults(number, number + 1, [self._stand_in], 0))
             else:
-                if self._cache is not None and question is not None:
+                if self._cache is not None and answer is None:
                     self._cache.record_call()
-                call_ranges[-1].append(CallItem(number, item, self._digest_for_caching(question)))
+                digest = answer or self._digest_for_caching(question)
+                call_ranges[-1].append(CallItem(number, item, digest))
                 if self._equal_items is not None:
                     self._equal_items.record_call(first, number)
-        if self._cache is not None:
-            self._cache.check_files(group[:handled], found)
         self._group = group[handled:]
         self._calls_saved = handled - sum(map(len, call_ranges))
         for index, calls in enumerate(call_ranges):
             if index:
                 self._run.end_call_range()
             self._send(calls)
-        finished: list[Outcomes] = [
-            *self._reuse_cached_results(reused),
-            *self._count_copies(copies),
-            *uncalled,
-        ]
-        if self._cache is not None:
-            self._cache.stamp_files(finished)
-        return finished
+        return [*self._reuse_cached_results(reused), *self._count_copies(copies), *uncalled]
 
     def record_outcomes(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         if self._cache is not None:
@@ -126,8 +118,6 @@ class CallFeeder:
         if self._equal_items is not None:
             results = self._run.unpickle(outcomes)
             copies = self._count_copies(self._equal_items.record_outcomes(outcomes, results))
-        if self._cache is not None:
-            self._cache.stamp_files([outcomes, *copies])
         return copies
 
     def finish(self) -> None:

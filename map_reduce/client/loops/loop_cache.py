@@ -3,12 +3,14 @@
 Results are stored under digests that the workers compute. For built-in types, the script computes
 the same digests. For any other item, it computes a different digest, under which a call stream
 stores a link to the result (``execution/loops/linked_calls.py``).
+
+On a cluster, the script's files can differ from those of the nodes. So a call stream looks up any
+item whose results depend on files. It also decides about all results whose files have changed.
 """
 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -16,51 +18,76 @@ from typing import Any
 from map_reduce.cache.call_results.reader import CallResultReader
 from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
+from map_reduce.client.cache.call_files import check_shared_files, choose_file_rules
 from map_reduce.client.cache.call_keys import describe_loop
-from map_reduce.client.cache.edited_files import FileWatch, PathUse
 from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.old_calls import check_old_calls
-from map_reduce.client.inputs.stable.path_items import PathFinder
-from map_reduce.client.loops.feeder import Outcomes
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
+from map_reduce.execution.calls.changed_files import FileCheck
 from map_reduce.execution.calls.outcomes import digest_origin
 from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.fingerprints.items import ItemDigester, digest_builtin_item
 from map_reduce.job import Job
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
+from map_reduce.messages.call_cache import (
+    SCRIPT_PREFIX,
+    UNCHECKED_DIGEST,
+    CachedCallResult,
+    CallResultKey,
+)
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle
 from map_reduce.util.user_warnings import warn
-
-STAMP_INTERVAL_S = 1.0
-"""Interval at which the files of finished items are stamped while other items are running."""
 
 ReadItem = tuple[int, Any, int, CacheQuery | None]
 """A tuple of an item's index, the item, the index of the first equal item, and its cache query."""
 
 
+class _ScriptFileCheck(FileCheck):
+    """Passes on an outdated result as ``is_kept``, and leaves the decision to a worker."""
+
+    def is_current(self, stored: CachedCallResult) -> bool:
+        return not stored.files or (self._rules.is_local and super().is_current(stored))
+
+    def resolve(self, outdated: Sequence[CachedCallResult]) -> CachedCallResult:
+        return outdated[0]
+
+
 class LoopCache:
     """A loop's view of the cache. The constructor warns if cached call results will go unused.
 
+    Args:
+        has_stand_in: whether the loop only looks up results, so that it uses no worker.
+
     Attributes:
         key: the cache key under which nodes store new call results.
+        file_rules: as in ``CallLimits.files``.
         evictions: warns if the cache evicts call results while the loop runs.
 
     Raises:
-        ConfigError: the session has no cache, or a declared dependency is missing.
+        ConfigError: the session has no cache, a declared dependency is missing, or the cached
+            results need a decision by the user.
     """
 
-    def __init__(self, session: Session, job: Job, loop: LoopFunction, policy: CallPolicy) -> None:
+    def __init__(
+        self,
+        session: Session,
+        job: Job,
+        loop: LoopFunction,
+        policy: CallPolicy,
+        *,
+        has_stand_in: bool = False,
+    ) -> None:
         store = session.cache
         run_id = os.urandom(32).hex()
         lookup = CacheLookup(session, job.name, job.options)
         calls = describe_loop(loop, policy.version, lookup)
         check_old_calls(lookup, calls, loop.function, loop.label.text, run_id)
+        check_shared_files(lookup, calls.key, policy, loop.label.text)
         self.evictions = EvictionWatch(store, session)
         lookup.record_run(lookup.look_up([]), run_id, [calls.code])
         calls.warn_if_results_not_reused(store, job.name)
@@ -76,13 +103,9 @@ class LoopCache:
         self._function_tokens = calls.fingerprint.tokens
         self._used = None if policy.dedupe else UsedResultIds()
         self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
-        self._finder = PathFinder()
-        self._files = FileWatch()
-        self._tracks_files = lookup.cache.per_item
-        # The paths in the unfinished items, by item number.
-        self._running_paths: dict[int, list[PathUse]] = {}
-        self._finished_paths: list[PathUse] = []
-        self._next_stamp_s = 0.0
+        self.file_rules = choose_file_rules(lookup, policy)
+        check = FileCheck if has_stand_in else _ScriptFileCheck
+        self._has_stand_in = has_stand_in
         self._reader = CallResultReader(store, calls.key)
         # A run without call limits has stored its results by item, so this run can use them.
         if lookup.cache.per_item and self.has_answers:
@@ -92,7 +115,7 @@ class LoopCache:
             self._digester,
             self._function_tokens,
             unpickle,
-            accepts_outdated=not self._tracks_files,
+            files=check(self.file_rules, calls.key, loop.label.text),
         )
 
     @property
@@ -122,40 +145,17 @@ class LoopCache:
             return digest
         return SCRIPT_PREFIX + self._digester.digest(values)
 
-    def look_up(self, questions: Sequence[CacheQuery]) -> list[FoundCallResult | None]:
-        """Return the cached result for each query, or None for a miss.
+    def look_up(self, questions: Sequence[CacheQuery]) -> list[FoundCallResult | bytes | None]:
+        """Return the cached result for each query, ``UNCHECKED_DIGEST``, or None for a miss.
 
         The list may cover only a prefix of the queries.
         """
-        found = self._lookup.look_up(questions)
-        self.record_used(answer.stored.id for answer in found if answer is not None)
+        found = [
+            UNCHECKED_DIGEST if one and one.is_kept and not self._has_stand_in else one
+            for one in self._lookup.look_up(questions)
+        ]
+        self.record_used(one.stored.id for one in found if isinstance(one, FoundCallResult))
         return found
-
-    def check_files(
-        self, items: Sequence[ReadItem], found: Sequence[FoundCallResult | None]
-    ) -> None:
-        """Warn if an item with a cached result names an edited file."""
-        uses = []
-        for position, path, _ in self._finder.find(item for _, item, _, _ in items):
-            number, _, _, query = items[position]
-            assert query is not None
-            result_id = self.key.encode() + query.key.digest
-            use = PathUse(path, result_id, found[position] is not None, self._tracks_files)
-            self._running_paths.setdefault(number, []).append(use)
-            uses.append(use)
-        self._files.check(uses)
-
-    def stamp_files(self, finished: Iterable[Outcomes]) -> None:
-        """Stamp the files that finished items name, in batches."""
-        if not self._running_paths:
-            return
-        for outcomes in finished:
-            for number in range(outcomes.first, outcomes.end):
-                self._finished_paths += self._running_paths.pop(number, ())
-        if not self._running_paths or time.monotonic() > self._next_stamp_s:
-            self._files.stamp(self._finished_paths)
-            self._finished_paths = []
-            self._next_stamp_s = time.monotonic() + STAMP_INTERVAL_S
 
     def record_call(self) -> None:
         """Before a call is made for an item, warn if it may repeat an earlier paid call."""
@@ -172,4 +172,3 @@ class LoopCache:
 
     def close(self) -> None:
         self._reader.close()
-        self._files.stamp(self._finished_paths)

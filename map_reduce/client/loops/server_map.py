@@ -178,6 +178,7 @@ def _start(
     """Pickle the function, and start a run with the feeder for batches or for call streams."""
     check()
     session.check_usable()
+    stand_in = default if policy is not None and policy.calls_max == 0 else ...
     # Start the workers while the function is being pickled. With the cache, do not start them yet,
     # because all results may be cached.
     if not job.options.cache:
@@ -195,7 +196,7 @@ def _start(
         if policy is not None and job.options.cache:
             from map_reduce.client.loops.loop_cache import LoopCache
 
-            cache = LoopCache(session, job, loop, policy)
+            cache = LoopCache(session, job, loop, policy, has_stand_in=stand_in is not ...)
         warned = {subject for subject, _ in get_collected_warnings()}
     start_run = partial(
         LoopRun,
@@ -214,11 +215,11 @@ def _start(
         from map_reduce.client.loops.dedupe import DuplicateItemTracker
 
         equal_items = DuplicateItemTracker()
-    key = "" if cache is None else cache.key
     limits = CallLimits(
-        policy.concurrency, policy.rate_per_s, key, policy.calls_max, step=loop.label.text
+        policy.concurrency, policy.rate_per_s, calls_max=policy.calls_max, step=loop.label.text
     )
-    stand_in = default if policy.calls_max == 0 else ...
+    if cache is not None:
+        limits = replace(limits, cache_key=cache.key, files=cache.file_rules)
     run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
     return map_loop.StartedRun(
         run, CallFeeder(items, run, BatchDependencies(code), cache, equal_items, stand_in), warned

@@ -100,7 +100,7 @@ def choose_step_policy(
     check_function(method, function, can_be_async=True)
     policy = choose_policy(function, concurrency, rate, retry, version, dedupe, calls_max)
     if policy is None and is_managed:
-        policy = CallPolicy()
+        policy = CallPolicy(has_limits=False)
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
             f"{name_call(method, function)}: a built-in function does not accept concurrency, "

@@ -10,6 +10,11 @@ from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
 from map_reduce.cache.store import EntryOwner
+from map_reduce.client.cache.call_files import (
+    check_shared_files,
+    choose_file_rules,
+    describe_shared_change,
+)
 from map_reduce.client.cache.call_keys import CachedCalls, describe_steps
 from map_reduce.client.cache.changed_input import repeats_changed_input
 from map_reduce.client.cache.code_warnings import CachedCode
@@ -42,7 +47,7 @@ from map_reduce.messages import (
     StageInput,
     derive_key,
 )
-from map_reduce.plan.plan import PipelinePlan, StoreReceipts
+from map_reduce.plan.plan import CallItems, PipelinePlan, StoreReceipts
 from map_reduce.session.cluster import Session
 
 SEED_PATH_DIGITS = 8
@@ -111,7 +116,9 @@ class PipelineCache:
             if stage.calls is None:
                 yield stage
             else:
-                yield replace(stage, calls=replace(stage.calls, cache_key=self._calls[number].key))
+                files = choose_file_rules(self._lookup, self._get_call(number).policy)
+                limits = replace(stage.calls, cache_key=self._calls[number].key, files=files)
+                yield replace(stage, calls=limits)
 
     def identify_code(self, split_input: SplitInput) -> str:
         """Return a digest of the plan's code, up to and including its first stage with calls.
@@ -160,13 +167,13 @@ class PipelineCache:
         """Return a job's cache plan, and store the blocks that it reuses.
 
         Raises:
-            ConfigError: see :func:`check_old_calls`.
+            ConfigError: see :func:`check_old_calls` and :func:`check_shared_files`.
             ClusterError: the cluster does not respond.
         """
         for number, calls in self._calls.items():
-            call = self._plan.stages[number - 1].call
-            assert call is not None
+            call = self._get_call(number)
             check_old_calls(self._lookup, calls, call.function, call.label.text, job_id)
+            check_shared_files(self._lookup, calls.key, call.policy, call.label.text)
         sources = _group_splits_by_source(split_input)
         tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # edition -> stage
@@ -228,6 +235,7 @@ class PipelineCache:
         sentences = _summarize(lineage, feeds, is_forecast=True)
         sentences += (
             self._describe_change(calls)
+            or self._describe_file_change(calls)
             or f"{calls.name}: would reuse the results of successful calls"
             for calls in self._calls.values()
             if calls.stage not in lineage.reused
@@ -288,6 +296,16 @@ class PipelineCache:
 
         return list_item_code(self._lookup, self._plan)
 
+    def _get_call(self, stage: int) -> CallItems:
+        call = self._plan.stages[stage - 1].call
+        assert call is not None
+        return call
+
+    def _describe_file_change(self, calls: CachedCalls) -> str:
+        policy = self._get_call(calls.stage).policy
+        change = describe_shared_change(self._lookup, calls.key, policy)
+        return change and f"{calls.name}: {change}"
+
     def _describe_change(self, calls: CachedCalls) -> str:
         return calls.describe_change(self._session.cache, self._job_name)
 
@@ -323,7 +341,7 @@ class PipelineCache:
 
     def _list_outdated_stages(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> set[int]:
         """Return the reused stages whose items name a file that can have been edited."""
-        if not (self._lookup.cache.per_item and lineage.reused):
+        if not lineage.reused:
             return set()
         feeds = (lookup.found for lookup in self._look_up_all(lineage, sources))
         edited = {one.feed.stage for one in feeds if one.has_edited_files}

@@ -68,8 +68,8 @@ class Estimate(tuple[StepEstimate, ...]):
     step.
 
     Attributes:
-        warnings: messages about cached call results that the steps could adopt. They are printed
-            too.
+        warnings: messages about changed files, and about cached call results that the steps could
+            adopt. They are printed too.
     """
 
     warnings: Sequence[str] = ()
@@ -110,8 +110,11 @@ def estimate_calls(runner: PipelineRunner, planned: PlanWithSources, options: Op
             calls = handle.count()
             progress = handle.progress.stages
             counters = handle.counters
+            change = handle._wait_and_get_tally().file_change
         finally:
             handle.release()
+        if change:
+            warnings.append(f"{name}: {change}")
         items = counters.get(ITEMS, 0)
         different = None
         cached = items - counters.get(MISSING_ITEMS, 0)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
+from map_reduce.calls import CallPolicy
 from map_reduce.client.inputs import seeding
 from map_reduce.client.inputs.files.line_numbers import uses_key
 from map_reduce.client.inputs.splitter import SplitInput
@@ -57,12 +58,13 @@ def submit_in_stages(
     code = ""
     if job.options.caching is not None:
         from map_reduce.client.cache import call_keys as cached_calls
+        from map_reduce.client.cache.call_files import choose_file_rules
         from map_reduce.client.cache.jobs import open_lookup
 
         lookup = open_lookup(session, job)
         calls = cached_calls.describe_calls(CALL_STAGE, job.map, lookup)
-        limits = replace(limits, cache_key=calls.key)
-        plan_cache = partial(_plan_cache, lookup, calls, job.map)
+        limits = replace(limits, cache_key=calls.key, files=choose_file_rules(lookup, policy))
+        plan_cache = partial(_plan_cache, lookup, calls, job.map, policy)
         code = "" if policy.calls_max == 0 else calls.key
     samples = (CALL_STAGE,) if job.sort else ()
     stages = (
@@ -98,6 +100,7 @@ def _plan_cache(
     lookup: CacheLookup,
     calls: cached_calls.CachedCalls,
     function: Any,
+    policy: CallPolicy,
     split_input: SplitInput,
     job_id: str,
     *stores: object,
@@ -106,9 +109,11 @@ def _plan_cache(
 
     Only call results are cached, because the other stages do not run the user's map function.
     """
+    from map_reduce.client.cache.call_files import check_shared_files
     from map_reduce.client.cache.old_calls import check_old_calls
 
     check_old_calls(lookup, calls, function, "the map function", job_id)
+    check_shared_files(lookup, calls.key, policy, "the map function")
     lookup.record_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
     change = calls.describe_change(lookup.store, lookup.job_name)

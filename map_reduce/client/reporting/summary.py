@@ -22,6 +22,7 @@ class RunSummary(NamedTuple):
         failed: the number of failed rows and keys. If a whole batch failed, all its rows are
             counted.
         results_reused: the number of call results that were reused by item.
+        file_change: as in ``Tally``.
     """
 
     rows: int = 0
@@ -30,6 +31,7 @@ class RunSummary(NamedTuple):
     reused: int = 0
     failed: int = 0
     results_reused: int = 0
+    file_change: str = ""
 
     @classmethod
     def of(cls, job: JobStatus | PastJob, time_s: float, rows: int | None = None) -> RunSummary:
@@ -38,10 +40,12 @@ class RunSummary(NamedTuple):
         # Every stage counts its reused records, so their sum can exceed the number of rows.
         reused = figures.items_reused if figures.calls_needed else min(rows, figures.records_reused)
         failed = job.tally.records_skipped + job.tally.keys_skipped + job.tally.extra_failed
-        return cls(rows, time_s, figures.calls_started, reused, failed, figures.results_reused)
+        counts = figures.calls_started, reused, failed, figures.results_reused
+        return cls(rows, time_s, *counts, job.tally.file_change)
 
     def plus(self, other: RunSummary) -> RunSummary:
-        return RunSummary(*map(operator.add, self, other))
+        total = RunSummary(*map(operator.add, self, other))
+        return total._replace(file_change=self.file_change or other.file_change)
 
     def describe(self, noun: str = "input row", *, is_done: bool = True) -> str:
         """Return a line such as "200 items in 78 s: 198 calls, 2 from the cache, 11 failed".
@@ -56,7 +60,7 @@ class RunSummary(NamedTuple):
         if not is_done:
             return f"Stopped after {time} and at least {calls}" if self.calls else ""
         parts = (
-            self.calls and calls,
+            self.calls and (f"{calls} ({self.file_change})" if self.file_change else calls),
             self.reused and f"{self.reused:,} from the cache",
             self.results_reused and f"{format_count(self.results_reused, 'result')} reused by item",
             self.failed and f"{self.failed:,} failed",

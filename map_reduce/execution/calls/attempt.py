@@ -28,6 +28,7 @@ from map_reduce.errors import (
 from map_reduce.execution.batches import ALL_RECORDS, NO_ORIGIN_UNIT, Batch, record_location
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.batch_search import BadItemSearch, CulpritSearch
+from map_reduce.execution.calls.changed_files import FileCheck
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem, ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
@@ -47,6 +48,7 @@ from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
 from map_reduce.execution.diagnostics.error_text import format_error, sanitize_text
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError, UserCodeFailure
+from map_reduce.execution.files.file_log import OPEN_LOGS
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.seeding.placed import without_place
 from map_reduce.execution.tracking.progress import ProgressTracker
@@ -164,6 +166,8 @@ class AttemptCalls:
         self._warnings: Warnings = ()
         self._has_reconnected = False
         self._names_files = False
+        limits = self._calls.limits
+        self._files = FileCheck(limits.files, limits.cache_key, limits.step, is_dry=managed.is_dry)
         self._has_changes = False
         self._streak = FailureStreak()
         self._streak_since_s = 0.0
@@ -194,6 +198,11 @@ class AttemptCalls:
                 seeder = self._managed.seeder
                 function = self._managed.function
                 stack.enter_context(seeders.watch_concurrent_calls(seeder, function))
+            if self._calls.limits.cache_key:
+                # Imported lazily, because few runs have a cache.
+                from map_reduce.execution.files.observer import observing
+
+                stack.enter_context(observing())
             journals = None
             if self._local.journals:
                 journals = stack.enter_context(closing(JournalIndex(self._local.journals)))
@@ -211,7 +220,7 @@ class AttemptCalls:
                 has_cache=bool(self._calls.limits.cache_key),
                 digester=digester,
                 has_old_results=channel.has_old_results,
-                tracks_files=self._order.rules.tracks_files,
+                files=self._files,
             )
             dispatcher = self._create_dispatcher()
             loop = (
@@ -250,8 +259,7 @@ class AttemptCalls:
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
             can_move=self._calls.can_move,
-            step=self._calls.limits.step,
-            tracks_files=order.rules.tracks_files,
+            limits=self._calls.limits,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         return Dispatcher(
@@ -381,6 +389,8 @@ class AttemptCalls:
         write_printed(call.printed)
         if isinstance(call.error, CallsMovedError | CallsHandedOverError):
             raise call.error
+        for log in OPEN_LOGS.get():
+            log.add_states(state for one in call.list_items() for state in one.files)
         self._last_errors = [call.error]
         self._last_length = call.length
         self._counts["extra_items"] += call.length - 1
@@ -506,6 +516,7 @@ class AttemptCalls:
             # Do not cache the stage, because another run's later steps could see the changes.
             uncertain=int(output.tally.uncertain or self._has_changes),
             file_readers=int(self._names_files),
+            file_change=self._files.change,
             answers=self._answers.get_attempt_ids(),
             extra_failed=self._extra_failed,
         )

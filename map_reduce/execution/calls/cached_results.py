@@ -7,13 +7,14 @@ digest that the script computed for an item leads to a link, which the lookup fo
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.execution.calls.named_files import is_edited
+from map_reduce.execution.calls.changed_files import FileCheck
 from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.base import ObjectTokens
@@ -23,6 +24,7 @@ from map_reduce.messages.call_cache import (
     FindCallResults,
     is_script_digest,
 )
+from map_reduce.messages.calls import FileRules
 from map_reduce.pickling.aliases import find_aliases, load_and_trace, load_with_aliases
 from map_reduce.pickling.unlisted_tokens import match_unlisted_tokens
 from map_reduce.util.secret_values import reveal
@@ -43,13 +45,15 @@ class CacheQuery(NamedTuple):
 class FoundCallResult(NamedTuple):
     """A cache hit: the unpickled result, its stored form, and the digest that matched.
 
-    ``is_former`` is set if only an earlier release computed that digest for the item.
+    ``is_former`` is set if only an earlier release computed that digest for the item. ``is_kept``
+    is set if the result was outdated, and ``stored`` comes from ``FileCheck.resolve``.
     """
 
     result: Any
     stored: CachedCallResult
     digest: bytes
     is_former: bool = False
+    is_kept: bool = False
 
 
 class CallResultLookup:
@@ -63,7 +67,7 @@ class CallResultLookup:
             Its tokens are used for the objects that the other tokens do not identify.
         has_old_results: whether to try the digests that earlier releases computed. It is called
             only after ``find``.
-        accepts_outdated: whether the result for an edited file is used if there is no other.
+        files: checks the results' files. By default, any change makes a result unusable.
     """
 
     def __init__(
@@ -75,9 +79,9 @@ class CallResultLookup:
         asker: ItemDigester | None = None,
         *,
         has_old_results: Callable[[], bool] = bool,
-        accepts_outdated: bool = False,
+        files: FileCheck | None = None,
     ) -> None:
-        self._accepts_outdated = accepts_outdated
+        self._files = files or FileCheck(FileRules())
         self._find = find
         self._digester = digester
         self._asker = asker or digester
@@ -93,7 +97,11 @@ class CallResultLookup:
 
         To limit memory use, the list can cover only the first queries, but it always covers at
         least one.
+
+        Raises:
+            ConfigError: see ``FileCheck.resolve``.
         """
+        self._files.forget_files()
         # Recompute the aliases, because new items can have introduced new tokens.
         self._current = [*self._tokens, *self._digester.tokens, *self._asker.tokens]
         self._aliases = {}
@@ -107,15 +115,15 @@ class CallResultLookup:
         linked = dict(
             zip(targets, self._find([*targets.values()]) if targets else (), strict=False)
         )
-        found: list[FoundCallResult | None] = []
+        rows = []
         for index, (key, row) in enumerate(zip(keys, stored, strict=False)):
-            if row is None or index not in targets:
-                found.append(self._load(key, row))
-            elif index in linked:
-                result = self._load(targets[index], linked[index])
-                found.append(result or self._follow_other_links(key, row))
-            else:
+            if index in targets and index not in linked:
                 break
+            rows.append((targets[index], linked[index]) if index in targets else (key, row))
+        found = self._load_all(rows)
+        for index in linked:
+            if found[index] is None and (link := stored[index]) is not None:
+                found[index] = self._follow_other_links(keys[index], link)
         if self._has_old_results():
             self._try_digests(questions, found, self._list_former_digests, is_former=True)
         self._try_digests(questions, found, self._list_generated_digests, is_former=False)
@@ -176,17 +184,39 @@ class CallResultLookup:
             keys = keys[len(stored) :]
 
     def _load(self, key: CallResultKey, stored: CachedCallResult | None) -> FoundCallResult | None:
-        """Unpickle a cached result, trying the next if it is outdated or cannot be loaded."""
-        # A file has a result for each of its versions, so those do not count towards the limit.
-        outdated: list[CachedCallResult] = []
-        while stored is not None and len(key.rejected) - len(outdated) < REJECTED_MAX:
-            if any(map(is_edited, stored.files)):
-                outdated.append(stored)
-            elif (found := self._try_to_load(key, stored)) is not None:
-                return found
-            key = replace(key, rejected=(*key.rejected, stored.id))
-            [stored] = self._find([key])
-        return self._try_to_load(key, outdated[0]) if outdated and self._accepts_outdated else None
+        return self._load_all([(key, stored)])[0]
+
+    def _load_all(
+        self, rows: Sequence[tuple[CallResultKey, CachedCallResult | None]]
+    ) -> list[FoundCallResult | None]:
+        """Unpickle each key's result, trying the next if it is outdated or cannot be loaded.
+
+        The keys advance together, because one changed file can outdate the results of all items.
+        """
+        found: list[FoundCallResult | None] = [None] * len(rows)
+        outdated: defaultdict[int, list[CachedCallResult]] = defaultdict(list)
+        pending = [*enumerate(rows)]
+        while pending:
+            keys = {}
+            for index, (key, stored) in pending:
+                if stored is None:
+                    continue
+                if self._files.is_current(stored):
+                    found[index] = self._try_to_load(key, stored)
+                else:
+                    outdated[index].append(stored)
+                if found[index] is None:
+                    # A file has a result for each of its versions, so those do not count.
+                    versions = len({one.files for one in outdated.get(index, ())})
+                    if len(key.rejected) + 1 - versions < REJECTED_MAX:
+                        keys[index] = replace(key, rejected=(*key.rejected, stored.id))
+            following = zip(keys.values(), self._find_all([*keys.values()]), strict=True)
+            pending = [*zip(keys, following, strict=True)]
+        for index, own in outdated.items():
+            if found[index] is None and (kept := self._files.resolve(own)) is not None:
+                result = self._try_to_load(rows[index][0], kept)
+                found[index] = result and result._replace(is_kept=True)
+        return found
 
     def _try_to_load(self, key: CallResultKey, stored: CachedCallResult) -> FoundCallResult | None:
         try:

@@ -20,6 +20,8 @@ import math
 import random
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
+from typing import TYPE_CHECKING
 
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
@@ -27,7 +29,6 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
-from map_reduce.execution.calls.named_files import describe_inputs, stamp_files
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
@@ -37,10 +38,13 @@ from map_reduce.execution.diagnostics.symptoms import is_rejected_statement
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import CallsHandedOverError
 from map_reduce.execution.tracking.progress import CALL_NUMBER, ProgressTracker
-from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.messages.calls import Allowance, CallLimits, CallStatus
 from map_reduce.messages.tally import Failures
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.retry_after import is_throttled
+
+if TYPE_CHECKING:
+    from map_reduce.execution.calls.call_files import CallFileRecorder
 
 RECORDS_PER_ROUND = 100
 """Maximum number of records to admit before yielding to the event loop, so that calls can run."""
@@ -55,7 +59,7 @@ class CallRunner:
     Args:
         can_move: as in ``CallWork``.
         skips: whether the job continues after a record has failed.
-        tracks_files: as in ``TaskRules``.
+        limits: if they have a cache key, each call records its files.
     """
 
     def __init__(
@@ -69,10 +73,15 @@ class CallRunner:
         *,
         can_move: bool,
         skips: bool,
-        tracks_files: bool,
+        limits: CallLimits,
     ) -> None:
         self.beats = 0
-        self._tracks_files = tracks_files
+        self._files: CallFileRecorder | None = None
+        if limits.cache_key:
+            # Imported lazily, because few runs have a cache.
+            from map_reduce.execution.calls import call_files
+
+            self._files = call_files.CallFileRecorder(limits, spreads=managed.spreads)
         self._managed = managed
         self._timeout_s = timeout_s
         self._tracker = tracker
@@ -226,6 +235,8 @@ class CallRunner:
         calls_max = 1 if managed.retry is None else managed.retry.attempts
         if can_hold and await self._held.hold_before_first_call(call):
             return True
+        files = self._files
+        log = files and await files.open_log(call)
         children = self._tracker.killed_children
         # The number of the call that is a second try after a killed child, or 0.
         second_try = 0
@@ -249,24 +260,25 @@ class CallRunner:
                 call.set_seeds()
             rule = managed.changes
             watched = [(one, rule.outline(one.item)) for one in call.list_items()] if rule else []
-            tracked = call.list_called_items() if self._tracks_files else []
-            stamps = [stamp_files(one.item) for one in tracked]
             self._in_flight += 1
             self._started += 1
             stamp = self._held.stamp(self._started)
             self._retried += number > 1
             try:
-                returned = await self._invoker.call(managed.function, arguments, self._timeout_s)
+                with files.recording(log) if files and log else nullcontext():
+                    returned = await self._invoker.call(
+                        managed.function, arguments, self._timeout_s
+                    )
             finally:
                 self._in_flight -= 1
             for one, outline in watched:
                 assert rule is not None
                 rule.record_changes(one, outline)
-            for one, own in zip(tracked, stamps, strict=True):
-                one.files = describe_inputs(own)
             if call.check_draws is not None and (drawn := call.check_draws()) is not None:
                 returned = None, drawn
             call.conclude(*returned)
+            if files and log:
+                files.finish(log, call)
             self._held.record_call(stamp, call.error)
             if number == second_try:
                 children.end_second_try(call.error)

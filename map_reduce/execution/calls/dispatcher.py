@@ -35,7 +35,7 @@ from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.execution.tracking.progress import ProgressTracker
-from map_reduce.messages.calls import Allowance
+from map_reduce.messages.calls import Allowance, CallLimits
 from map_reduce.messages.tally import Failures, Handover
 
 JOURNAL_BYTES_MAX = 16 << 20
@@ -55,8 +55,7 @@ class DispatchRules(NamedTuple):
         journal_s: the interval at which the journal is passed to the node.
         stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
         can_move: as in ``CallWork``.
-        step: names the step in warnings.
-        tracks_files: as in ``TaskRules``.
+        limits: those of the step.
     """
 
     allowance: Allowance
@@ -65,8 +64,7 @@ class DispatchRules(NamedTuple):
     journal_s: float
     stops_at_error: bool
     can_move: bool = False
-    step: str = ""
-    tracks_files: bool = False
+    limits: CallLimits = CallLimits()
 
 
 class Dispatcher(CallRunner):
@@ -98,7 +96,7 @@ class Dispatcher(CallRunner):
             pacer,
             can_move=rules.can_move,
             skips=not rules.stops_at_error,
-            tracks_files=rules.tracks_files,
+            limits=rules.limits,
         )
         self.handovers: list[Handover] = []
         self.is_repeated = False
@@ -109,7 +107,7 @@ class Dispatcher(CallRunner):
         self._buffer = buffer
         self._search = search
         self._culprits = culprits
-        self._results = ResultWatch(rules.step)
+        self._results = ResultWatch(rules.limits.step)
         self._unread = rules.records
         # The last record whose error is expected to end the attempt.
         self._fatal_number = -math.inf

@@ -35,7 +35,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
             are concealed (``util/secret_values.py``).
         answer_id: the unique id of this call result (``shared_results.py``).
         changes_item: the columns that the call has changed, or True if they are unknown.
-        files: the files whose edits invalidate the result (``named_files.py``).
+        files, stored_at_ms: as in ``CachedCallResult``.
     """
 
     number: int
@@ -49,6 +49,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     answer_id: int = 0
     changes_item: bool | tuple[str, ...] = False
     files: tuple[FileState, ...] = ()
+    stored_at_ms: int = 0
 
 
 def make_result_id(unique: bytes) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import pickle
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -50,7 +51,7 @@ class RecordCall:
         has_origin: false if ``origin`` is only the record's position in the stage's input.
         needs_origin: whether the function has queried the record's origin.
         changes_item: the columns that a call has changed, or True if they are unknown.
-        files: the files whose edits invalidate the result (``named_files.py``).
+        files: the states of the files on which the result depends (``call_files.py``).
         is_cached: whether the outcome comes from an earlier run.
         is_converted: whether the cached result must be stored again, under ``digest``.
         is_restored: whether the outcome comes from an earlier run or attempt, so no call is needed.
@@ -184,6 +185,7 @@ class RecordCall:
                 self.answer_id,
                 self.changes_item,
                 self.files,
+                time.time_ns() // 10**6 if self.files else 0,
             )
         ]
 
@@ -225,8 +227,8 @@ class RecordCall:
         self.files = stored.files
         self.answer_id = stored.id
         self.size_bytes += len(stored.pickled)
+        self.is_converted = found.is_former or found.is_kept
         if found.is_former:
-            self.is_converted = True
             # Otherwise, the copy would hide the unconverted results of equal items.
             self.needs_origin = True
             # A merge keeps one row for each id, so the copy needs its own.

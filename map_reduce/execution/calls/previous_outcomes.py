@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
+from map_reduce.execution.calls.changed_files import FileCheck
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.journal import JournalIndex
 from map_reduce.execution.calls.outcomes import RecordCall
@@ -52,7 +53,7 @@ class CallOutcomeRestorer:
         has_cache: whether the job has a cache, in which case its records need digests.
         digester: the stage's digester, if digests include the code of the items' classes.
         has_old_results: as in ``CallResultLookup``.
-        tracks_files: as in ``TaskRules``.
+        files: checks the files of the cached results.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class CallOutcomeRestorer:
         has_cache: bool,
         digester: ItemDigester | None = None,
         has_old_results: Callable[[], bool] = bool,
-        tracks_files: bool = False,
+        files: FileCheck | None = None,
     ) -> None:
         self._has_version = managed.has_version
         self._job_seed = None if managed.seeder is None else managed.seeder.seed
@@ -86,7 +87,7 @@ class CallOutcomeRestorer:
                 pickle.loads,
                 self._digester,
                 has_old_results=has_old_results,
-                accepts_outdated=not tracks_files,
+                files=files,
             )
         self._origin: Origin | None = None
         # Maps each digest to the number of records with that digest from the current origin.

@@ -71,6 +71,7 @@ class FileLog:
         self._returned: dict[str, str] = {}
         self._read: dict[str, FileState] = {}
         self._updated: set[str] = set()
+        self._appended: set[str] = set()
         self._written: dict[str, str] = {}
         self._sites: dict[Hashable, list[str]] = {}
 
@@ -122,10 +123,22 @@ class FileLog:
             if can_write:
                 self._updated.add(key)
 
+    def add_skipped_reads(self, running: FileLog) -> None:
+        """Record what a concurrent call has read at other sites, as ``EarlierReads`` will later."""
+        for site in running._sites.keys() - self._sites.keys():
+            for key in [*running._sites[site]]:
+                if not (key in running._named or running._is_written(key)):
+                    self._read.setdefault(key, running._read[key])
+
     def add_write(self, path: str) -> None:
         """Record a file that the work writes or deletes, or a folder that it creates."""
         with paused():
             self._written[os.path.abspath(path)] = path
+
+    def add_append(self, path: str) -> None:
+        """Record a log. Other work appends to it too, so it has no state even if it is named."""
+        with paused():
+            self._appended.add(os.path.abspath(path))
 
     def finish(self, earlier: EarlierReads | None = None) -> tuple[FileState, ...]:
         """Return the states that must hold for the work's result to be reused."""
@@ -139,7 +152,7 @@ class FileLog:
                 states.update(self._finish_named(key, state))
             for key in self._returned.keys() - self._named.keys() - states.keys():
                 states.update(self._read_output(key, self._returned[key]))
-        return tuple(states.values())
+        return tuple(state for key, state in states.items() if key not in self._appended)
 
     def _exchange(self, earlier: EarlierReads) -> dict[str, FileState]:
         own = {key for key in self._read if not (key in self._named or self._is_written(key))}

@@ -78,6 +78,8 @@ def _add_to_logs(
         return lambda connection: connection.set_authorizer(partial(_authorize, write, files))
     elif call.name == "open" and _is_only_written(call):
         write(path)
+        for log in logs if _is_appended(call) else ():
+            log.add_append(path)
     elif call.name in ("open", *QUERY_FUNCTIONS) and _is_file_or_missing(path):
         read(path, can_write=call.name == "open" and _is_updated(call))
     return None
@@ -140,6 +142,12 @@ def _is_only_written(call: FileCall) -> bool:
     if isinstance(mode := _get_mode(call), int):
         return bool(mode & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL))
     return "r" not in str(mode)
+
+
+def _is_appended(call: FileCall) -> bool:
+    return (
+        bool(mode & os.O_APPEND) if isinstance(mode := _get_mode(call), int) else "a" in str(mode)
+    )
 
 
 def _is_updated(call: FileCall) -> bool:

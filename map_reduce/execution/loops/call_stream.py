@@ -62,7 +62,7 @@ IDLE_S_MAX = 1.0
 """Idle time after which a call stream frees its slot. Its process stays assigned to the loop."""
 
 _ReadItem = tuple[ReceivedItem, RecordCall | MapReduceError]
-"""An item together with its call, or with the error that prevented it from being unpickled."""
+"""An item together with its call, or with the error from unpickling it or looking it up."""
 
 _pacer = JobLocal(Pacer)
 
@@ -98,6 +98,11 @@ def run_call_stream(
             from map_reduce.execution.seeding import seeders
 
             stack.enter_context(seeders.watch_concurrent_calls(loop.seeder, loop.function))
+        if order.work.calls.limits.cache_key:
+            # Imported lazily, because few loops have a cache.
+            from map_reduce.execution.files.observer import observing
+
+            stack.enter_context(observing())
         journal_path = output.with_name("journal") if order.work.calls.limits.cache_key else None
         outbox = CallStreamOutbox(order.attempt, tracker, journal_path, counters, answer)
         answerer = ResponseBuilder(loop, order, output, tracker, node)
@@ -113,10 +118,7 @@ def run_call_stream(
             )
             ended.add_done_callback(lambda _: tracker.inbox.put(None))
             linker = CallLinker(
-                loop,
-                tracker,
-                has_answers=order.work.has_answers,
-                tracks_files=order.rules.tracks_files,
+                loop, tracker, order.work.calls.limits, has_answers=order.work.has_answers
             )
             ended.add_done_callback(lambda _: linker.close())
             stack.callback(ended.result)
@@ -124,7 +126,12 @@ def run_call_stream(
         for feed, files in _await_feeds(tracker):
             caller.feeds_begun += 1
             calls = [*_read_feed(feed, files, loop, tracker, concurrency)]
-            linker.link(feed, [call for _, call in calls if isinstance(call, LinkedCall)])
+            try:
+                linker.link(feed, [call for _, call in calls if isinstance(call, LinkedCall)])
+            except ConfigError as error:
+                # Fail these items instead of the stream, so that its running calls can finish.
+                calls = [(fed, error) for fed, _ in calls]
+            outbox.file_change = linker.file_change
             events.call_soon_threadsafe(caller.take, feed, calls)
             del feed, calls
     status = caller.status()
@@ -231,7 +238,7 @@ class _CallStreamRunner(CallRunner):
             _pacer.get(),
             can_move=calls.can_move,
             skips=order.skipping is not None,
-            tracks_files=order.rules.tracks_files,
+            limits=calls.limits,
         )
         self.feeds_begun = self._feeds_taken = 0
         self._is_single = is_in_script()

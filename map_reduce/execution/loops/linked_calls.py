@@ -4,6 +4,8 @@ Call results are cached under the digest of the worker's copy of an item. Unless
 of built-in types, the script cannot compute that digest, and sends its own digest instead. The call
 stream stores a *link* from the script's digest to the worker's, so that the script can find the
 result without a worker in later runs.
+
+The script also leaves an item to the call stream if it cannot confirm the files of its results.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_cache import CallResultKey, is_script_digest
+from map_reduce.messages.call_cache import UNCHECKED_DIGEST, CallResultKey, is_script_digest
 from map_reduce.messages.call_streams import FeedCallStream
+from map_reduce.messages.calls import CallLimits
 from map_reduce.pickling import markers
 
 if TYPE_CHECKING:
@@ -83,12 +86,17 @@ class LinkedCall(RecordCall):
 
 
 class CallLinker:
-    """Digests a call stream's items, and requests their cached results from the node."""
+    """Digests a call stream's items, and requests their cached results from the node.
+
+    Attributes:
+        file_change: as in ``Tally``.
+    """
 
     def __init__(
-        self, loop: LoopFunction, tracker: ProgressTracker, *, has_answers: bool, tracks_files: bool
+        self, loop: LoopFunction, tracker: ProgressTracker, limits: CallLimits, *, has_answers: bool
     ) -> None:
-        self._tracks_files = tracks_files
+        self._limits = limits
+        self.file_change = ""
         if loop.marker_tokens is None:
             loop.marker_tokens = frozenset(markers.TOKENS.values())
         self._known_markers = loop.marker_tokens
@@ -103,6 +111,7 @@ class CallLinker:
 
         Raises:
             OSError: the node cannot read the cache.
+            ConfigError: see ``FileCheck.resolve``.
         """
         if feed.tokens is not None:
             self._tokens = feed.tokens
@@ -112,7 +121,9 @@ class CallLinker:
         missing = {}
         for call in calls:
             values = self._loop.list_key_values(call.number, call.item)
-            call.script_digest, call.digest = call.digest, digester.digest(values)
+            if call.digest != UNCHECKED_DIGEST:
+                call.script_digest = call.digest
+            call.digest = digester.digest(values)
             if self._has_answers and not call.is_restored:
                 missing[call] = values
         digester.warn_if_unknown()
@@ -144,8 +155,10 @@ class CallLinker:
     def _look_up(self, wanted: list[tuple[LinkedCall, bytes, Sequence[Any]]]) -> None:
         """Load the cached result, if any, for each ``(call, digest, digested values)``."""
         # Imported lazily, because few loops need it.
-        from map_reduce.execution.calls import cached_results
+        from map_reduce.execution.calls import cached_results, changed_files
 
+        limits = self._limits
+        files = changed_files.FileCheck(limits.files, limits.cache_key, limits.step)
         # Use a separate digester, so that this process's tokens do not conflict with the script's.
         find = self._channel.find
         digester = self._make_digester()
@@ -156,7 +169,7 @@ class CallLinker:
             pickle.loads,
             self._digester,
             has_old_results=self._channel.has_old_results,
-            accepts_outdated=not self._tracks_files,
+            files=files,
         )
         queries = [
             cached_results.CacheQuery(CallResultKey(digest, call.origin_digest), values)
@@ -171,3 +184,4 @@ class CallLinker:
                     if not call.is_converted:
                         call.digest = found.digest
             del wanted[: len(results)], queries[: len(results)]
+        self.file_change = self.file_change or files.change

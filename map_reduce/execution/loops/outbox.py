@@ -45,6 +45,7 @@ class CallStreamOutbox:
         is_closing: whether the call stream has stopped accepting items.
         tokens: the object tokens to store with the results that are added from now on.
         called_s: the time spent in the user's function since the previous message.
+        file_change: as in ``Tally``. Any thread can set it.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class CallStreamOutbox:
         self.is_closing = self._was_closing = False
         self.tokens: ObjectTokens = ()
         self.called_s = 0.0
+        self.file_change = ""
         self._lane = lane
         self._tracker = tracker
         self._journal_path = journal_path
@@ -158,7 +160,11 @@ class CallStreamOutbox:
             watch()
         while self._thread_counters:
             self._counters.update(dict([self._thread_counters.popitem()]))
-        tally = Tally(tuple(sorted(self._counters.items())), warnings=get_collected_warnings())
+        tally = Tally(
+            tuple(sorted(self._counters.items())),
+            warnings=get_collected_warnings(),
+            file_change=self.file_change,
+        )
         results = tuple(self._answers)
         returned = tuple(self._returned)
         self._answers = []

@@ -70,6 +70,7 @@ class JobTally:
         self._errors: Counter[str] = Counter()
         self._clean_ups: Counter[tuple[str, str]] = Counter()
         self._total_loss = ""
+        self._file_change = ""
         self._has_printed = False
         self.warnings: Warnings = ()
         self._first_to_warn: dict[tuple[str, TaskPosition], Warnings] = {}
@@ -132,6 +133,7 @@ class JobTally:
         self._errors.update(dict(tally.errors))
         self._clean_ups.update(tally.clean_ups)
         self._total_loss = self._total_loss or tally.total_loss
+        self._file_change = self._file_change or tally.file_change
         self._has_printed |= tally.has_printed
         if tally.warnings:
             self._add_warnings((phase, task), tally.warnings)
@@ -229,6 +231,7 @@ class JobTally:
             unread_share=self._unread_share,
             unread_records=self._unread_records,
             has_printed=self._has_printed,
+            file_change=self._file_change,
             defaults=self._defaults,
             extra_failed=self.extra_failed,
             clean_ups=tuple(sorted(+self._clean_ups)),

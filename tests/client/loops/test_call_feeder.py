@@ -134,7 +134,6 @@ def test_cached_items_are_merged_into_ranges_and_separate_the_calls():
     assert loop.tokens == ("token",)
     loop.run.record_reused.assert_called_once_with(3, {"tokens": 15})
     assert cache.record_call.call_count == 3
-    cache.stamp_files.assert_called_once_with(finished)
 
 
 def test_mutable_item_is_digested_again_before_it_is_sent():
@@ -151,7 +150,6 @@ def test_items_after_a_partial_lookup_are_fed_next():
         loop.feed()
     assert not loop.feeder.can_feed()
     assert loop.sent == [0, 1, 2, 3, 4]
-    assert [len(one.args[0]) for one in cache.check_files.mock_calls] == [2, 2, 1]
 
 
 def test_stand_in_replaces_only_uncached_calls():
@@ -175,7 +173,6 @@ def test_cached_duplicate_adds_no_counters_and_ends_no_call_range(new_tracker):
     loop.feed()
     assert loop.sent == ["|", 1, 3]
     loop.run.record_reused.assert_called_once_with(2, {"tokens": 5})
-    assert [query.key.origin for *_, query in cache.check_files.call_args.args[0]] == [0, 1, 0, 3]
 
 
 def test_duplicates_receive_copies_during_and_after_the_call(new_tracker):
@@ -238,13 +235,12 @@ def test_cache_is_notified_of_outcomes_and_of_the_end(new_tracker):
     loop.feed()
     cache.reset_mock()
     outcomes = ItemOutcomes(0, 1, ["result"], 0, stored_id=0)
-    [copy] = loop.feeder.record_outcomes(outcomes)
+    assert len(loop.feeder.record_outcomes(outcomes)) == 1
     loop.feeder.finish()
     loop.feeder.close()
     assert cache.mock_calls == [
         call.evictions.poll(),
         call.record_used([0]),
-        call.stamp_files([outcomes, copy]),
         call.evictions.check(),
         call.close(),
     ]

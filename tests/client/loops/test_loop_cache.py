@@ -1,25 +1,22 @@
-"""The queries, warnings and file stamps of ``LoopCache``, without a store."""
+"""The queries and warnings of ``LoopCache``, without a store."""
 
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import ANY, Mock, call
 
 import pytest
-from loop_fakes import Clock
 
 from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
-from map_reduce.client.cache.edited_files import PathUse
 from map_reduce.client.loops import loop_cache
 from map_reduce.client.loops.loop_cache import LoopCache
 from map_reduce.counters import Origin
 from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.calls.cached_results import FoundCallResult
 from map_reduce.execution.calls.outcomes import digest_origin
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.fingerprints.items import digest_builtin_item
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, CallResultKey
 from map_reduce.plan.labels import StepLabel
-from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -31,7 +28,7 @@ def fakes(monkeypatch):
         "CacheLookup",
         "describe_loop",
         "EvictionWatch",
-        "FileWatch",
+        "check_shared_files",
         "CallResultReader",
         "CallResultLookup",
         "check_old_calls",
@@ -88,7 +85,7 @@ def test_script_digests_only_custom_items_and_ignores_code_with_a_version(fakes,
             [item],
         )
     assert cache.tokens == ("a", "b", "c")
-    fakes.CallResultLookup.assert_called_with(ANY, digester, ("c", "a"), ANY, accepts_outdated=ANY)
+    fakes.CallResultLookup.assert_called_with(ANY, digester, ("c", "a"), ANY, files=ANY)
 
 
 def test_seed_is_part_of_the_key_unless_only_a_worker_can_derive_it(fakes):
@@ -102,7 +99,7 @@ def test_seed_is_part_of_the_key_unless_only_a_worker_can_derive_it(fakes):
 
 
 def test_shared_result_warns_once_and_only_without_dedupe(fakes):
-    found = [None, SimpleNamespace(stored=SimpleNamespace(id=7))]
+    found = [None, FoundCallResult("result", SimpleNamespace(id=7), b"")]
     fakes.CallResultLookup().look_up.return_value = found
     open_cache(dedupe=True).record_used([7, 7])
     cache = open_cache()
@@ -110,35 +107,3 @@ def test_shared_result_warns_once_and_only_without_dedupe(fakes):
     with pytest.warns(MapReduceWarning, match="step 1"):
         cache.record_used([7])
     cache.record_used([7])
-
-
-def test_files_are_checked_per_item_and_stamped_in_batches_once_finished(fakes, monkeypatch):
-    clock = Clock(monkeypatch, loop_cache)
-    stamped = []
-    files = fakes.FileWatch()
-    files.stamp = lambda uses: stamped.append("".join(use.path for use in uses))
-    cache = open_cache()
-
-    def check(first, items, found):
-        read = [(at, item, 0, cache.build_query(item, at)) for at, item in enumerate(items, first)]
-        cache.check_files(read, found)
-
-    def finish(first, end):
-        cache.stamp_files([ItemOutcomes(first, end, b"", 0)])
-
-    check(10, [5, Path("a"), Path("b")], [None, "hit", None])
-    files.check.assert_called_once_with(
-        [PathUse(name, b"key" + cache.digest([Path(name)]), name == "a", ANY) for name in "ab"]
-    )
-    check(13, [(Path("c"), Path("d")), Path("e")], [None, None])
-    finish(10, 12)
-    finish(12, 13)
-    clock.advance(1.5)
-    finish(13, 14)
-    finish(14, 15)
-    check(15, [Path("f"), Path("g")], [None, None])
-    finish(15, 16)
-    assert stamped == ["a", "bcd", "e"]
-    cache.close()
-    assert stamped[3:] == ["f"]
-    fakes.CallResultReader().close.assert_called_once()

@@ -7,7 +7,7 @@ import pytest
 from expected_warnings import warns_of_skipped
 
 from map_reduce import Cache, Options, reducers
-from map_reduce.errors import MapReduceWarning
+from map_reduce.errors import ConfigError, MapReduceWarning
 
 pytestmark = pytest.mark.long
 
@@ -60,13 +60,17 @@ def double(number):
     return 2 * number
 
 
-def test_namesakes_under_a_cache_version_warn(read):
+@pytest.mark.parametrize("limits", [{"retry": 1}, {"version": "1"}])
+def test_namesakes_under_a_version_are_an_error(read, limits):
     namesake = FunctionType((lambda number: -number).__code__.replace(co_name="double"), globals())
     namesake.__qualname__ = "double"
     numbers = read([1, 3], options=Options(cache=Cache(version=uuid.uuid4().hex)))
-    with pytest.warns(MapReduceWarning, match="another function with the same name") as caught:
-        numbers.map(double, retry=1).map(namesake, retry=1).collect()
-    assert sum("the same name" in str(one.message) for one in caught) == 1
+    doubled = numbers.map(double, **limits)
+    assert doubled.map(double, **limits).collect() == [4, 12]
+    mixed = doubled.map(namesake, **limits)
+    for action in (mixed.collect, lambda: mixed.take(1)):
+        with pytest.raises(ConfigError, match="different function with the same name"):
+            action()
 
 
 def test_inserting_line_repeats_calls_only_if_map_uses_line_numbers(server, letters, options):

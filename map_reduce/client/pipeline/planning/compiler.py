@@ -94,6 +94,7 @@ def compile_plan(
         for step in steps.list_steps_to_run(ordered):
             check_variables(step.variables, step.name, step.place)
     if runs and options.cache:
+        from map_reduce.client.cache.call_keys import check_namesakes
         from map_reduce.client.cache.outdated_work import check_outdated_work
         from map_reduce.client.pipeline.planning.costly_steps import name_costly_work
 
@@ -101,6 +102,12 @@ def compile_plan(
         is_by_item = isinstance(options.cache, Cache) and options.cache.per_item
         name = partial(name_costly_work, ordered, is_preview=has_limit and not is_by_item)
         check_outdated_work(runner.session, name)
+        calls = (
+            (f"{step.name} at {step.place}", call)
+            for step in ordered
+            if isinstance(call := step.item_operation, plan.CallItems)
+        )
+        check_namesakes(runner.session, options, calls)
     if has_limit_or_persist(ordered):
         from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results
 

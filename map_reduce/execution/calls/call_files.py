@@ -1,0 +1,106 @@
+"""Records the files of each managed call. ``changed_files.py`` checks them in later runs.
+
+Their states are stored in the call's result, because a new key would repeat paid calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from itertools import filterfalse, islice
+from typing import Any
+
+from map_reduce.execution.calls.changed_files import get_digest_limit
+from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.files.file_log import EarlierReads, FileLog
+from map_reduce.execution.files.named_paths import list_paths
+from map_reduce.fingerprints.file_states import MISSING
+from map_reduce.messages.call_cache import FileRole, FileState
+from map_reduce.messages.calls import CallLimits
+
+LOADING_CALLS_MAX = 64
+"""Number of the oldest running calls that can be loading a file on behalf of the others."""
+
+
+@lru_cache(maxsize=64)
+def _get_earlier_reads(cache_key: str) -> EarlierReads:
+    """Return a function's earlier reads. In inline mode, its memos outlast a job."""
+    return EarlierReads()
+
+
+class CallFileRecorder:
+    """Gives each call of a cached step a file log. Use it only on the event loop."""
+
+    def __init__(self, limits: CallLimits, *, spreads: bool) -> None:
+        self._rules = limits.files
+        self._spreads = spreads
+        self._earlier = _get_earlier_reads(limits.cache_key)
+        self._running: dict[FileLog, None] = {}
+
+    async def open_log(self, call: RecordCall) -> FileLog:
+        """Return the log for all tries of a call, with the files that its items name."""
+        log = FileLog(get_digest_limit(self._rules))
+        values = [value for one in call.list_called_items() for value in self._list_values(one)]
+        if list_paths(values):
+            # Digesting a large file would block the other calls.
+            await asyncio.to_thread(log.add_item, values)
+        return log
+
+    @contextmanager
+    def recording(self, log: FileLog) -> Iterator[None]:
+        self._running[log] = None
+        try:
+            with log.recording():
+                yield
+        finally:
+            del self._running[log]
+
+    def finish(self, log: FileLog, call: RecordCall) -> None:
+        """Set the ``files`` of a call that has an outcome, and those of its batch's items."""
+        parts = call.list_called_items()
+        for part in parts:
+            # Inside a list, a label such as "docs" does not name a folder, and stops no later run.
+            log.add_result([part.result] if self._rules.is_paid else part.result)
+        for other in islice(self._running, LOADING_CALLS_MAX):
+            log.add_skipped_reads(other)
+        states = tuple(filterfalse(_is_new_folder, log.finish(self._earlier)))
+        if self._rules.has_version:
+            states = tuple(state for state in states if state.role == FileRole.ITEM)
+        call.files = states
+        if len(parts) == 1:
+            parts[0].files = states
+        elif states:
+            self._distribute(states, parts)
+
+    def _distribute(self, states: Sequence[FileState], parts: Sequence[RecordCall]) -> None:
+        """Give each item of a batch the files that it names, and those that no item names."""
+        owners: dict[str, set[RecordCall]] = {}
+        for part in parts:
+            for path in list_paths([*self._list_values(part), part.result]):
+                owners.setdefault(os.path.abspath(path), set()).add(part)
+        files: dict[RecordCall, list[FileState]] = {part: [] for part in parts}
+        for state in states:
+            named_by = {part for path in _iter_parents(state) for part in owners.get(path, ())}
+            for part in named_by or parts:
+                files[part].append(state)
+        for part in parts:
+            part.files = tuple(files[part])
+
+    def _list_values(self, call: RecordCall) -> Sequence[Any]:
+        return call.item if self._spreads else [call.item]
+
+
+def _is_new_folder(state: FileState) -> bool:
+    """Return whether a call has lost the race with another one to create their output folder."""
+    return state.role == FileRole.OTHER and state.stamp == MISSING and os.path.isdir(state.path)
+
+
+def _iter_parents(state: FileState) -> Iterator[str]:
+    """Yield a state's absolute path, and the folders above it."""
+    path = os.path.abspath(os.fsdecode(state.path))
+    while (parent := os.path.dirname(path)) != path:
+        yield path
+        path = parent
