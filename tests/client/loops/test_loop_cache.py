@@ -29,6 +29,7 @@ def fakes(monkeypatch):
         "describe_loop",
         "EvictionWatch",
         "check_shared_files",
+        "choose_file_rules",
         "CallResultReader",
         "CallResultLookup",
         "check_old_calls",

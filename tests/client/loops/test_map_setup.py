@@ -110,7 +110,9 @@ def test_limits_and_cache_are_passed_to_the_function_run_and_feeder(fakes):
     assert function.seeder.name_call("a") == create_first_seeder(0, "map(echo)").name_call("a")
     cache = fakes.LoopCache.return_value
     arguments = fakes.LoopRun.call_args.kwargs
-    assert arguments["limits"] == CallLimits(3, 5, cache.key, 9, step=function.label.text)
+    assert arguments["limits"] == CallLimits(
+        3, 5, cache.key, 9, step=function.label.text, files=cache.file_rules
+    )
     assert (arguments["has_answers"], arguments["has_default"]) == (cache.has_answers, True)
     fakes.CallFeeder.assert_called_once_with(
         loop.items, run, BatchDependencies("code"), cache, "tracker", ...
