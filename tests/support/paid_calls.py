@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from switches import is_on
 from waiting import hang
 
 from map_reduce import Options, ServerInterface
@@ -31,7 +32,7 @@ def take_ticket(folder):
 
 
 def square(folder, item):
-    if os.path.exists(f"{folder}/stall") and not take_ticket(folder):
+    if is_on(f"{folder}/stall") and not take_ticket(folder):
         Path(folder, f"waits-{item}").touch()
         hang()
     with open(f"{folder}/answers", "a") as file:

@@ -5,6 +5,7 @@ from types import FunctionType
 
 import pytest
 from expected_warnings import warns_of_skipped
+from switches import is_on
 
 from map_reduce import Cache, Options, reducers
 from map_reduce.errors import ConfigError, MapReduceWarning
@@ -35,7 +36,7 @@ def test_cached_calls_are_reused_after_limits_and_other_steps_change(read, calls
 
 def test_rerun_updates_later_stages_when_failed_call_succeeds(read, calls, options, tmp_path):
     marker = tmp_path / "is-up"
-    ask = calls.wrap("ask", lambda n: n if n != 2 or marker.exists() else 1 / 0)
+    ask = calls.wrap("ask", lambda n: n if n != 2 or is_on(marker) else 1 / 0)
     skipping = options(on_bad_record="skip:1")
     asked = read(range(4), options=skipping).map(ask, concurrency=2)
     joined = read(range(50), options=skipping).join(asked, on=abs, how="semi")

@@ -132,7 +132,7 @@ def test_two_projects_share_no_results(read, version, monkeypatch):
 def test_different_functions_with_same_name_and_version_are_rejected(read, version):
     first, second = (define(PROMPT=prompt) for prompt in "xy")
     steps = read(["a"], options=CACHE).map(first, version=version).map(second, version=version)
-    with pytest.raises(ConfigError, match="Give them different versions"):
+    with pytest.raises(ConfigError, match="give the steps different versions"):
         steps.collect()
 
 

@@ -21,12 +21,15 @@ OBSOLETE = "cannot reuse its remaining work"
 FUNCTIONS = """
 import os, time
 from map_reduce import Options
+from map_reduce.execution.files.file_log import paused
 
 def call(name):
     with open(f"{FOLDER}/{name}.calls", "a") as bill:
         bill.write("x")
-    while not os.path.exists(f"{FOLDER}/{name}.gate"):
-        time.sleep(0.02)
+    # The result must not depend on the gate.
+    with paused():
+        while not os.path.exists(f"{FOLDER}/{name}.gate"):
+            time.sleep(0.02)
 
 def first(item):
     return item if FOLDER else None

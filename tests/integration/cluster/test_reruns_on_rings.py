@@ -29,12 +29,15 @@ WARNING = "calls may be paid for twice"
 PROGRAM = """
 import os, signal, sys, time, types
 from map_reduce import Options
+from map_reduce.execution.files.file_log import paused
 
 def ask(text):
     with open(FOLDER + "/calls", "a") as bill:
         bill.write("x")
-    while not os.path.exists(FOLDER + "/gate"):
-        time.sleep(0.02)
+    # The result must not depend on the gate.
+    with paused():
+        while not os.path.exists(FOLDER + "/gate"):
+            time.sleep(0.02)
     return text.upper()
 
 def ask_line(_, line):
