@@ -126,6 +126,7 @@ class JobReport(msgspec.Struct, frozen=True):
         figures = job.figures
         time_s = progress.elapsed_s if time_s is None else time_s
         tasks_s = figures.map_s.total + figures.reduce_s.total
+        file_change = "" if isinstance(job, JobLine) else job.tally.file_change
         return cls(
             job_id=job.job_id,
             name=job.name,
@@ -148,7 +149,7 @@ class JobReport(msgspec.Struct, frozen=True):
             reading_share=_library_time_fraction(figures, figures.reading_s),
             grouping_share=_library_time_fraction(figures, figures.grouping_s),
             writing_share=_library_time_fraction(figures, figures.writing_s),
-            cache=describe_cache(figures, job.tally.file_change),
+            cache=describe_cache(figures, file_change),
             records_reused=figures.records_reused,
             calls=figures.calls_started,
             calls_retried=figures.calls_retried,

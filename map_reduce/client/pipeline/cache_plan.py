@@ -217,9 +217,9 @@ class PipelineCache:
         for calls in self._calls.values():
             calls.warn_if_results_not_reused(self._session.cache, self._job_name)
             calls.record_run(self._session.cache, self._job_name, job_id)
-            call = self._plan.stages[calls.stage - 1].call
+            call = self._get_call(calls.stage)
             for function, columns in self._call_columns:
-                if call is not None and call.function is function:
+                if call.function is function:
                     calls.record_columns(self._session.cache, owner, columns)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_reusable_stages())
         return CachePlan(

@@ -6,11 +6,11 @@ import os
 import re
 import shutil
 import threading
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from waiting import eventually, take_time
 
 from map_reduce import Cache, Options, ServerInterface, reducers
 from map_reduce.errors import ConfigError
@@ -140,6 +140,7 @@ def test_step_without_limits_repeats_its_calls_and_names_the_file(server, projec
     asked.collect()
     project.write("prompt.txt", "2")
     assert re.search(r"so 3 calls\n.*prompt.txt' has changed", str(asked.estimate()))
+    assert "prompt.txt' has changed" in str(asked.explain())
     run = asked.start()
     assert [row["answer"] for row in run.result()] == answers("2")
     assert re.match(r"reused 0 of 3 calls \(the file .*prompt.txt' has changed\)", run.report.cache)
@@ -178,7 +179,7 @@ def test_lookup_stops_for_a_deleted_output_even_if_errors_are_skipped(server, pr
 def test_edit_repeats_only_the_item_that_names_the_file(server, project, is_batch):
     def read(row):
         text = project.read(*row)
-        time.sleep(0.01)
+        take_time(0.01)
         return text
 
     rows = [(project.write(f"{number}.txt", "old"),) for number in range(8)]
@@ -211,12 +212,11 @@ def test_call_depends_on_a_file_that_a_running_call_has_loaded(project):
         # The first call loads the prompt, and finishes after the second one.
         if item == "a":
             LOADED["prompt"] = project.read("prompt.txt")
-        while "prompt" not in LOADED:
-            time.sleep(0.001)
+        eventually(lambda: "prompt" in LOADED)
         used = LOADED.setdefault("used", threading.Event())
         if item == "a":
             used.wait()
-            time.sleep(0.05)
+            take_time(0.05)
         used.set()
         return LOADED["prompt"] + item
 
