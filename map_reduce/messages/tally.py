@@ -271,6 +271,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         defaults: how many of the skipped records were replaced by the ``default=`` value.
         extra_failed: the additional items of batches that failed as a whole, and of a fold's or an
             aggregate's skipped keys. Each batch or key is also counted as one record or key.
+        file_change: describes the first changed file that has caused a managed call.
         clean_ups: a (node, log id) pair for the workers that need a clean-up. The id is "" unless
             they hold data (``workers/clean_up_log.py``).
         levels: an attempt's items that are not records or keys. A job's tally omits them.
@@ -306,6 +307,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     clean_ups: tuple[tuple[str, str], ...] = ()
     levels: tuple[LevelCount, ...] = ()
     file_notes: tuple[bytes, ...] = ()
+    file_change: str = ""
 
     def without_frames(self) -> "Tally":
         """Return a copy without tracebacks, because the cache must not store the user's code."""

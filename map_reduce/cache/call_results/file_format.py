@@ -60,6 +60,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_recorded: bool = False
     files: tuple[FileState, ...] = ()
     is_shared: bool = False
+    stored_at_ms: int = 0
 
 
 class IndexRow(NamedTuple):
@@ -146,6 +147,7 @@ def to_row(row: JournalRow, answer_id: int, token_set: int) -> AnswerRow:
         token_set,
         row.changes_item,
         files=row.files,
+        stored_at_ms=row.stored_at_ms,
     )
 
 

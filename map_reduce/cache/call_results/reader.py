@@ -247,6 +247,7 @@ def _to_result(index: CallResultIndex, row: AnswerRow) -> CachedCallResult:
         row.is_recorded,
         row.files,
         row.is_shared,
+        row.stored_at_ms,
     )
 
 

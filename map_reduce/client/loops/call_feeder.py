@@ -70,7 +70,7 @@ class CallFeeder:
 
     def feed(self) -> Iterable[Outcomes]:
         group = self._group or self._read_group()
-        found: Sequence[FoundCallResult | None] = [None] * len(group)
+        found: Sequence[FoundCallResult | bytes | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
         # Each range holds the calls between two cached items.
@@ -87,7 +87,7 @@ class CallFeeder:
                 for copy in self._equal_items.copy(first, number):
                     copies.append(copy)
                     copied_bytes += len(copy.results)
-            elif answer is not None:
+            elif not (answer is None or isinstance(answer, bytes)):
                 reused.append((number, first, answer))
                 # A duplicate never had a call of its own, so it does not end a failure streak.
                 if number == first and (call_ranges[-1] or len(call_ranges) == 1):
@@ -95,9 +95,10 @@ class CallFeeder:
             elif self._stand_in is not ...:
                 uncalled.append(ReusedResults(number, number + 1, [self._stand_in], 0))
             else:
-                if self._cache is not None and question is not None:
+                if self._cache is not None and answer is None:
                     self._cache.record_call()
-                call_ranges[-1].append(CallItem(number, item, self._digest_for_caching(question)))
+                digest = answer or self._digest_for_caching(question)
+                call_ranges[-1].append(CallItem(number, item, digest))
                 if self._equal_items is not None:
                     self._equal_items.record_call(first, number)
         self._group = group[handled:]

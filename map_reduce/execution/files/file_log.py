@@ -57,6 +57,7 @@ class FileLog:
         self._returned: dict[str, str] = {}
         self._read: dict[str, FileState] = {}
         self._updated: set[str] = set()
+        self._appended: set[str] = set()
         self._written: dict[str, str] = {}
         self._sites: dict[Site, set[str]] = {}
         self._last_key = ""
@@ -130,11 +131,23 @@ class FileLog:
             if can_write:
                 self._updated.add(key)
 
+    def add_skipped_reads(self, running: FileLog) -> None:
+        """Record what a concurrent call has read at other sites, as ``EarlierReads`` will later."""
+        for site in running._sites.keys() - self._sites.keys():
+            for key in [*running._sites[site]]:
+                if not (key in running._named or running._is_written(key)):
+                    self._read.setdefault(key, running._read[key])
+
     def add_write(self, path: str) -> None:
         """Record a file that the work writes or deletes, or a folder that it creates."""
         with paused():
             self._written[key := os.path.abspath(path)] = path
             forget_read(key)
+
+    def add_append(self, path: str) -> None:
+        """Record a log. Other work appends to it too, so it has no state even if it is named."""
+        with paused():
+            self._appended.add(os.path.abspath(path))
 
     def finish(self, earlier: EarlierReads | None = None) -> tuple[FileState, ...]:
         """Return the states that must hold for the work's result to be reused."""
@@ -146,7 +159,7 @@ class FileLog:
                 states.update(self._finish_named(key, state))
             for key in self._returned.keys() - self._named.keys() - states.keys():
                 states.update(self._read_output(key, self._returned[key]))
-        return tuple(states.values())
+        return tuple(state for key, state in states.items() if key not in self._appended)
 
     def add_earlier_reads(self, earlier: EarlierReads) -> None:
         """Record the files that the work's function can have kept in memory, after the work."""

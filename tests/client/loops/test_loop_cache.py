@@ -1,4 +1,4 @@
-"""The queries, warnings and file stamps of ``LoopCache``, without a store."""
+"""The queries and warnings of ``LoopCache``, without a store."""
 
 from types import SimpleNamespace
 from unittest.mock import ANY, Mock, call
@@ -11,6 +11,7 @@ from map_reduce.client.loops import loop_cache
 from map_reduce.client.loops.loop_cache import LoopCache
 from map_reduce.counters import Origin
 from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.calls.cached_results import FoundCallResult
 from map_reduce.execution.calls.outcomes import digest_origin
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.fingerprints.items import digest_builtin_item
@@ -27,6 +28,8 @@ def fakes(monkeypatch):
         "CacheLookup",
         "describe_loop",
         "EvictionWatch",
+        "check_shared_files",
+        "choose_file_rules",
         "CallResultReader",
         "CallResultLookup",
         "check_old_calls",
@@ -83,7 +86,7 @@ def test_script_digests_only_custom_items_and_ignores_code_with_a_version(fakes,
             [item],
         )
     assert cache.tokens == ("a", "b", "c")
-    fakes.CallResultLookup.assert_called_with(ANY, digester, ("c", "a"), ANY, accepts_outdated=ANY)
+    fakes.CallResultLookup.assert_called_with(ANY, digester, ("c", "a"), ANY, files=ANY)
 
 
 def test_seed_is_part_of_the_key_unless_only_a_worker_can_derive_it(fakes):
@@ -97,7 +100,7 @@ def test_seed_is_part_of_the_key_unless_only_a_worker_can_derive_it(fakes):
 
 
 def test_shared_result_warns_once_and_only_without_dedupe(fakes):
-    found = [None, SimpleNamespace(stored=SimpleNamespace(id=7))]
+    found = [None, FoundCallResult("result", SimpleNamespace(id=7), b"")]
     fakes.CallResultLookup().look_up.return_value = found
     open_cache(dedupe=True).record_used([7, 7])
     cache = open_cache()
