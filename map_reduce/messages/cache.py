@@ -229,7 +229,7 @@ class CachedFunction(msgspec.Struct, frozen=True, array_like=True):
         uses_key: whether a job's map function can read its first argument.
         drops_items: whether the step discards each item after its call.
         passes_results: whether a later step gets the results themselves, rather than their pickles.
-        has_version: whether only the files that an item names can invalidate a result.
+        has_version: whether only the files that an item or a result names can invalidate it.
     """
 
     step: int

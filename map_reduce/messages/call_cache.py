@@ -51,9 +51,15 @@ class FileRole(IntEnum):
     ITEM = 0
     """The item names this file or folder, and the call has left it unchanged."""
     OTHER = 1
-    """The call has read or written this file, or its result names this file or folder."""
+    """The call has read this file, or its code names it."""
     LISTED = 2
     """The call has listed this folder, so only the names in it count."""
+    OUTPUT = 3
+    """The result names this path, or the item names it and the call has written it."""
+
+
+VERSIONED_ROLES = (FileRole.ITEM, FileRole.OUTPUT)
+"""The roles that count under a ``version``, which stands for the code and the files it reads."""
 
 
 class FileState(msgspec.Struct, frozen=True, array_like=True, gc=False):

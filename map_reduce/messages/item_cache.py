@@ -57,10 +57,6 @@ class NewResults(msgspec.Struct, frozen=True, array_like=True):
     results: list[tuple[bytes, CachedCallResult]]
 
 
-FileStamp = tuple[bytes, bytes]
-"""A path that an item names, and a digest of the file's state."""
-
-
 class UseRecord(msgspec.Struct, frozen=True, array_like=True):
     """The results by item that a run is already using."""
 

@@ -20,7 +20,8 @@ import pytest
 
 from map_reduce import per_worker
 from map_reduce.execution.files import observer
-from map_reduce.execution.files.file_log import EarlierReads, FileLog
+from map_reduce.execution.files.earlier_reads import EarlierReads
+from map_reduce.execution.files.file_log import FileLog
 from map_reduce.execution.files.named_paths import list_paths
 from map_reduce.fingerprints import file_states
 from map_reduce.fingerprints.file_states import find_changed

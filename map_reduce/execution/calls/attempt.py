@@ -165,7 +165,6 @@ class AttemptCalls:
         self._answers = UsedResultIds()
         self._warnings: Warnings = ()
         self._has_reconnected = False
-        self._names_files = False
         limits = self._calls.limits
         self._files = FileCheck(limits.files, limits.cache_key, limits.step, is_dry=managed.is_dry)
         self._has_changes = False
@@ -198,11 +197,6 @@ class AttemptCalls:
                 seeder = self._managed.seeder
                 function = self._managed.function
                 stack.enter_context(seeders.watch_concurrent_calls(seeder, function))
-            if self._calls.limits.cache_key:
-                # Imported lazily, because few runs have a cache.
-                from map_reduce.execution.files.observer import observing
-
-                stack.enter_context(observing())
             journals = None
             if self._local.journals:
                 journals = stack.enter_context(closing(JournalIndex(self._local.journals)))
@@ -405,7 +399,6 @@ class AttemptCalls:
             counter(name).add(amount)
         self._counts["records_reused"] += call.is_cached
         self._counts["items_reused"] += call.count_cached()
-        self._names_files |= any(one.files for one in call.list_items())
         limits = self._calls.limits
         self._has_changes |= any(one.changes_item for one in call.list_items())
         if limits.cache_key and not (self._managed.dedupes or self._warnings):
@@ -515,7 +508,6 @@ class AttemptCalls:
             warnings=warnings,
             # Do not cache the stage, because another run's later steps could see the changes.
             uncertain=int(output.tally.uncertain or self._has_changes),
-            file_readers=int(self._names_files),
             file_change=self._files.change,
             answers=self._answers.get_attempt_ids(),
             extra_failed=self._extra_failed,

@@ -9,35 +9,36 @@ import asyncio
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
 from itertools import filterfalse, islice
 from typing import Any
 
 from map_reduce.execution.calls.changed_files import get_digest_limit
 from map_reduce.execution.calls.outcomes import RecordCall
-from map_reduce.execution.files.file_log import EarlierReads, FileLog
+from map_reduce.execution.files.earlier_reads import EarlierReads
+from map_reduce.execution.files.file_log import FileLog, paused
 from map_reduce.execution.files.named_paths import list_paths
 from map_reduce.fingerprints.file_states import MISSING
-from map_reduce.messages.call_cache import FileRole, FileState
+from map_reduce.messages.call_cache import VERSIONED_ROLES, FileRole, FileState
 from map_reduce.messages.calls import CallLimits
+from map_reduce.util.job_local import JobLocal
 
 LOADING_CALLS_MAX = 64
 """Number of the oldest running calls that can be loading a file on behalf of the others."""
 
-
-@lru_cache(maxsize=64)
-def _get_earlier_reads(cache_key: str) -> EarlierReads:
-    """Return a function's earlier reads. In inline mode, its memos outlast a job."""
-    return EarlierReads()
+_earlier_reads: JobLocal[dict[str, EarlierReads]] = JobLocal(dict)
+"""The earlier reads of each function of the job, by its cache key."""
 
 
 class CallFileRecorder:
     """Gives each call of a cached step a file log. Use it only on the event loop."""
 
-    def __init__(self, limits: CallLimits, *, spreads: bool) -> None:
+    def __init__(self, limits: CallLimits, function: object, *, spreads: bool) -> None:
         self._rules = limits.files
         self._spreads = spreads
-        self._earlier = _get_earlier_reads(limits.cache_key)
+        if limits.cache_key not in (known := _earlier_reads.get()):
+            with paused():
+                known[limits.cache_key] = EarlierReads(function)
+        self._earlier = known[limits.cache_key]
         self._running: dict[FileLog, None] = {}
 
     async def open_log(self, call: RecordCall) -> FileLog:
@@ -68,7 +69,9 @@ class CallFileRecorder:
             log.add_skipped_reads(other)
         states = tuple(filterfalse(_is_new_folder, log.finish(self._earlier)))
         if self._rules.has_version:
-            states = tuple(state for state in states if state.role == FileRole.ITEM)
+            # A version is the user's consent to keep paid results, even without their outputs.
+            roles = (FileRole.ITEM,) if self._rules.is_paid else VERSIONED_ROLES
+            states = tuple(state for state in states if state.role in roles)
         call.files = states
         if len(parts) == 1:
             parts[0].files = states

@@ -81,7 +81,9 @@ class CallRunner:
             # Imported lazily, because few runs have a cache.
             from map_reduce.execution.calls import call_files
 
-            self._files = call_files.CallFileRecorder(limits, spreads=managed.spreads)
+            self._files = call_files.CallFileRecorder(
+                limits, managed.function, spreads=managed.spreads
+            )
         self._managed = managed
         self._timeout_s = timeout_s
         self._tracker = tracker

@@ -21,8 +21,13 @@ from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
-from map_reduce.execution.files.earlier_reads import EarlierReads as EarlierReads
-from map_reduce.execution.files.earlier_reads import Site, States, forget_read, remember_read
+from map_reduce.execution.files.earlier_reads import (
+    EarlierReads,
+    Site,
+    States,
+    forget_read,
+    remember_read,
+)
 from map_reduce.execution.files.named_paths import list_paths
 from map_reduce.fingerprints.file_states import (
     DIGESTED_BYTES_MAX,
@@ -30,7 +35,7 @@ from map_reduce.fingerprints.file_states import (
     has_changed,
     read_state,
 )
-from map_reduce.messages.call_cache import FileRole, FileState
+from map_reduce.messages.call_cache import VERSIONED_ROLES, FileRole, FileState
 
 OPEN_LOGS: ContextVar[tuple[FileLog, ...]] = ContextVar("the open file logs", default=())
 """The logs that record the file calls of the running code, outermost first."""
@@ -99,9 +104,8 @@ class FileLog:
         for state in states:
             key = _make_key(os.fsdecode(state.path), state.role)
             known = self._read.setdefault(key, state)
-            # A version ignores all other roles.
-            if state.role == FileRole.ITEM and known.role != FileRole.ITEM:
-                self._read[key] = replace(known, role=FileRole.ITEM)
+            if state.role in VERSIONED_ROLES and known.role not in VERSIONED_ROLES:
+                self._read[key] = replace(known, role=state.role)
 
     def add_set_up(self, log: FileLog) -> None:
         """Record the use of a ``per_worker`` value, through which the work can still write."""
@@ -213,7 +217,7 @@ class FileLog:
     def _read_output(self, key: str, path: str) -> dict[str, FileState]:
         """Return an output's state. Other calls can share a folder, so only own files count."""
         paths = {one: self._written[one] for one in self._list_written(key)} or {key: path}
-        return {one: self._read_state(paths[one], FileRole.OTHER) for one in paths}
+        return {one: self._read_state(paths[one], FileRole.OUTPUT) for one in paths}
 
     def _list_written(self, folder: str) -> list[str]:
         if not os.path.isdir(folder):

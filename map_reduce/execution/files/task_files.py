@@ -15,12 +15,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.execution.files.file_log import EarlierReads, FileLog, paused
+from map_reduce.execution.files.earlier_reads import EarlierReads
+from map_reduce.execution.files.file_log import FileLog, paused
 from map_reduce.execution.files.observer import observing, recording_threads
 from map_reduce.execution.files.path_watch import PathWatch
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.messages.cache import FileTracking
-from map_reduce.messages.call_cache import FileRole, FileState
+from map_reduce.messages.call_cache import VERSIONED_ROLES, FileRole, FileState
 from map_reduce.messages.entry_names import file_note_name
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import Tally
@@ -118,7 +119,7 @@ class TaskFiles(FileLog):
             states = {state: None for earlier in functions for state in self.finish(earlier)}
             super().__init__()
             self._has_read = False
-        counts = (FileRole.ITEM,) if self._rules.has_version else tuple(FileRole)
+        counts = VERSIONED_ROLES if self._rules.has_version else tuple(FileRole)
         counted = [state for state in states if state.role in counts]
         self.add_to_stage(counted)
         return counted

@@ -36,7 +36,12 @@ from map_reduce.fingerprints.file_states import is_changed_since
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CachedFunction
-from map_reduce.messages.call_cache import CachedCallResult, CallResultKey, FileRole, FileState
+from map_reduce.messages.call_cache import (
+    VERSIONED_ROLES,
+    CachedCallResult,
+    CallResultKey,
+    FileState,
+)
 from map_reduce.messages.item_cache import CHUNK_BITS
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import known_secrets
@@ -204,7 +209,7 @@ class _Lookup:
         while (stored := self._channel.find(cached.key, keys[0].digest)) is not None:
             if not (stored.is_shared and cached.passes_results) and self._covers_item(stored):
                 if cached.has_version:
-                    named = tuple(one for one in stored.files if one.role == FileRole.ITEM)
+                    named = tuple(one for one in stored.files if one.role in VERSIONED_ROLES)
                     stored = replace(stored, files=named) if named != stored.files else stored
                 break
         return [stored]
