@@ -110,13 +110,14 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
         options = Options(cache=Cache(files="stopwords.txt", values={"model": "small"}))
 
     Args:
-        files: files, folders or patterns that the functions read. If their content changes,
-            everything is mapped again.
+        files: files, folders or patterns that the cache cannot see the functions read. If their
+            content changes, everything is mapped again.
         values: any other data that the results depend on, such as the name of a model.
         version: replaces the fingerprint of the code. Edits to the functions, and to anything they
             use, are then ignored until you change the version.
         take_over: a code, or a list of codes, from a warning about results that were cached before
-            a move or another change. The step then reuses those results.
+            a move or another change. The step then reuses those results. An error about a changed
+            file also offers a code that repeats its calls.
         per_item: True to also store each slow call under its function and its item. A later run
             then reuses the result wherever the item is, such as in an edited file. Use it only if
             each function's result depends on nothing but its item.
