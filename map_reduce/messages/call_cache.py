@@ -56,9 +56,11 @@ class FileRole(IntEnum):
     """The call has listed this folder, so only the names in it count."""
     OUTPUT = 3
     """The result names this path, or the item names it and the call has written it."""
+    UNREAD = 4
+    """A field of a paid call's item names this path, but the call was not seen to read it."""
 
 
-VERSIONED_ROLES = (FileRole.ITEM, FileRole.OUTPUT)
+VERSIONED_ROLES = (FileRole.ITEM, FileRole.OUTPUT, FileRole.UNREAD)
 """The roles that count under a ``version``, which stands for the code and the files it reads."""
 
 

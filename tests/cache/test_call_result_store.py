@@ -73,6 +73,7 @@ class TestSelection:
             0.0,
             False,
             (),
+            False,
             0,
         )
         assert (second.tokens, third) == ((), None)

@@ -7,6 +7,7 @@ import sys
 
 import paid_calls
 import pytest
+from switches import locate
 from waiting import eventually
 
 from map_reduce import Options, ServerInterface
@@ -27,7 +28,7 @@ def test_ring_and_script_resume_from_each_others_cached_results(tmp_path, monkey
     cache, early, late = tmp_path / "cache", tmp_path / "early", tmp_path / "late"
     early.mkdir()
     late.mkdir()
-    (late / "stall").touch()
+    locate(late, "stall").touch()
     monkeypatch.setenv("MR_CACHE_FOLDER", str(cache))
     settings = {"MR_SHARED_CACHE_FOLDER": str(cache), "MR_HANDOVER_S_MAX": "0"}
     with (
@@ -59,6 +60,6 @@ def test_ring_and_script_resume_from_each_others_cached_results(tmp_path, monkey
                 ended.terminate()
         for node in ring.nodes:
             ring.stop(node)
-    (late / "stall").unlink()
+    locate(late, "stall").unlink()
     assert f"total {paid_calls.TOTAL} " in subprocess.check_output(program, text=True)
     assert paid_calls.list_answers(late) == paid_calls.ITEMS

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from switches import is_on
+from switches import is_on, locate
 from waiting import hang
 
 from map_reduce import Options, ServerInterface
@@ -32,7 +32,7 @@ def take_ticket(folder):
 
 
 def square(folder, item):
-    if is_on(f"{folder}/stall") and not take_ticket(folder):
+    if is_on(locate(folder, "stall")) and not take_ticket(folder):
         Path(folder, f"waits-{item}").touch()
         hang()
     with open(f"{folder}/answers", "a") as file:

@@ -13,9 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from switches import is_on, locate
 from waiting import hang, take_time
 
 from map_reduce import Options, ServerInterface
+from map_reduce.execution.files.file_log import paused
 
 ITEMS = 1000
 CONCURRENCY = 4
@@ -31,8 +33,10 @@ class Call(NamedTuple):
 
 
 def draw(folder, item):
-    take_time(SLOW_CALL_S if os.path.exists(f"{folder}/slow") else QUICK_CALL_S)
-    if count_calls(folder) >= os.path.getsize(f"{folder}/allowed"):
+    take_time(SLOW_CALL_S if is_on(locate(folder, "slow")) else QUICK_CALL_S)
+    with paused():
+        is_over_limit = count_calls(folder) >= os.path.getsize(locate(folder, "allowed"))
+    if is_over_limit:
         hang()
     answer = secrets.token_hex(8)
     with open(f"{folder}/calls", "a") as log:
@@ -43,10 +47,10 @@ def draw(folder, item):
 def prepare(folder, calls_max, is_slow=False):
     """Make calls hang once ``calls_max`` are logged, so that the test can kill the run in time."""
     Path(folder, "calls").touch()
-    Path(folder, "allowed").write_bytes(bytes(calls_max))
-    Path(folder, "slow").unlink(missing_ok=True)
+    locate(folder, "allowed").write_bytes(bytes(calls_max))
+    locate(folder, "slow").unlink(missing_ok=True)
     if is_slow:
-        Path(folder, "slow").touch()
+        locate(folder, "slow").touch()
 
 
 def count_calls(folder):

@@ -14,6 +14,7 @@ from typing import Any
 
 from map_reduce.execution.calls.changed_files import get_digest_limit
 from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.calls.paid_files import PaidFiles
 from map_reduce.execution.files.earlier_reads import EarlierReads
 from map_reduce.execution.files.file_log import FileLog, paused
 from map_reduce.execution.files.named_paths import list_paths
@@ -25,8 +26,8 @@ from map_reduce.util.job_local import JobLocal
 LOADING_CALLS_MAX = 64
 """Number of the oldest running calls that can be loading a file on behalf of the others."""
 
-_earlier_reads: JobLocal[dict[str, EarlierReads]] = JobLocal(dict)
-"""The earlier reads of each function of the job, by its cache key."""
+_functions: JobLocal[dict[str, tuple[EarlierReads, PaidFiles | None]]] = JobLocal(dict)
+"""What the job's attempts have learned about each function, by its cache key."""
 
 
 class CallFileRecorder:
@@ -35,16 +36,19 @@ class CallFileRecorder:
     def __init__(self, limits: CallLimits, function: object, *, spreads: bool) -> None:
         self._rules = limits.files
         self._spreads = spreads
-        if limits.cache_key not in (known := _earlier_reads.get()):
+        if limits.cache_key not in (known := _functions.get()):
             with paused():
-                known[limits.cache_key] = EarlierReads(function)
-        self._earlier = known[limits.cache_key]
+                paid = PaidFiles(function) if self._rules.is_paid else None
+                known[limits.cache_key] = EarlierReads(function), paid
+        self._earlier, self._paid = known[limits.cache_key]
         self._running: dict[FileLog, None] = {}
 
     async def open_log(self, call: RecordCall) -> FileLog:
         """Return the log for all tries of a call, with the files that its items name."""
         log = FileLog(get_digest_limit(self._rules))
-        values = [value for one in call.list_called_items() for value in self._list_values(one)]
+        values = self._list_all_values(call)
+        if self._paid is not None and len(values) == 1:
+            values = [self._paid.narrow(values[0])]
         if list_paths(values):
             # Digesting a large file would block the other calls.
             await asyncio.to_thread(log.add_item, values)
@@ -68,9 +72,13 @@ class CallFileRecorder:
         for other in islice(self._running, LOADING_CALLS_MAX):
             log.add_skipped_reads(other)
         states = tuple(filterfalse(_is_new_folder, log.finish(self._earlier)))
+        if self._paid is not None and states:
+            results = [part.result for part in parts]
+            with paused():
+                states = tuple(self._paid.select(states, log, self._list_all_values(call), results))
         if self._rules.has_version:
             # A version is the user's consent to keep paid results, even without their outputs.
-            roles = (FileRole.ITEM,) if self._rules.is_paid else VERSIONED_ROLES
+            roles = (FileRole.ITEM, FileRole.UNREAD) if self._rules.is_paid else VERSIONED_ROLES
             states = tuple(state for state in states if state.role in roles)
         call.files = states
         if len(parts) == 1:
@@ -91,6 +99,9 @@ class CallFileRecorder:
                 files[part].append(state)
         for part in parts:
             part.files = tuple(files[part])
+
+    def _list_all_values(self, call: RecordCall) -> list[Any]:
+        return [value for one in call.list_called_items() for value in self._list_values(one)]
 
     def _list_values(self, call: RecordCall) -> Sequence[Any]:
         return call.item if self._spreads else [call.item]

@@ -16,7 +16,7 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -36,6 +36,9 @@ from map_reduce.fingerprints.file_states import (
     read_state,
 )
 from map_reduce.messages.call_cache import VERSIONED_ROLES, FileRole, FileState
+
+Access = Literal["test", "read", "update"]
+"""How a path is used. After an "update", a change until the end of the work is the work's own."""
 
 OPEN_LOGS: ContextVar[tuple[FileLog, ...]] = ContextVar("the open file logs", default=())
 """The logs that record the file calls of the running code, outermost first."""
@@ -62,6 +65,8 @@ class FileLog:
         self._returned: dict[str, str] = {}
         self._read: dict[str, FileState] = {}
         self._updated: set[str] = set()
+        self._opened: set[str] = set()
+        self._tested: set[str] = set()
         self._appended: set[str] = set()
         self._written: dict[str, str] = {}
         self._sites: dict[Site, set[str]] = {}
@@ -111,12 +116,11 @@ class FileLog:
         """Record the use of a ``per_worker`` value, through which the work can still write."""
         self._set_ups.add(log)
 
-    def add_read(self, path: str, role: FileRole, site: Site, *, can_write: bool) -> None:
+    def add_read(self, path: str, role: FileRole, site: Site, access: Access) -> None:
         """Record a path that is about to be read.
 
         Args:
             site: identifies the user's code that reads it.
-            can_write: whether a change until the end of the work is the work's own.
         """
         with paused():
             key = _make_key(path, role)
@@ -132,7 +136,8 @@ class FileLog:
                 self._sites.setdefault(site, set()).add(key)
                 remember_read(site, key, self._read[key])
             self._last_key = key
-            if can_write:
+            (self._tested if access == "test" else self._opened).add(key)
+            if access == "update":
                 self._updated.add(key)
 
     def add_skipped_reads(self, running: FileLog) -> None:
@@ -149,9 +154,26 @@ class FileLog:
             forget_read(key)
 
     def add_append(self, path: str) -> None:
-        """Record a log. Other work appends to it too, so it has no state even if it is named."""
+        """Record a log or a database. Other work adds to it too, so it never has a state."""
+        self.add_write(path)
         with paused():
             self._appended.add(os.path.abspath(path))
+
+    def has_read(self, path: str) -> bool:
+        """Return whether Python code has opened or tested a path, or anything inside it."""
+        prefix = os.path.join(key := os.path.abspath(path), "")
+        return any(one == key or one.startswith(prefix) for one in self._opened | self._tested)
+
+    def has_only_tested(self, path: str) -> bool:
+        return os.path.abspath(path) in self._tested - self._opened
+
+    def has_output(self, path: str) -> bool:
+        """Return whether the work was seen to write a path, or has got it in its item."""
+        return (key := os.path.abspath(path)) in self._named or self._is_written(key)
+
+    def list_written_paths(self) -> set[str]:
+        """Return the absolute paths that the work has written."""
+        return {*self._written}
 
     def finish(self, earlier: EarlierReads | None = None) -> tuple[FileState, ...]:
         """Return the states that must hold for the work's result to be reused."""

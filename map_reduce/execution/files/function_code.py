@@ -89,9 +89,13 @@ class FunctionCode:
                     found += inner
                 if inner or not self._is_set_up or _is_general_folder(real):
                     continue
-            if name not in outputs and not path.endswith((".log", ".py")):
+            if name not in outputs and not path.endswith(".log"):
                 paths.append(path)
         return paths
+
+    def list_base_names(self) -> set[str]:
+        """Return the last component of each string that the code names."""
+        return {*map(os.path.basename, self._texts)}
 
     def _search(self, function: object) -> None:
         self.functions: list[FunctionType] = []

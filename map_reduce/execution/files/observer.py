@@ -12,12 +12,13 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
+from itertools import product
 from types import CodeType, FrameType
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from map_reduce.execution.files.earlier_reads import Site
-from map_reduce.execution.files.file_log import OPEN_LOGS, FileLog, paused
+from map_reduce.execution.files.file_log import OPEN_LOGS, Access, FileLog, paused
 from map_reduce.messages.call_cache import FileRole
 from map_reduce.pickling import PROCESS, file_calls
 from map_reduce.pickling.file_calls import CALLERS_OF_FUNCTIONS, QUERY_FUNCTIONS, FileCall
@@ -83,10 +84,10 @@ def _record_call(call: FileCall) -> Callable[[Any], object] | None:
 def _add_to_logs(
     call: FileCall, logs: tuple[FileLog, ...], site: Site
 ) -> Callable[[Any], object] | None:
-    def read(path: str, role: FileRole = FileRole.OTHER, *, can_write: bool = False) -> None:
+    def read(path: str, access: Access, role: FileRole = FileRole.OTHER) -> None:
         if not _is_ignored(path, call):
             for log in logs:
-                log.add_read(path, role, site, can_write=can_write)
+                log.add_read(path, role, site, access)
 
     def write(*paths: str) -> None:
         for log in logs:
@@ -99,18 +100,19 @@ def _add_to_logs(
     if call.name in ("mkdir", "link", "symlink"):
         return lambda _: write(path)
     if call.name in ("listdir", "scandir"):
-        read(path, FileRole.LISTED)
+        read(path, "read", FileRole.LISTED)
     elif call.name == "connect" and (path := _find_database(path)):
         files = path, f"{path}-wal"
         for file in files:
-            read(file)
-        return lambda connection: connection.set_authorizer(partial(_authorize, write, files))
+            read(file, "read")
+        return lambda connection: connection.set_authorizer(partial(_authorize, logs, site, files))
     elif call.name == "open" and _is_only_written(call):
-        write(path)
-        for log in logs if _is_appended(call) else ():
-            log.add_append(path)
-    elif call.name in ("open", *QUERY_FUNCTIONS) and _is_file_or_missing(path):
-        read(path, can_write=call.name == "open" and _is_updated(call))
+        for log in logs:
+            (log.add_append if _is_appended(call) else log.add_write)(path)
+    elif call.name == "open" and _is_file_or_missing(path):
+        read(path, "update" if _is_updated(call) else "read")
+    elif call.name in QUERY_FUNCTIONS and _is_file_or_missing(path):
+        read(path, "test")
     return None
 
 
@@ -124,7 +126,7 @@ def _find_site(frame: FrameType | None) -> Site | None:
             return tuple(site) if site or _calls_job_function(module, callee) else None
         if module not in sys.modules or _is_user_module(sys.modules[module]):
             site.append((frame.f_code, frame.f_lasti))
-        elif not site and module.startswith(file_calls.SOURCE_READERS):
+        elif not site and module.startswith((*file_calls.SOURCE_READERS, "logging.handlers")):
             return None
         callee = module
         frame = frame.f_back
@@ -203,9 +205,14 @@ def _find_database(name: str) -> str:
     return "" if path == ":memory:" or (is_uri and "mode=memory" in name) else path
 
 
-def _authorize(write: Callable[..., None], files: tuple[str, ...], *request: Any) -> int:
+def _authorize(logs: tuple[FileLog, ...], site: Site, files: tuple[str, ...], *request: Any) -> int:
     """Allow every statement, and record the database as written if one can change it."""
-    action, _, _, database, _ = request
+    action, table, _, database, _ = request
     if action in _SQLITE_WRITES and database == "main":
-        write(*files)
+        for log, file in product(logs, files):
+            # Readers often run CREATE TABLE IF NOT EXISTS, which changes nothing.
+            if table in ("sqlite_master", "sqlite_schema"):
+                log.add_read(file, FileRole.OTHER, site, "update")
+            else:
+                log.add_append(file)
     return 0

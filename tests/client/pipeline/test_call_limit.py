@@ -14,18 +14,19 @@ from map_reduce.errors import CallLimitError
 
 pytestmark = pytest.mark.long
 
+# The cache ignores the logs that a function names, so the control files have that extension.
 SCRIPT = """
 import os, signal, sys, threading
 from map_reduce import Options, ServerInterface
 signal.signal(signal.SIGINT, signal.default_int_handler)
-with open("pid", "w") as file:
+with open("pid.log", "w") as file:
     file.write(f"{os.getpid()} {sys.argv[1]}")
 def ask(n):
     with open("asked", "a") as asked:
         asked.write(f"{n} ")
-    if n == 5 and os.path.exists("stop"):
-        os.remove("stop")
-        os.kill(*map(int, open("pid").read().split()))
+    if n == 5 and os.path.exists("stop.log"):
+        os.remove("stop.log")
+        os.kill(*map(int, open("pid.log").read().split()))
         threading.Event().wait(60)
     return n
 with ServerInterface() as server:
@@ -101,7 +102,7 @@ def test_calls_max_applies_to_loop_over_generator(server, calls):
 def test_run_stopped_by_signal_caches_all_completed_calls(tmp_path, monkeypatch, number):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
     (tmp_path / "script.py").write_text(SCRIPT)
-    (tmp_path / "stop").touch()
+    (tmp_path / "stop.log").touch()
     command = [sys.executable, "script.py", str(number.value)]
     for status in -number, 0:
         assert subprocess.run(command, cwd=tmp_path, timeout=60, check=False).returncode == status

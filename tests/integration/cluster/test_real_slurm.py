@@ -8,6 +8,7 @@ from pathlib import Path
 
 import paid_calls
 import pytest
+from switches import locate
 from waiting import eventually
 
 SCRIPT = Path(__file__).resolve().parents[3] / "deploy/slurm.sh"
@@ -185,7 +186,7 @@ def test_resubmitted_slurm_job_repeats_no_completed_call(
     tmp_path, kind, first_hosts, end, next_hosts
 ):
     program = paid_calls.__file__, kind, tmp_path
-    (tmp_path / "stall").touch()
+    locate(tmp_path, "stall").touch()
     job = submit(first_hosts, *program)
     # Without a concurrency setting, each of the host's two workers makes one call at a time.
     in_flight = 2 if kind == "retry" else paid_calls.CONCURRENCY
@@ -194,7 +195,7 @@ def test_resubmitted_slurm_job_repeats_no_completed_call(
     ended = await_end(job)
     assert "total" not in ended
     assert "WARNING" not in ended, ended
-    (tmp_path / "stall").unlink()
+    locate(tmp_path, "stall").unlink()
     output = await_end(submit(next_hosts, *program))
     assert f"total {paid_calls.TOTAL} embedded False" in output, output
     assert paid_calls.list_answers(tmp_path) == paid_calls.ITEMS, ended
