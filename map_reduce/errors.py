@@ -310,7 +310,8 @@ def blames_no_file(error: InputError) -> bool:
 
     Such an error fails the run even if unreadable files are otherwise skipped.
     """
-    return isinstance(error, CredentialsError) or is_missing_package(error)
+    is_unskippable = isinstance(error, CredentialsError) or hasattr(error, "_is_unskippable")
+    return is_unskippable or is_missing_package(error)
 
 
 def shortened(text: str, length_max: int = 60) -> str:

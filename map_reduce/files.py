@@ -189,7 +189,7 @@ class Csv(Files[int, _Record]):
 
     Args:
         paths, errors, members, storage_options: as for :class:`Files`.
-        encoding: by default UTF-8, or cp1252 for a file that is clearly in that encoding.
+        encoding: by default UTF-8, or the code page of Windows that a file is clearly in.
         header: if True (the default), the first row names the columns and each row is a dict. For
             files without such a row, pass a list of names to get dicts, or False to get lists.
         types: the types of some columns, as in ``{"amount": Decimal, "day": date}``: ``int``,
@@ -203,7 +203,8 @@ class Csv(Files[int, _Record]):
             ``,,,``. With ``types``, the default keeps them as rows of missing values, and warns.
         columns: names of the columns to read; by default all.
         partitions: the columns that are encoded in folder names such as ``year=2026``, with their
-            types, as in ``{"year": int}``. They are added to each row.
+            types, as in ``{"year": int}``. They are added to each row. By default, the columns and
+            their types are inferred from the paths. ``{}`` adds none.
         separator: the text between columns. By default, a comma, semicolon, vertical bar or tab is
             detected from the first rows.
         skip_lines: the number of lines to skip before the first row. By default, a title or
@@ -743,7 +744,8 @@ class Parquet(Files[int, Any]):
             whole columns are many times faster this way. ``startup`` passes the number of the
             batch's first row as the key.
         partitions: the types of columns that appear only in folder names, as in ``{"paid": bool}``.
-            By default, these are ints or strings, unless ``save`` wrote the folders.
+            By default, the types are inferred. With ``{}``, they are ints or strings, unless
+            ``save`` wrote the folders.
 
     This requires pyarrow (``pip install pyarrow``). Missing values are ``None``. Timestamps with
     nanoseconds are ``pandas.Timestamp``.

@@ -140,7 +140,7 @@ def _add_input(add: Any) -> None:
     add(
         "--encoding",
         action=StoreOnce,
-        help="encoding of the files (default utf-8; for CSV also cp1252)",
+        help="encoding of the files (default utf-8; detected for CSV)",
     )
     add("--decimal", action=StoreOnce, metavar="SIGN", help="the decimal mark of numbers: . or ,")
     add("--sheet", action=StoreOnce, metavar="NAME", help="the sheet to read in Excel files")

@@ -173,12 +173,12 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
         begin: a pattern that matches the first line of each record.
         escape: the character that escapes quotes within quoted CSV fields.
         quoted: whether quotes enclose CSV fields.
-        texts: for tables, the partition columns in folder names whose values are not all numbers.
+        texts: unused. Stored specifications have the field.
         header: the CSV column names as written in the file, if they differ from ``columns``.
         guesses_title: whether title lines above the CSV header still have to be detected.
         title_lines: the number of title lines that were detected.
         guesses_encoding: whether a CSV file's encoding is a guess. UTF-8 can then still change to
-            cp1252.
+            a code page.
         has_given_names: whether the user has supplied the CSV ``columns``.
         any_spelling: whether ``row[name]`` also matches other spellings of a CSV column's name.
         decimal: the decimal mark that the user has specified for CSV.
@@ -189,6 +189,8 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
         partitions: the partition columns in folder names, with their types.
         decodes_unread: whether a table's ``unread`` columns are decoded anyway, to detect
             corruption.
+        found_partitions: the partition columns that ``partitions`` does not name, with the types
+            that their values have in all paths. A column in the file itself takes precedence.
     """
 
     kind: str = ""
@@ -213,6 +215,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     unread: tuple[str, ...] = ()
     partitions: tuple[tuple[str, str], ...] | None = None
     decodes_unread: bool = False
+    found_partitions: tuple[tuple[str, str], ...] = ()
 
     @property
     def has_types(self) -> bool:

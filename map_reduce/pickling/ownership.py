@@ -32,7 +32,7 @@ PER_WORKER_MODULE = "map_reduce.workers.per_worker"
 
 
 DEPENDENCIES = frozenset(
-    {"cloudpickle", "msgspec", "tqdm", "Pyro4", "serpent", "cryptography", "psutil"}
+    {"chardet", "cloudpickle", "msgspec", "tqdm", "Pyro4", "serpent", "cryptography", "psutil"}
 )
 
 

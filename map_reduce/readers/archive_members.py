@@ -33,7 +33,7 @@ _TOOL_FOLDERS = (".git", ".hg", ".svn", ".ipynb_checkpoints")
 
 _LINK = "links or devices, which have no content"
 
-_HINT = "To choose the files yourself, pass members='PATTERN' or --members"
+_HINT = "To choose the files yourself, pass members='PATTERN' or --members; '*' reads all of them"
 
 _Members = Iterable[tuple[str, Stream | None]]
 
@@ -54,7 +54,7 @@ def choose_members(
         yield from _matching_members(members, pattern, path, choice)
     else:
         yield from _members_with_data(members, format, path, choice)
-    choice.warn(repr(path), _HINT)
+    choice.check(repr(path), _HINT)
 
 
 def _members_with_data(

@@ -1,6 +1,6 @@
-"""Adds the columns listed in ``partitions=`` to rows, from folder names such as ``year=2026``.
+"""Adds partition columns to rows, from folder names such as ``year=2026``.
 
-This module is imported only if an input uses that argument.
+This module is imported only if an input has such columns.
 """
 
 from __future__ import annotations
@@ -12,9 +12,13 @@ from map_reduce.errors import InputUnreadableError, did_you_mean, shown
 from map_reduce.messages.splits import ColumnType, Rows
 from map_reduce.readers.csv.cell_types import CellReader, TypeMismatch
 from map_reduce.readers.record_kind import NumberedRecords
-from map_reduce.readers.tables.partition_columns import find_raw_partition_values
+from map_reduce.readers.tables.partition_columns import (
+    find_raw_partition_values,
+    parse_partition_columns,
+)
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.readers.text.lines import Lines
+from map_reduce.util.column_names import find_name
 
 _ARROW_TYPES = {
     "int": "int64",
@@ -65,9 +69,14 @@ def read_partition_scalars(path: str, rows: Rows) -> dict[str, Any]:
 
 def add_partitions(lines: Lines, batches: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
     """Yield the batches with partition columns added. Raises like :func:`read_partitions`."""
-    values = read_partitions(lines.path, lines.format.rows)
+    rows = lines.format.rows
+    named = read_partitions(lines.path, rows)
+    wanted = [name for name, _ in rows.found_partitions if not find_name(name, rows.columns)]
+    found = parse_partition_columns(lines.path, wanted, (), rows.found_partitions).items()
     for batch in batches:
         for record in batch[1]:
             if type(record) is dict:
-                record.update(values)
+                record.update(named)
+                for name, value in found:
+                    record.setdefault(name, value)
         yield batch

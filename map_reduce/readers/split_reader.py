@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -29,6 +29,7 @@ from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import LineEnds, line_ends
+from map_reduce.readers.text.line_limit import limit_lines
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.user_warnings import warn
 
@@ -101,7 +102,9 @@ def read_text_streams(
                 yield _restrict_to_split(text, split)
         elif split.start:
             # The format was already detected when the file was split.
+            lines = Lines(split.path, split.format, split.start)
             chunks = _read_chunks(source, source, size)
+            chunks = limit_lines(lines, chunks, split.first_line, source.make_line_counter(lines))
             yield Text(
                 split.path, split.format, split.start, split.first_line, chunks, packed=False
             )
@@ -220,6 +223,9 @@ def _extract_text_streams(
         raw_chunks = _read_chunks(stream, source, chunk_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
         kind = get_record_kind(format)
+        if kind.unit and kind.is_text and not kind.is_scanned:
+            counter = stream.make_line_counter(lines) if isinstance(stream, SplitStream) else None
+            raw_chunks = limit_lines(lines, raw_chunks, line, counter)
         format, chunks = kind.unwrap_container(lines, raw_chunks)
         yield Text(path, format, start, line, chunks, depth > 0 or kind.is_packed)
     elif depth == NESTING_DEPTH_MAX:
@@ -329,6 +335,7 @@ class SplitStream:
 
     def __init__(self, file: OpenFile | RemoteFile, split: FileText) -> None:
         self._file = file
+        self._split = split
         self._path = split.path
         self._start = split.start
         self._length = split.end - split.start
@@ -362,6 +369,17 @@ class SplitStream:
 
     def seekable(self) -> bool:
         return True
+
+    def make_line_counter(self, lines: Lines) -> Callable[[int], int | None] | None:
+        """Return a function that counts the lines before an offset by reading the file again.
+
+        Returns None for a remote file whose lines can be counted as they pass.
+        """
+        if is_address(self._path) and self._split.is_numbered:
+            return None
+        return lambda offset: lines_before(
+            msgspec.structs.replace(self._split, start=offset, format=lines.format)
+        )
 
 
 def lines_before(split: FileText) -> int | None:

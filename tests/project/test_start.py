@@ -32,7 +32,7 @@ print(*sorted(set(sys.modules) - before))
 OF_NO_USE = {
     *("asyncio", "concurrent", "multiprocessing", "http", "email", "ssl", "urllib.request"),
     *("hashlib", "_hashlib", "secrets", "hmac", "json", "statistics", "fractions", "sysconfig"),
-    *("Pyro4", "serpent", "tqdm", "psutil", "cryptography", "cloudpickle"),
+    *("Pyro4", "serpent", "tqdm", "psutil", "cryptography", "cloudpickle", "chardet"),
     "mmap",
 }
 

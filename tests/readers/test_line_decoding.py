@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from map_reduce.errors import ClusterError, InputEncodingError
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.text import cp1252, line_endings
+from map_reduce.readers.text import code_pages, line_endings
 from map_reduce.readers.text.encoding import detect_encoding, encoding_hint
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.text.lines import Lines, Undecodable, decode_leniently

@@ -21,7 +21,7 @@ from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_fi
 from map_reduce.readers.csv import batches as csv_batches
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.text import line_endings
-from map_reduce.readers.text.cp1252 import SAMPLE_BYTES_PER_POSITION, SAMPLE_POSITIONS
+from map_reduce.readers.text.code_pages import SAMPLE_BYTES_PER_POSITION, SAMPLE_POSITIONS
 from map_reduce.readers.text.lines import Undecodable
 
 

@@ -91,8 +91,6 @@ class FileInput(msgspec.Struct, frozen=True):
     found_format: str = ""
     """The detected format, as a key of ``INPUT_FORMATS``, if the user passed only paths."""
     converters: Converters = MappingProxyType({})
-    given_paths: tuple[str, ...] = ()
-    """The paths and patterns as the user wrote them."""
     multiple: int = 1
     """Preferred multiple for the number of files per split, if each file is one record."""
     begins_small: bool = False

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, cast
 
@@ -22,7 +21,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.cache.item_runs import JobSeries
 from map_reduce.client.inputs.files import text_splits
-from map_reduce.client.inputs.inference import check_partition_column_usage, table_warnings
+from map_reduce.client.inputs.inference import table_warnings
 from map_reduce.client.inputs.inference.notices import describe_detected_settings, report_findings
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import (
@@ -137,7 +136,6 @@ class _Preview:
         self._series = JobSeries()
         self._options = options
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
-        self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))
         self._known: dict[int, list[Any]] = {number: [] for number in self._stages}
         self._wanted: dict[int, int] = {}
@@ -298,7 +296,6 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
-                check_partition_column_usage(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(
                     *detect_feed_format(self._runner.session, feed, data)
                 )

@@ -157,11 +157,15 @@ def _copy_column_types(wanted: Schema, typed: Schema) -> Schema:
 
 
 def _with_partitions(found: Schema, files: FileInput) -> Schema:
-    """Return the schema with the ``partitions=`` columns added.
+    """Return the schema with the partition columns added.
 
     A column that is also stored in a Parquet file keeps its stored type.
     """
     columns = found.by_name
+    if files.format.rows.kind == "csv":
+        for name, kind in files.format.rows.found_partitions:
+            if not find_name(name, found.names):
+                columns[name] = Column(name, kind)
     for name, kind in files.format.rows.partitions or ():
         if name not in columns or not columns[name].arrow:
             columns[name] = Column(name, kind)
@@ -218,7 +222,8 @@ def _read_table(file: Any, whole: Any) -> Schema:
     stored = {field.name: _from_file(field) for field in table.schema}
     # A column that is not stored in the file comes from a pandas RangeIndex.
     columns = [stored.get(name) or Column(name, "int") for name in table.names]
-    values = parse_partition_columns(whole.path, None, table.names, whole.format.rows.texts)
+    types = whole.format.rows.found_partitions
+    values = parse_partition_columns(whole.path, None, table.names, types)
     for name, value in restore_types(values, whole.path, table.metadata).items():
         cell = to_column_value(name, value, whole.path)
         columns.append(Column(name, "" if cell is None else type(cell).__name__))

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from operator import length_hint
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.errors import InputError
+from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.execution.batches import (
     ALL_RECORDS,
     Batch,
@@ -18,6 +19,7 @@ from map_reduce.execution.batches import (
     describe_record,
     require_block,
 )
+from map_reduce.execution.failures import release_frames
 from map_reduce.execution.inputs.paused_readers import ReadRequest
 from map_reduce.messages.splits import (
     STATEFUL,
@@ -164,6 +166,19 @@ class _LongRecordTracer:
         self._number = numbers[-1] + 1 if numbers else self._number
         self._pending_bytes = 0
 
+    @contextmanager
+    def naming_record(self) -> Iterator[None]:
+        """Name the record in a MemoryError, if a very long one is being read."""
+        try:
+            yield
+        except MemoryError as error:
+            if self._pending_bytes < LONG_RECORD_BYTES:
+                raise
+            release_frames(error)
+            reason = InputUnreadableError(f"there is not enough memory for {self._describe()}")
+            # An InputError could be skipped as a bad record, although another node has the memory.
+            raise MemoryError(str(reason)) from reason
+
     def _count(self, piece: ChunkWithProgress) -> ChunkWithProgress:
         if self._pending_bytes >= LONG_RECORD_BYTES:
             running_task().trace_reading(self._describe)
@@ -249,15 +264,16 @@ def _read_files(
                 lines = text.lines(keep_bad=keep_bad)
                 tracer = _LongRecordTracer(split, path, next_line)
                 pieces = tracer.watch(text.pieces)
-                for numbers, records, bytes_in in _read_records(
-                    lines, pieces, text.first_line, wanted, request, position - first_position
-                ):
-                    tracer.advance(numbers)
-                    positions = range(position, position + len(records))
-                    read = bytes_before + bytes_in
-                    yield _new_batch(positions, numbers, records, read, path, split.format)
-                    next_line = numbers[-1] + 1
-                    position = positions.stop
+                with tracer.naming_record():
+                    for numbers, records, bytes_in in _read_records(
+                        lines, pieces, text.first_line, wanted, request, position - first_position
+                    ):
+                        tracer.advance(numbers)
+                        positions = range(position, position + len(records))
+                        read = bytes_before + bytes_in
+                        yield _new_batch(positions, numbers, records, read, path, split.format)
+                        next_line = numbers[-1] + 1
+                        position = positions.stop
             except InputError as error:
                 if not keep_bad or _error_affects_next_split(split):
                     raise
@@ -325,13 +341,14 @@ def _read_block(
     with open(block, "rb", buffering=0, opener=DELETABLE) as file:
         tracer = _LongRecordTracer(split, split.path, position)
         pieces = tracer.watch(_read_chunks(file))
-        for numbers, records, bytes_in in _read_records(
-            lines, pieces, position, wanted, request, 0
-        ):
-            tracer.advance(numbers)
-            positions = range(position, position + len(records))
-            yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)
-            position = positions.stop
+        with tracer.naming_record():
+            for numbers, records, bytes_in in _read_records(
+                lines, pieces, position, wanted, request, 0
+            ):
+                tracer.advance(numbers)
+                positions = range(position, position + len(records))
+                yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)
+                position = positions.stop
 
 
 def _read_chunks(file: io.FileIO) -> Iterator[ChunkWithProgress]:

@@ -52,7 +52,8 @@ def choose_scanner(lines: Lines, wanted: CellSelection) -> TextScanner | None:
     if not (wanted.scans and lines.is_plain):
         return None
     rows = lines.format.rows
-    unscanned = [*dict(rows.partitions or ()), *(rows.cells.unseen if rows.cells else ())]
+    partitions = *dict(rows.partitions or ()), *dict(rows.found_partitions)
+    unscanned = [*partitions, *(rows.cells.unseen if rows.cells else ())]
     if any(find_name(name, unscanned) for name in wanted.function.all):
         return None
     assert compiled is not None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK
-from map_reduce.readers.text.cp1252 import find_encoding_conflict
+from map_reduce.readers.text.code_pages import find_encoding_conflict
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.native import CompiledCsvParser, compiled, count_line_ends
 

@@ -41,7 +41,7 @@ from map_reduce.readers.csv.quotes import (
 )
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.repeated_headers import warn_if_header_could_be_data
-from map_reduce.readers.text.cp1252 import WINDOWS, guess_encoding
+from map_reduce.readers.text.code_pages import guess_encoding
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import quote_finder
 from map_reduce.readers.text.lines import (
@@ -94,7 +94,7 @@ class CsvRows(RecordKind):
     def detect_layout(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
-        if format.rows.guesses_encoding and format.encoding != WINDOWS:
+        if format.rows.guesses_encoding and (start or format.encoding == "utf-8"):
             is_truncated = len(first) >= DETECTION_BYTES
             sample = first.rpartition(format.line_end.encode())[0] if is_truncated else first
             # A byte-order mark determines the encoding, so there is nothing to guess.
@@ -216,7 +216,7 @@ class CsvReader:
         batches = self._read(self._sample_chunks(chunks), first_line)
         if self._typed is not None:
             batches = self._typed.convert(batches)
-        if self._lines.format.rows.partitions:
+        if self._lines.format.rows.partitions or self._lines.format.rows.found_partitions:
             # Imported lazily, because few jobs use partitions.
             from map_reduce.readers.named_partitions import add_partitions
 

@@ -1,14 +1,15 @@
-"""Selects the files of an archive or glob pattern by name, and warns about the skipped files.
+"""Selects the files of an archive or glob pattern by name.
 
-Downloaded datasets often have a README next to their tables. A file is skipped only if its name
-indicates a different format. A file with an uninformative name is read, with a warning if there are
-tables alongside it.
+Downloaded datasets often have a README or a JSON description next to their tables, and these are
+skipped with a warning. A table of another format is an error, because its rows would be missing.
+So is a file with an uninformative name alongside tables, because it might not contain rows.
 """
 
 from __future__ import annotations
 
 import re
 
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.detection.names import (
     detect_format_from_name,
     is_archive_name,
@@ -42,6 +43,7 @@ class FileSelectionTracker:
         self._skipped: dict[str, list[str]] = {}
         self._readmes: list[str] = []
         self._unknown: list[str] = []
+        self._other_tables: list[str] = []
         self._has_table = False
 
     def record_skipped(self, name: str, reason: str) -> None:
@@ -59,6 +61,8 @@ class FileSelectionTracker:
             self._has_table = True
         elif named in foreign or is_document(name) or is_hidden:
             self.record_skipped(name, "of another kind")
+            if named in ("csv", "jsonl") and not (is_hidden or is_document(name)):
+                self._other_tables.append(name)
             return False
         elif not is_archive_name(name):
             self._unknown.append(name)
@@ -67,7 +71,7 @@ class FileSelectionTracker:
     def record_read(self, name: str) -> None:
         """Record a file that is read regardless of its name.
 
-        A README causes a warning, unless the records are plain lines.
+        A README causes an error, unless the records are plain lines.
         """
         if self._kind in RECORD_KINDS and is_readme(name) and not detect_format_from_name(name):
             self._readmes.append(name)
@@ -76,23 +80,31 @@ class FileSelectionTracker:
         """List the skipped files and the reasons, or return "" if there are none."""
         return "; ".join(f"{_format_names(names)} ({why})" for why, names in self._skipped.items())
 
-    def warn(self, where: str, hint: str) -> None:
-        """Warn about skipped files, and about files that are read but might not contain records."""
-        if count := sum(map(len, self._skipped.values())):
-            warn(
-                f"{count} {'file' if count == 1 else 'files'} of {where} "
-                f"{'is' if count == 1 else 'are'} skipped: {self.describe_skipped()}. {hint}",
-                subject=f"files are left out: {', '.join(sorted(self._skipped))}",
+    def check(self, where: str, hint: str) -> None:
+        """Warn about the skipped files, once all files have been recorded.
+
+        Raises:
+            AmbiguousInputError: a skipped file can contain rows, or a file that is read might not.
+        """
+        if self._other_tables:
+            raise AmbiguousInputError(
+                f"{where} also has tables of another format, whose rows would be missing: "
+                f"{_format_names(self._other_tables)}. {hint}"
             )
         # Spark writes JSON Lines files with the extension .json. Treat such files as tables if no
         # other table was found.
         others = [name for name in self._unknown if self._has_table or not _infer_format(name)]
         has_table = self._has_table or others != self._unknown
         if suspicious := self._readmes + (others if has_table else []):
+            raise AmbiguousInputError(
+                f"files of {where} would be read as records, although their names suggest another "
+                f"kind: {_format_names(suspicious)}. {hint}"
+            )
+        if count := sum(map(len, self._skipped.values())):
             warn(
-                f"files of {where} are read as records, although their names suggest another "
-                f"kind: {_format_names(suspicious)}. {hint}",
-                subject="files of another kind are read",
+                f"{count} {'file' if count == 1 else 'files'} of {where} "
+                f"{'is' if count == 1 else 'are'} skipped: {self.describe_skipped()}. {hint}",
+                subject=f"files are left out: {', '.join(sorted(self._skipped))}",
             )
 
 

@@ -6,13 +6,16 @@ Each line contains one value. The items of an array are first converted to lines
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
 
 from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines, Undecodable, bad_record
 from map_reduce.util.native import count_line_ends
 
@@ -32,6 +35,9 @@ _ONE_PER_LINE_HINT = (
     "JsonArray(…) reads objects without line breaks between them"
 )
 
+_LINES_NAME = re.compile(r"(?i)\.(jsonl|ndjson)(?![^.?])|/part-\d+[^/]*$")
+"""Matches the path of a JSON Lines file, or of a part that ``save`` or Spark has written."""
+
 _decode = msgspec.json.Decoder().decode
 
 _DECODING_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
@@ -44,6 +50,8 @@ class JsonLine(RecordKind):
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         text = first[start:].decode(format.encoding, "replace")
+        if self.rows.kind == "json":
+            _reject_single_array(text, path, is_complete=len(first) < DETECTION_BYTES)
         if self.rows.kind == "json" and not _parse_all([text.partition("\n")[0]]):
             # Imported lazily, because it is rarely needed.
             from map_reduce.readers.json.documents import is_concatenated_json
@@ -57,7 +65,7 @@ class JsonLine(RecordKind):
         self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         batches = self._read(lines, chunks, first_line)
-        if not self.rows.partitions:
+        if not (self.rows.partitions or self.rows.found_partitions):
             return batches
         # Imported lazily, because few jobs use partitions.
         from map_reduce.readers.named_partitions import add_partitions
@@ -104,8 +112,26 @@ class ArrayItems(JsonItem):
         from map_reduce.readers.json.documents import JsonItems
 
         items = JsonItems(lines, chunks, self.rows.part, are_values=self.rows.kind == "values")
-        rows = Rows("items", partitions=self.rows.partitions)
+        rows = Rows(
+            "items", partitions=self.rows.partitions, found_partitions=self.rows.found_partitions
+        )
         return TextFormat("utf-8", "surrogatepass", rows=rows), items
+
+
+def _reject_single_array(text: str, path: str, *, is_complete: bool) -> None:
+    """Raise an error if a file's only line is an array of objects, as ``json.dump`` writes it.
+
+    JSON Lines can have such a line too, so it is accepted if the file is named and ends like one.
+    """
+    if not re.match(r"\s*\[\s*\{", text) or re.search("[\r\n]", text.strip()):
+        return
+    if _LINES_NAME.search(path) and (text.endswith("\n") or not is_complete):
+        return
+    raise AmbiguousInputError(
+        f"{path!r} seems to be one JSON array. To read its items, pass JsonArray(…) or "
+        "--input-format json. If each line is one record, write server.read(Files(…))"
+        ".map(json.loads), or pass --input-format lines"
+    )
 
 
 def _skip(lines: Lines, data: bytes) -> list[Any]:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.util.user_warnings import warn
 
 _ENCRYPTED = 1
 """The zip flag bit that marks an encrypted member."""
@@ -94,13 +93,12 @@ def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
             except (errors.InvalidHeaderError, errors.TruncatedHeaderError) as error:
                 raise tarfile.ReadError(str(error)) from error
             except errors.EmptyHeaderError:
-                # Some programs write no end-of-archive marker, so this is only a warning.
                 if archive.offset:
-                    warn(
-                        f"{path!r} has no end-of-archive marker: if it was cut off, files are "
-                        "missing. Check that it is complete",
-                        subject="an archive without an end",
-                    )
+                    raise InputUnreadableError(
+                        f"{path!r} has no end-of-archive marker, so it was probably cut off, and "
+                        "files are missing. To read the files that it has, pass "
+                        'Options(on_bad_record="skip:1") or --on-bad-record skip:1'
+                    ) from None
                 raise
 
     with tarfile.open(fileobj=source, mode="r|", tarinfo=_TarMember) as archive:

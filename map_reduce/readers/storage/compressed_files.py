@@ -162,6 +162,9 @@ class _ErrorTranslator:
             if isinstance(error, OSError) and error.errno:
                 # This is an I/O error rather than corruption.
                 raise
+            if str(error).startswith("Error -4 "):
+                # This is zlib's code for a failed allocation.
+                raise MemoryError(str(error)) from None
             if self._packing == "zstd" and "not enough memory" in str(error):
                 reason = InputUnreadableError(
                     f"there is not enough memory to decompress {self._path!r}. A Zstandard file "

@@ -50,6 +50,8 @@ class _FastGzip:
         if self._slow is None:
             try:
                 data: bytes = self._fast.read(size)
+            except MemoryError:
+                raise
             except Exception:  # noqa: BLE001  gzip raises the error again
                 import gzip
 

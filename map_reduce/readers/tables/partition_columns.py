@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import date
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from datetime import date, datetime
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
@@ -37,11 +37,25 @@ TYPES_KEY = b"map_reduce.partition_types"
 PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
     "str": str,
     "int": int,
-    # NumPy's booleans are saved as "True".
-    "bool": {"true", "True"}.__contains__,
+    # pandas and NumPy write "True".
+    "bool": lambda text: text.lower() == "true",
     "date": date.fromisoformat,
+    "float": float,
+    "datetime": datetime.fromisoformat,
 }
-"""Maps each type that ``save`` writes into folder names to its parser."""
+"""Maps each type that a partition column can have without ``partitions=`` to its parser."""
+
+_CLOCK = r"[T ]\d\d:\d\d:\d\d(\.\d{3}|\.\d{6})?"
+
+_FORMS = {
+    "int": _INTEGER,
+    "bool": re.compile("true|false", re.IGNORECASE),
+    "date": re.compile(r"\d{4}-\d\d-\d\d"),
+    "datetime": re.compile(rf"\d{{4}}-\d\d-\d\d{_CLOCK}"),
+    # A float would lose the last zero of version=1.10.
+    "float": re.compile(r"(?=.{1,16}$)-?(0|[1-9]\d*)(\.0|\.\d*[1-9])?"),
+}
+"""The form that all values of a column must have for each inferred type, narrowest type first."""
 
 
 @lru_cache(maxsize=4096, typed=True)
@@ -100,18 +114,36 @@ def find_raw_partition_values(path: str) -> dict[str, str | None]:
     return {name: None if text == _HIVE_NULL else text for name, text in texts.items()}
 
 
-def find_mixed_type_partitions(paths: Iterable[str]) -> tuple[str, ...]:
-    """Return the partition columns that are integers in some paths and strings in others."""
-    kinds: dict[str, set[type]] = {}
-    for folder in {path.rpartition("/")[0] for path in paths}:
-        for name, value in parse_partition_columns(f"{folder}/", None, ()).items():
-            kinds.setdefault(name, set()).add(type(value))
-    return tuple(sorted(name for name, types in kinds.items() if types >= {int, str}))
+def list_partition_values(paths: Iterable[str]) -> list[dict[str, str | None]]:
+    """Return the raw partition values of each distinct folder of these files."""
+    folders = dict.fromkeys(path.rpartition("/")[0] for path in paths)
+    return [find_raw_partition_values(f"{folder}/") for folder in folders]
+
+
+def infer_partition_type(texts: Collection[str]) -> str:
+    """Return the narrowest type that holds all of a column's values without loss."""
+    for kind, form in _FORMS.items():
+        if texts and all(map(form.fullmatch, texts)) and can_parse(kind, texts):
+            return kind
+    return "str"
+
+
+def can_parse(kind: str, texts: Iterable[str]) -> bool:
+    """Return whether all of a column's values can be converted to a type."""
+    try:
+        for text in texts:
+            PARTITION_TYPES[kind](text)
+    except ValueError:
+        return False
+    return True
 
 
 def parse_partition_columns(
-    path: str, wanted: Sequence[str] | None, known: Sequence[str], texts: Sequence[str] = ()
-) -> dict[str, int | str | None]:
+    path: str,
+    wanted: Sequence[str] | None,
+    known: Sequence[str],
+    types: Iterable[tuple[str, str]] = (),
+) -> dict[str, Any]:
     """Parse the partition columns in folder names such as ``year=2024/month=2/``.
 
     Spark, Dask and other tools omit these columns from the files themselves.
@@ -119,15 +151,11 @@ def parse_partition_columns(
     Args:
         wanted: the names of the columns to return, or None for all.
         known: the columns in the file itself, which are not returned.
-        texts: the columns to keep as strings (see :func:`find_mixed_type_partitions`).
+        types: as in ``Rows.found_partitions``. Other columns are strings.
     """
-    columns: dict[str, int | str | None] = {}
-    for name, text in _PARTITION_FOLDER.findall(path):
-        name = unquote(name)
-        text = unquote(text)
-        if name not in known and (wanted is None or name in wanted):
-            is_number = _INTEGER.fullmatch(text) and name not in texts
-            columns[name] = int(text) if is_number else text
-            if text == _HIVE_NULL:
-                columns[name] = None
-    return columns
+    kinds = dict(types)
+    return {
+        name: None if text is None else PARTITION_TYPES[kinds.get(name, "str")](text)
+        for name, text in find_raw_partition_values(path).items()
+        if name not in known and (wanted is None or name in wanted)
+    }

@@ -120,7 +120,7 @@ class TableRows(RecordKind):
         if is_scanned and not self.batches:
             unread_columns.keep_string_dictionaries(table, columns or names)
         partition_values = parse_partition_columns(
-            split.path, columns or None, table.names, self.rows.texts
+            split.path, columns or None, table.names, self.rows.found_partitions
         )
         partition_values = restore_types(partition_values, split.path, table.metadata)
         if self.rows.partitions:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import re
 
 import msgspec
 
@@ -33,12 +32,6 @@ _NULL_SCAN_BYTES = 1 << 10
 _CONTROLS = bytes({*range(32)} - {*b"\t\n\v\f\r\x1a\x1b"})
 
 _CONTEXT_BYTES = 1 << 10
-
-_OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3}")
-"""Matches three consecutive non-ASCII bytes, which are rare in Western European words."""
-
-_DOS_LETTER = re.compile(rb"[A-Za-z][\x80-\x89\x8b\x8d-\x91\x93-\x99\x9b\x9d][a-z]")
-"""Matches a byte inside a word that is a letter only in DOS and classic Mac code pages."""
 
 _HINTS_BY_EXTENSION = {
     (".orc",): "an ORC file; pass pyarrow.orc.read_table(path)",
@@ -142,17 +135,12 @@ def encoding_hint(path: str, error: UnicodeDecodeError, kind: str) -> str:
             "The text around it is UTF-8, so it is probably damaged; to skip such lines, pass "
             f'Options(on_bad_record="skip:10"); {lenient}'
         )
-    encoding = "cp1252"
-    purpose = "for Western European text from Windows"
-    if _OTHER_SCRIPT.search(around):
-        encoding = "cp1251"
-        purpose = 'for Cyrillic ("gbk", "cp932", "cp949": East Asian)'
-    elif _DOS_LETTER.search(around):
-        encoding = "cp850"
-        purpose = 'for Western European text from DOS ("mac_roman": old Macs)'
-    argument = f'encoding="{encoding}"'
+    argument = 'encoding="cp1252"'
     if class_name := _INPUT_CLASSES.get(kind):
         argument = f"it, as in {class_name}({path!r}, {argument})"
     return (
-        f"If it has another encoding, pass {argument} or --encoding {encoding} {purpose}; {lenient}"
+        f"If it has another encoding, pass {argument} or --encoding cp1252 for Western European "
+        "text from Windows. Others are cp1250 (Central European), cp1251 (Cyrillic), cp1254 "
+        "(Turkish), cp1257 (Baltic), gbk, cp932 and cp949 (East Asian), cp850 (DOS) and mac_roman; "
+        f"{lenient}"
     )

@@ -24,6 +24,9 @@ WIDE_ENCODINGS = {"utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"}
 _STATEFUL = ("utf_7", "hz", "iso2022")
 """Name prefixes of the encodings in which a byte's meaning depends on earlier bytes."""
 
+LINE_BYTES_MAX = 256 << 20
+"""The length, with the line ending, at which a line is rejected (``line_limit.py``)."""
+
 BACKWARDS_BYTES_MIN = 1 << 10
 BACKWARDS_BYTES_MAX = 4 << 20
 
@@ -111,6 +114,9 @@ def lines_backwards(
         if block:
             yield block
             end -= len(block)
+        elif size >= LINE_BYTES_MAX:
+            # Reading this line will fail, so the lines before it do not matter.
+            return
         if size < BACKWARDS_BYTES_MAX or not block:
             size *= 4
 

@@ -55,6 +55,7 @@ class Lines:
 
     Attributes:
         is_plain: whether the text is strict UTF-8 with ``\n`` as its line terminator.
+        offset: the offset of the next byte to decode.
         needed: the records that will be used, counted from the start of the next batch. A reader
             can yield any placeholder for the others, but its batches must keep their lengths.
 
@@ -79,7 +80,7 @@ class Lines:
         self.format = format
         self.keep_bad = keep_bad
         self.is_sample = is_sample
-        self._offset = start
+        self.offset = start
         self._packed = packed
         uses_lf = format.line_end == "\n"
         self.is_plain = uses_lf and self.ends.encoding == "utf-8" and format.errors == "strict"
@@ -102,7 +103,7 @@ class Lines:
         """Yield the same bytes in chunks that end at line boundaries."""
         rest: list[bytes] = []
         bytes_in = 0
-        for data, bytes_in in self._align_chunks(chunks):
+        for data, bytes_in in self.align_chunks(chunks):
             cut = self.ends.last(data)
             if not cut:
                 rest.append(data)
@@ -112,7 +113,7 @@ class Lines:
         if tail := b"".join(rest):
             yield tail, bytes_in
 
-    def _align_chunks(self, chunks: Iterable[ChunkWithProgress]) -> Iterable[ChunkWithProgress]:
+    def align_chunks(self, chunks: Iterable[ChunkWithProgress]) -> Iterable[ChunkWithProgress]:
         """Align the chunks to code units, for encodings such as UTF-16 and UTF-32."""
         width = len(self.ends.mark)
         return chunks if width == 1 else _align_to_code_units(chunks, width)
@@ -129,7 +130,7 @@ class Lines:
             if self._decoder and before:
                 self._decoder.setstate(before)
             lines = [self._decode_line(line) for line in self.ends.lines(data)]
-        self._offset += len(data)
+        self.offset += len(data)
         return lines
 
     def _split(self, data: bytes) -> list[str]:
@@ -140,7 +141,7 @@ class Lines:
             return split_lines(self._decoder.decode(data, final=not is_terminated))
         if self.format.rows.guesses_encoding:
             # Imported lazily, because only CSV files need it.
-            from map_reduce.readers.text.cp1252 import find_encoding_conflict
+            from map_reduce.readers.text.code_pages import find_encoding_conflict
 
             if error := find_encoding_conflict(data, self.format):
                 raise error
@@ -163,7 +164,7 @@ class Lines:
 
     def skip_bytes(self, data: bytes | memoryview) -> None:
         """Advance the offset past bytes that were decoded elsewhere."""
-        self._offset += len(data)
+        self.offset += len(data)
 
     def make_decode_error(self, error: UnicodeError) -> InputError:
         """Return the error to raise if the next chunk cannot be decoded."""
@@ -171,7 +172,7 @@ class Lines:
         if not isinstance(error, UnicodeDecodeError):
             return InputEncodingError(f"{self.path} cannot be decoded as {encoding}: {error}")
         byte = error.object[error.start]
-        offset = self._offset + error.start
+        offset = self.offset + error.start
         packed = " of its decompressed text" if self._packed else ""
         hint = encoding_hint(self.path, error, self.format.rows.kind)
         if self.format.rows.guesses_encoding:

@@ -46,6 +46,9 @@ if TYPE_CHECKING:
 WARNINGS_MAX = 3
 """Maximum number of warnings to show for the files of one URL."""
 
+_KINDS_WITH_COLUMNS = ("csv", "json", "array")
+"""The kinds of text records that get partition columns."""
+
 
 def stat_file(path: str) -> os.stat_result:
     """Return the ``os.stat`` result of a local input file.
@@ -136,31 +139,39 @@ def list_files(
                 unread.append(UnreadFile(name, str(error)))
     if errors and not absolute_paths:
         raise errors[0]
-    stored = remote_files.stored
+    declared = {name: kind for group in groups for name, kind in group.partition_types.items()}
     if table:
-        # Imported lazily, because few jobs need these modules.
+        # Imported lazily, because few jobs need it.
         from map_reduce.client.inputs.discovery import table_folders
-        from map_reduce.readers.tables.partition_columns import find_mixed_type_partitions
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
         real_paths = {real_path(file) for file in named_in_full if isinstance(file, str)}
         if len(real_paths) > 1:
             table_folders.reject_mixed_versions(real_paths)
-        LocalSearch(os.sep, os.sep, "**").warn_of_delta_logs(real_paths, table)
-        if texts := find_mixed_type_partitions(absolute_paths):
-            format = replace(format, rows=replace(format.rows, texts=texts))
-            stored = {path: replace(file, format=format) for path, file in stored.items()}
+        search = LocalSearch(os.sep, os.sep, "**")
+        search.check_delta_logs(real_paths)
+        declared |= search.partition_types
     listed = FileInput(
         tuple(absolute_paths),
         format,
         skip_unreadable,
         tuple(unread),
         tuple(pipes),
-        stored,
+        remote_files.stored,
         size_bytes,
         remote_files.versions,
     )
-    return replace(listed, given_paths=tuple(user_paths))
+    shown = [*map(listed.name_of, absolute_paths)]
+    if not (table or format.rows.kind in _KINDS_WITH_COLUMNS) or "=" not in "".join(shown):
+        return listed
+    # Imported lazily, because few jobs need it.
+    from map_reduce.client.inputs.discovery import partition_types
+
+    if table:
+        found = partition_types.find_table_partitions(table, shown, declared)
+    else:
+        found = partition_types.find_text_partitions(format.rows, shown, user_paths)
+    return listed.with_rows(found_partitions=found)
 
 
 class _PathMatches(msgspec.Struct, frozen=True):
@@ -172,6 +183,7 @@ class _PathMatches(msgspec.Struct, frozen=True):
     path: str
     files: Sequence[str | StoredFile]
     is_listed: bool
+    partition_types: Mapping[str, str] = {}
 
 
 def _filter_by_kind(group: _PathMatches, kind: str) -> _PathMatches:
@@ -243,10 +255,10 @@ def _canonical_location(file: str | StoredFile) -> str:
 
 
 def _match_local(path: str, table: Rows | None) -> _PathMatches:
-    files = find_local_files(path, table)
-    return _PathMatches(
-        path, files, files not in ([path], [to_forward_slashes(os.path.expanduser(path))])
-    )
+    partition_types: dict[str, str] = {}
+    files = find_local_files(path, table, partition_types)
+    is_listed = files not in ([path], [to_forward_slashes(os.path.expanduser(path))])
+    return _PathMatches(path, files, is_listed, partition_types)
 
 
 def _display_name(path: str) -> str:
@@ -321,7 +333,7 @@ class _RemoteFiles:
         listing = self._listings[address]
         for text in listing.warnings[:WARNINGS_MAX]:
             warn(text)
-        return _PathMatches(address, listing.files, listing.is_listed)
+        return _PathMatches(address, listing.files, listing.is_listed, listing.partition_types)
 
     def name_of(self, file: StoredFile) -> str:
         """Return a display name for the file, without credentials and unique within the job."""

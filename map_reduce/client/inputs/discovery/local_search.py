@@ -12,6 +12,7 @@ from map_reduce.client.inputs.discovery.saved_folders import MANIFEST
 from map_reduce.client.inputs.discovery.search import MAGIC_BYTES, Entry, FileSearch
 from map_reduce.errors import InputError, InputMissingError, shortened
 from map_reduce.messages import Rows
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.detection.names import is_hidden_name
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
@@ -26,11 +27,19 @@ from map_reduce.system.paths import (
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
 
+_VOLUME_FOLDERS = ("lost+found", "System Volume Information", "$RECYCLE.BIN")
+"""Folders that the system creates on a disk, and that users cannot list."""
 
-def find_local_files(path: str, table: Rows | None = None) -> list[str]:
+
+def find_local_files(
+    path: str, table: Rows | None = None, partition_types: dict[str, str] | None = None
+) -> list[str]:
     """Return the files of a pattern, of a folder written by ``save``, or of a table's folder.
 
     Any other existing path is returned as it is.
+
+    Args:
+        partition_types: receives ``FileSearch.partition_types``.
 
     Raises:
         InputMissingError: there is no such file.
@@ -40,7 +49,7 @@ def find_local_files(path: str, table: Rows | None = None) -> list[str]:
     expanded = to_forward_slashes(os.path.expanduser(path))
     if os.path.isdir(to_extended_path(expanded)):
         search = LocalSearch(expanded, join_path(expanded, ""), "**")
-        files = search.table(table) if table else search.saved_parts()
+        files = search.table() if table else search.saved_parts()
         if not files:
             return [path if _exists(path) else expanded]
     elif path == STANDARD_INPUT or _exists(path):
@@ -52,6 +61,8 @@ def find_local_files(path: str, table: Rows | None = None) -> list[str]:
         files = search.matches(table)
     for text in search.warnings:
         warn(text)
+    if partition_types is not None:
+        partition_types |= search.partition_types
     return files
 
 
@@ -117,10 +128,13 @@ class LocalSearch(FileSearch[str]):
                         is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
                         entries[entry.name] = is_folder
             except OSError as error:
-                if not isinstance(error, FileNotFoundError | NotADirectoryError):
-                    self.warnings.append(
-                        f"the files in {error.filename!r} are skipped: {error.strerror}"
-                    )
+                is_gone = isinstance(error, FileNotFoundError | NotADirectoryError)
+                if not (is_gone or os.path.basename(start.rstrip("/")) in _VOLUME_FOLDERS):
+                    raise AmbiguousInputError(
+                        f"the folder {start or '.'!r} cannot be listed ({error.strerror}), so "
+                        "files could be missing. To omit it, narrow the pattern, or pass the "
+                        "files of glob.glob(pattern, recursive=True), or let the shell expand it"
+                    ) from None
         return entries
 
     def _is_detour(self, link: Names) -> bool:
@@ -143,11 +157,11 @@ class LocalSearch(FileSearch[str]):
     def _sort_and_deduplicate(self, files: dict[str, str]) -> dict[str, str]:
         return {path: path for path in sorted(files)}
 
-    def _check_versions(self, paths: list[str], table: Rows) -> None:
+    def _check_versions(self, paths: list[str]) -> None:
         """Check for a versioned table in the files' parent folders, after resolving symlinks."""
         real = {folder: real_path(folder) for folder in set(map(os.path.dirname, paths))}
         files = [join_path(real[folder], name) for folder, name in map(os.path.split, paths)]
-        super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))], table)
+        super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))])
 
     def _read(self, path: str) -> bytes:
         return Path(to_extended_path(path)).read_bytes()

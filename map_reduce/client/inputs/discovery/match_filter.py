@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def choose_matches(
     pattern: str, files: Sequence[str | StoredFile], kind: str
 ) -> Sequence[str | StoredFile]:
-    """Return the files that can contain records of this kind, and warn about the others."""
+    """Return the files that can contain records of this kind. See ``file_choice.py``."""
     if kind not in RECORD_KINDS or have_same_format(names := [*map(_file_name, files)]):
         return files
     choice = FileSelectionTracker(kind)
@@ -28,7 +28,7 @@ def choose_matches(
     ]
     if all(map(_is_empty, chosen)):
         return files
-    choice.warn(
+    choice.check(
         f"the pattern {redact_argument(pattern)!r}",
         "To choose the files yourself, pass a pattern for each kind of name, or name them in full",
     )

@@ -27,11 +27,11 @@ from map_reduce.client.inputs.discovery.saved_folders import (
     is_unfinished,
     parse_manifest,
 )
-from map_reduce.errors import InputMissingError, InputUnreadableError, shortened
+from map_reduce.errors import InputMissingError, shortened
 from map_reduce.messages import Rows
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.util.redaction import redact_argument
-from map_reduce.util.user_warnings import warn
 
 SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
 """Names of a table's metadata files. The first two look like Parquet files."""
@@ -49,13 +49,6 @@ Entry = tuple[Names, File, bool]
 """A folder entry: its path below the root, its ``File`` object, and whether it is a folder."""
 
 
-class HalfSavedError(InputUnreadableError):
-    """Raised if an incomplete save could cause a folder's rows to be duplicated or missing.
-
-    Unlike the error for a single unreadable file, this error is never skipped.
-    """
-
-
 class FileSearch(ABC, Generic[File]):
     """Base class for a single search for the files below a folder. Its methods raise InputError.
 
@@ -66,6 +59,7 @@ class FileSearch(ABC, Generic[File]):
 
     Attributes:
         warnings: messages for the caller to emit, because a search can run in any thread.
+        partition_types: the types that Delta logs declare for the files' partition columns.
     """
 
     _no_match: str
@@ -73,6 +67,7 @@ class FileSearch(ABC, Generic[File]):
 
     def __init__(self, given: str, root: str, top: File, pattern: PathPattern) -> None:
         self.warnings: list[str] = []
+        self.partition_types: dict[str, str] = {}
         self._given = given
         self._root = root
         self._top = top
@@ -92,7 +87,7 @@ class FileSearch(ABC, Generic[File]):
         paths = drop_temporary_paths(self._given, [*files], self.warnings)
         if table:
             paths = [path for path in paths if path.rpartition("/")[2] not in SUMMARIES]
-            self._check_versions(paths, table)
+            self._check_versions(paths)
         if not paths:
             pattern = shortened(redact_argument(self._given), 300)
             outcome = "no file with data" if files else self._no_match
@@ -101,15 +96,15 @@ class FileSearch(ABC, Generic[File]):
             reasons = "; ".join([outcome, *self.warnings])
             raise InputMissingError(f"the pattern {pattern!r} matches {reasons}")
         if table:
-            self._warn_of_skipped_tables()
+            self._reject_skipped_tables()
         return [files[path] for path in paths]
 
     def _deepen(self) -> str:
         """Return a pattern for the files in the folders that this search's pattern matches."""
         return f"{redact_argument(self._given).rstrip('/')}/**/*"
 
-    def _warn_of_skipped_tables(self) -> None:
-        """Warn if the pattern matches Parquet folders as well as files, and omits their files."""
+    def _reject_skipped_tables(self) -> None:
+        """Raise an error if the pattern matches Parquet folders as well as files."""
         tables = [
             path
             for path in self._find_matching_folders()
@@ -117,12 +112,13 @@ class FileSearch(ABC, Generic[File]):
         ]
         if tables:
             folder = redact_argument(self._root + "/".join(min(tables)))
-            self.warnings.append(
-                f"a pattern matches only files, so the folder {folder!r} is skipped; to read such "
-                f"folders too, pass {self._deepen()!r} as a further path"
+            raise AmbiguousInputError(
+                f"a pattern matches only files, so the rows in the folder {folder!r} would be "
+                "missing. Name the files and folders that you want, as Parquet(*glob.glob(pattern))"
+                " does, or let the shell expand the pattern"
             )
 
-    def table(self, table: Rows) -> list[File]:
+    def table(self) -> list[File]:
         """Return the Parquet and Arrow files that make up the table in the folder."""
         # Imported lazily, because few jobs need it.
         from map_reduce.client.inputs.discovery import table_folders
@@ -134,7 +130,7 @@ class FileSearch(ABC, Generic[File]):
             lambda some: self._map(self._read_magic, [files[path] for path in some]),
             self.warnings,
         )
-        self._check_versions(paths, table)
+        self._check_versions(paths)
         return [files[path] for path in paths]
 
     def saved_parts(self) -> list[File]:
@@ -156,7 +152,7 @@ class FileSearch(ABC, Generic[File]):
         return [files[path] for path in paths]
 
     def _find(self) -> dict[str, File]:
-        """Return the matching files by path. Raises HalfSavedError if a save is incomplete."""
+        """Return the matching files by path. Raises AmbiguousInputError if a save is incomplete."""
         files = self.walk()
         folders = [
             one for one in sorted(self._saving | self._unlisted) if _to_relative_paths(one, files)
@@ -177,7 +173,7 @@ class FileSearch(ABC, Generic[File]):
             if (found & leftovers and found != leftovers) or found != _to_relative_paths(
                 folder, later
             ):
-                raise HalfSavedError(f"{state}, so rows could be missing or repeated. {hint}")
+                raise AmbiguousInputError(f"{state}, so rows could be missing or repeated. {hint}")
             if leftovers:
                 self.warnings.append(f"{state}, so you get either the old or the new rows. {hint}")
         return files
@@ -209,8 +205,8 @@ class FileSearch(ABC, Generic[File]):
         folders = {path[: end + 1] for path in self._seen_folders for end in range(len(path))}
         return set(filter(self._pattern.matches, folders))
 
-    def warn_of_delta_logs(self, paths: Collection[str], table: Rows) -> None:
-        """Warn immediately if a Delta log changes the rows of explicitly named files.
+    def check_delta_logs(self, paths: Collection[str]) -> None:
+        """Raise an error if a Delta log changes the rows of explicitly named files.
 
         The files can be anywhere on this disk or server, and can belong to any version of their
         table.
@@ -224,9 +220,9 @@ class FileSearch(ABC, Generic[File]):
         for root, log in zip(roots, logs, strict=True):
             if log:
                 files = table_folders.list_paths_in_folder(root, paths)
-                table_logs.are_delta_files_current(root, files, log, read, table.partitions, warn)
+                table_logs.are_delta_files_current(root, files, log, read, self.partition_types)
 
-    def _check_versions(self, paths: list[str], table: Rows) -> None:
+    def _check_versions(self, paths: list[str]) -> None:
         """Reject files that may contain outdated rows of a Delta, Hudi or Iceberg table."""
         # Imported lazily, because few jobs need it.
         from map_reduce.client.inputs.discovery import table_folders
@@ -235,8 +231,7 @@ class FileSearch(ABC, Generic[File]):
             paths,
             partial(self._map, self._list_names),
             partial(self._map, self._read),
-            table.partitions,
-            self.warnings,
+            self.partition_types,
         )
 
     def _map(self, function: Callable[[T], U], items: Sequence[T]) -> Iterable[U]:
@@ -247,8 +242,7 @@ class FileSearch(ABC, Generic[File]):
     def _list(self, path: Names, folder: File) -> Iterable[Entry[File]]:
         """Return the entries of a folder that may match the pattern, including its manifest.
 
-        The entries can be at any depth below the folder. An inaccessible subfolder causes a
-        warning.
+        The entries can be at any depth below the folder. An inaccessible subfolder is an error.
         """
 
     @abstractmethod

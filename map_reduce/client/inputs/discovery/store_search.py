@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from map_reduce.client.inputs.discovery.patterns import Names, PathPattern
 from map_reduce.client.inputs.discovery.search import MAGIC_BYTES, Entry, FileSearch, T, U
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.storage import file_status, store_errors, timeouts
 from map_reduce.readers.storage import store as storage_store
 from map_reduce.readers.storage.content_encoding import decode_content
@@ -50,9 +51,16 @@ class RemoteSearch(FileSearch[StoredFile]):
         try:
             return self._request_entries(path, folder.address)
         except InputError as error:
-            if path and not store_errors.is_transient_error(error):
-                self.warnings.append(f"the files of a folder are skipped: {error}")
-            elif not isinstance(error, InputMissingError):
+            if isinstance(error, InputMissingError):
+                # A web page can have a dead link, and a folder can be deleted during the search.
+                if path:
+                    self.warnings.append(f"a folder no longer exists: {error}")
+            elif path and not store_errors.is_transient_error(error):
+                raise AmbiguousInputError(
+                    f"a folder cannot be listed, so files could be missing: {error}. To omit it, "
+                    "pass a pattern for each of the other folders"
+                ) from None
+            else:
                 raise
             return []
 

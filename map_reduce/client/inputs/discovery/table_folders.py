@@ -4,9 +4,6 @@ Delta, Hudi and Iceberg keep files with changed and deleted rows next to the cur
 their logs distinguish the two. A folder or pattern that includes files of such a table is rejected
 unless the files are certain to be current. Explicitly named files can belong to any version, so
 they are rejected only if they are certain to mix versions.
-
-Any other change that a Delta log makes causes only a warning, because a count, or the sum of
-another column, is still correct.
 """
 
 from __future__ import annotations
@@ -19,7 +16,9 @@ from urllib.parse import unquote
 
 from map_reduce.client.inputs.discovery import table_logs
 from map_reduce.errors import InputMissingError, InputUnreadableError
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.detection.contents import TABLE_MAGIC
+from map_reduce.readers.detection.names import detect_format_from_name
 from map_reduce.util.redaction import redact_argument
 
 _BACKUP_SUFFIX = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
@@ -54,6 +53,7 @@ def table_files(
 
     Raises:
         InputMissingError: the folder has no data files.
+        AmbiguousInputError: the folder also has CSV or JSON Lines files.
     """
     start = len(folder.rstrip("/")) + 1
     visible = [
@@ -77,6 +77,12 @@ def table_files(
             "datasets.load_from_disk(folder))"
         )
     if with_data := sorted(path[start:] for path in skipped if heads[path] != b""):
+        for path in with_data:
+            if detect_format_from_name(path) in ("csv", "jsonl"):
+                raise AmbiguousInputError(
+                    f"{name!r} also has {path!r}, whose rows would be missing. To omit them, pass "
+                    f"a pattern such as {name.rstrip('/') + '/**/*.parquet'!r}"
+                )
         names = ", ".join(map(repr, with_data[:NAMES_SHOWN]))
         more = len(with_data) - NAMES_SHOWN
         warnings.append(
@@ -91,15 +97,13 @@ def reject_versioned_tables(
     paths: Sequence[str],
     list_folders: table_logs.ListFolders,
     read: table_logs.ReadFiles,
-    partitions: table_logs.Partitions,
-    warnings: list[str],
+    partition_types: dict[str, str],
 ) -> None:
     """Check that no file can contain outdated rows of a Delta, Hudi or Iceberg table.
 
     Args:
         paths: absolute paths, or URLs without queries.
-        warnings: a warning is appended to this list if the rows can differ from a Delta table's
-            rows in any other way.
+        partition_types: receives the types that a Delta log declares for partition columns.
 
     Raises:
         InputUnreadableError: a file may contain outdated rows.
@@ -123,7 +127,7 @@ def reject_versioned_tables(
         if log == "_delta_log":
             is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
             if is_table and not table_logs.are_delta_files_current(
-                root, files, names, read, partitions, warnings.append
+                root, files, names, read, partition_types
             ):
                 raise _versioned_error(table, "a Delta", table_logs.DELTA_HINT)
         else:

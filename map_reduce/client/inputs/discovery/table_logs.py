@@ -1,22 +1,18 @@
 """Checks whether files of a Delta or Hudi table contain only current rows.
 
-The checks return False whenever the table's log is inconclusive. Nothing else in a log is applied
-to the rows; that requires the table format's own library.
+The checks return False whenever the table's log is inconclusive. Apart from the types of partition
+columns, nothing in a log is applied to the rows; that requires the table format's own library.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from urllib.parse import unquote
 
-from map_reduce.readers.tables.partition_columns import (
-    find_mixed_type_partitions,
-    parse_partition_columns,
-)
-from map_reduce.util.nested import MISSING
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.util.redaction import WEB_SCHEMES, redact_argument
 
 ListFolders = Callable[[list[str]], Iterable[Sequence[str] | None]]
@@ -24,9 +20,6 @@ ListFolders = Callable[[list[str]], Iterable[Sequence[str] | None]]
 
 ReadFiles = Callable[[list[str]], Iterable[bytes]]
 """A function that returns the contents of each file. It can raise InputError or OSError."""
-
-Partitions = Sequence[tuple[str, str]] | None
-"""The column names and types from the user's ``partitions=`` argument."""
 
 DELTA_HINT = "Install deltalake, and write server.read(DeltaTable(path).scan())"
 
@@ -40,8 +33,15 @@ _DELTA_CHECKPOINT = re.compile(r"(\d+)\.checkpoint(?:\.\d+\.\d+)?\.parquet")
 _CHECKED_FEATURES = {"columnMapping", "deletionVectors", "timestampNtz", "vacuumProtocolCheck"}
 """Delta reader features that do not change any rows, or whose use is checked separately."""
 
-_FOLDER_TYPES = {"string": str, "long": int, "integer": int, "short": int, "byte": int}
-"""The Delta column types that can be read from partition folder names, with their Python types."""
+_FOLDER_TYPES = {
+    "string": "str",
+    "boolean": "bool",
+    "date": "date",
+    **dict.fromkeys(("long", "integer", "short", "byte"), "int"),
+    **dict.fromkeys(("double", "float"), "float"),
+    **dict.fromkeys(("timestamp", "timestamp_ntz"), "datetime"),
+}
+"""Maps Delta's column types to those of ``PARTITION_TYPES``."""
 
 
 def are_delta_files_current(
@@ -49,14 +49,16 @@ def are_delta_files_current(
     files: Sequence[str],
     log: Sequence[str],
     read: ReadFiles,
-    partitions: Partitions,
-    warn: Callable[[str], None],
+    partition_types: dict[str, str],
 ) -> bool:
     """Return whether a Delta table's latest version contains all these files and their rows.
 
     Args:
         log: the file names in the ``_delta_log`` folder.
-        warn: called with a message if the log changes the rows of these files.
+        partition_types: receives the types of the table's partition columns.
+
+    Raises:
+        AmbiguousInputError: the log changes the rows of these files.
     """
     # If a catalog manages the commits, it can have later ones than the log.
     if "_commits" in log or "_staged_commits" in log:
@@ -88,7 +90,10 @@ def are_delta_files_current(
                 ignored |= set(protocol.get("readerFeatures") or ()) - _CHECKED_FEATURES
             metadata += actions["metaData"]
         if metadata:
-            ignored.update(_list_ignored_metadata(metadata, files, partitions))
+            settings = dict(metadata[-1].get("configuration") or ())
+            if settings.get("delta.columnMapping.mode") in ("name", "id"):
+                ignored.add("the names of the columns (column mapping)")
+            partition_types |= _read_partition_types(metadata[-1])
     except (OSError, ValueError, KeyError, ImportError):
         return False
     paths = (file[len(root) + 1 :] for file in files)
@@ -99,9 +104,9 @@ def are_delta_files_current(
     if False in states:
         ignored.add("deleted rows (deletion vectors)")
     if ignored:
-        warn(
-            f"{redact_argument(root)!r} is a Delta table, but its files are read as plain Parquet, "
-            f"which ignores {', '.join(sorted(ignored))}. {DELTA_HINT}"
+        raise AmbiguousInputError(
+            f"{redact_argument(root)!r} is a Delta table, and reading its files as plain Parquet "
+            f"would ignore {', '.join(sorted(ignored))}. {DELTA_HINT}"
         )
     # An absolute path in the log means that the table is a clone, with files in other folders.
     return all(states) and not any(re.match(r"/|\w+:/", path) for path in current)
@@ -125,26 +130,12 @@ def parse_delta_actions(name: str, data: bytes) -> dict[str, list[Any]]:
     }
 
 
-def _list_ignored_metadata(
-    versions: list[Any], files: Sequence[str], partitions: Partitions
-) -> Iterator[str]:
-    """Yield the ways in which the columns in the files can differ from the Delta table's."""
-    metadata = versions[-1]
-    if len({version.get("schemaString") for version in versions}) > 1:
-        yield "changes of the schema"
-    if dict(metadata.get("configuration") or ()).get("delta.columnMapping.mode") in ("name", "id"):
-        yield "the names of the columns (column mapping)"
-    texts = find_mixed_type_partitions(files)
-    for field in json.loads(metadata.get("schemaString") or "{}").get("fields", ()):
-        name = field["name"]
-        if name not in metadata.get("partitionColumns", ()):
-            continue
-        if partitions == () or name in dict(partitions or ()):
-            continue
-        for file in files:
-            value = parse_partition_columns(file, None, (), texts).get(name, MISSING)
-            if value is not None and type(value) is not _FOLDER_TYPES.get(field["type"]):
-                yield f"the type {field['type']} of the partition column {name!r}"
+def _read_partition_types(metadata: Any) -> dict[str, str]:
+    return {
+        field["name"]: _FOLDER_TYPES[field["type"]]
+        for field in json.loads(metadata.get("schemaString") or "{}").get("fields", ())
+        if field["name"] in metadata.get("partitionColumns", ()) and field["type"] in _FOLDER_TYPES
+    }
 
 
 def are_hudi_files_current(

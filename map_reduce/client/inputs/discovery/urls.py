@@ -5,12 +5,11 @@ A URL can be a single file, a pattern, or a folder that contains a table or the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from itertools import groupby
+from types import MappingProxyType
 from typing import NamedTuple
 
-from map_reduce.client.inputs.discovery.search import HalfSavedError
 from map_reduce.client.inputs.discovery.store_search import (
     RemoteSearch,
     StoreSearch,
@@ -20,12 +19,12 @@ from map_reduce.client.inputs.discovery.web_search import WebSearch
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages import Rows
 from map_reduce.messages.splits import Storage
+from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store_errors import FolderError
 from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util.redaction import redact_url
-from map_reduce.util.user_warnings import are_warnings_shown
 
 _SCHEMES_WITHOUT_LOGS = ("http:", "https:", "hf:")
 """Schemes that are not searched for Delta logs, since a URL's parent may not be a listable folder.
@@ -41,6 +40,7 @@ class FoundFiles(NamedTuple):
     files: list[StoredFile]
     is_listed: bool = False
     warnings: Sequence[str] = ()
+    partition_types: Mapping[str, str] = MappingProxyType({})
 
 
 def find_all_files(
@@ -48,29 +48,34 @@ def find_all_files(
 ) -> dict[str, FoundFiles]:
     """Call :func:`find_files` for several URLs concurrently.
 
-    An InputError is stored in the result instead of being raised, except for a HalfSavedError.
+    An InputError is stored in the result instead of being raised, except for an AmbiguousInputError.
     """
 
     def find_files_or_record_error(address: str) -> FoundFiles:
         try:
             return find_files(address, storage, table)
-        except HalfSavedError:
+        except AmbiguousInputError:
             raise
         except InputError as error:
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
     distinct = list(dict.fromkeys(addresses))
     found = dict(zip(distinct, map_in_threads(find_files_or_record_error, distinct), strict=True))
-    if table and are_warnings_shown():
+    if table:
         named = sorted(
             address for address, one in found.items() if not (one.is_listed or one.files[0].error)
         )
         for (scheme, *_), (*files,) in groupby(named, lambda address: address.split("/")[:3]):
             if scheme.lower() not in _SCHEMES_WITHOUT_LOGS:
-                # The files can be readable even if their Delta log is not.
-                with suppress(InputError):
+                try:
                     search = StoreSearch(open_store(files[0], storage), is_folder=True)
-                    search.warn_of_delta_logs(files, table)
+                    search.check_delta_logs(files)
+                except AmbiguousInputError:
+                    raise
+                except InputError:
+                    # The files can be readable even if their Delta log is not.
+                    continue
+                found[files[0]] = found[files[0]]._replace(partition_types=search.partition_types)
     return found
 
 
@@ -97,10 +102,16 @@ def find_files(address: str, storage: Storage, table: Rows | None = None) -> Fou
                 return FoundFiles([file])
         except FolderError as error:
             search = StoreSearch(store, is_folder=True)
-            if files := search.table(table) if table else search.saved_parts():
-                return FoundFiles(files, is_listed=True, warnings=search.warnings)
+            if files := search.table() if table else search.saved_parts():
+                return _to_listing(files, search)
             raise InputUnreadableError(str(error)) from None
         if not store.is_pattern():
             raise InputMissingError(f"no file {redact_url(address)!r}")
         search = StoreSearch(store)
-    return FoundFiles(search.matches(table), is_listed=True, warnings=search.warnings)
+    return _to_listing(search.matches(table), search)
+
+
+def _to_listing(files: list[StoredFile], search: RemoteSearch) -> FoundFiles:
+    return FoundFiles(
+        files, is_listed=True, warnings=search.warnings, partition_types=search.partition_types
+    )

@@ -71,7 +71,7 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
                 if changed_ns and size >= CACHED_ENCODING_BYTES_MIN
                 else _guess_encoding
             )
-            format = replace(format, encoding=guess(stamp, changed_ns) or format.encoding)
+            format = guess(stamp, changed_ns, format)
     except OSError as error:
         raise unreadable_error(path, error) from error
     checksum = tail_checksum(last, status)
@@ -79,20 +79,21 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
     return replace(whole, fingerprint=file_fingerprint(last, status)), stamp
 
 
-def _guess_encoding(stamp: FileStamp, changed_ns: int) -> str:
-    """Return the name of the cp1252 encoding if the file seems to use it, or "" for the default.
+def _guess_encoding(stamp: FileStamp, changed_ns: int, format: TextFormat) -> TextFormat:
+    """Return the format with the one encoding in which all of the file's splits are read.
 
     Unlike a reader, this inspects more than the first bytes. ``changed_ns`` is only part of the
     ``lru_cache`` key, where it distinguishes versions of the file.
     """
     # Imported lazily, because only CSV needs it.
-    from map_reduce.readers.text import cp1252
+    from map_reduce.readers.text import code_pages
 
     with open_file(stamp.path) as file:
         first = file.read_at(0, DETECTION_BYTES)
         if detect_compression(first, stamp.path):
-            return ""
-        return cp1252.WINDOWS if cp1252.is_windows_file(file.read_at, stamp.size, first) else ""
+            return format
+        sample = code_pages.sample_file(file.read_at, stamp.size, first)
+    return code_pages.guess_encoding(sample, format)
 
 
 _guess_encoding_cached = lru_cache(maxsize=64)(_guess_encoding)

@@ -157,7 +157,7 @@ class TextBlock(msgspec.Struct, frozen=True):
         cells = self.format.rows.cells if typed else None
         rows = msgspec.structs.replace(self.format.rows, cells=cells, unread=())
         if rows.kind == "csv" and not typed:
-            rows = msgspec.structs.replace(rows, partitions=None)
+            rows = msgspec.structs.replace(rows, partitions=None, found_partitions=())
         format = msgspec.structs.replace(self.format, rows=rows)
         lines = Lines(self.path, format, self.start, keep_bad=True, is_sample=True)
         kind = get_record_kind(self.format)

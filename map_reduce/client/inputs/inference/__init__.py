@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -92,17 +92,6 @@ def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
 
             found.append(format_types(cells.types))
     return tuple(found)
-
-
-def check_partition_column_usage(
-    data: AnyInput, work: object, is_copied: Callable[[], bool] = lambda: False
-) -> None:
-    """Warn if a plan or a job's functions (``work``) use a column that needs ``partitions=``."""
-    if isinstance(data, FileInput) and data.format.rows.kind and "=" in "".join(data.paths[:1]):
-        # Imported lazily, because few jobs need it.
-        from map_reduce.client.inputs.inference import partition_warnings
-
-        partition_warnings.warn_about_partition_columns(data, work, is_copied)
 
 
 def recognise_inputs(

@@ -57,6 +57,6 @@ def describe_detected_settings(format: TextFormat) -> list[str]:
     if lines := format.rows.title_lines:
         what = "1 line" if lines == 1 else f"{lines} lines"
         findings.append(f"{what} before the header (skip_lines=, --skip-lines)")
-    if format.rows.guesses_encoding and format.encoding == "cp1252":
-        findings.append("the encoding cp1252, for Western Europe (encoding=, --encoding)")
+    if format.rows.guesses_encoding and format.encoding != "utf-8":
+        findings.append(f"the encoding {format.encoding} (encoding=, --encoding)")
     return findings

@@ -8,7 +8,6 @@ to skip the row. The check is cheap, because it reads only the first and last ro
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -49,10 +48,8 @@ _is_total = partial(
 
 
 def warn_of_non_data_rows(files: FileInput) -> None:
-    """Warn about the first table row that is not data, or about a JSON array read as JSON lines."""
-    check = {"csv": _check_csv_rows, "json": _check_json_array, "workbook": _check_sheet_rows}.get(
-        files.format.rows.kind
-    )
+    """Warn about the first table row that is not data."""
+    check = {"csv": _check_csv_rows, "workbook": _check_sheet_rows}.get(files.format.rows.kind)
     if check is None:
         return
     # Imported lazily, because few scripts read tables.
@@ -68,18 +65,6 @@ def warn_of_non_data_rows(files: FileInput) -> None:
                 is_about_names = text.startswith(_NAMES_WARNING_PREFIX)
                 warn(text, subject=HEADER_LIKE_DATA if is_about_names else "")
                 return
-
-
-def _check_json_array(path: str, files: FileInput) -> str:
-    """Return a warning if the file's only line is a JSON array of objects, or "" otherwise."""
-    with local.open_file(path) as file:
-        data = file.read_at(0, INSPECTED_BYTES).removeprefix(codecs.BOM_UTF8).strip()
-    if not re.match(rb"\[\s*\{", data) or b"\n" in data:
-        return ""
-    return (
-        f"{path!r} seems to be one JSON array. To map its items, pass JsonArray(…) or "
-        "--input-format json"
-    )
 
 
 def _check_csv_rows(path: str, files: FileInput) -> str:

@@ -66,7 +66,7 @@ def get_format_key_fields(format: TextFormat) -> tuple[object, ...]:
     :func:`with_converters` adds the converters' code instead.
     """
     # The unread columns are omitted, because they are part of the feed's key.
-    *rows, cells, _, partitions, _ = astuple(format.rows)
+    *rows, cells, _, partitions, _, found_partitions = astuple(format.rows)
     if cells is not None:
         types = tuple(
             replace(one, form="", function=0) if one.function else one for one in cells.types
@@ -78,6 +78,8 @@ def get_format_key_fields(format: TextFormat) -> tuple[object, ...]:
             rows.append({"empty_rows": empty_rows})
     if partitions:
         rows.append({"partitions": partitions})
+    if found_partitions:
+        rows.append({"found_partitions": found_partitions})
     return (*astuple(format)[:-1], rows)
 
 

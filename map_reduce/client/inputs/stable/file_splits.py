@@ -27,7 +27,6 @@ from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.checksums import hash_bytes
 from map_reduce.readers.tables.partition_columns import (
     find_raw_partition_values,
-    parse_partition_columns,
 )
 
 TINY_BYTES_MAX = 64 << 10
@@ -45,7 +44,7 @@ GROUP_FILES_MAX = 256
 BLOCK_BYTES = 4 << 20
 """Size of the text blocks that are uploaded for nodes that cannot open the files."""
 
-UNPACKING_VERSION = 2
+UNPACKING_VERSION = 3
 """Version of the archive and workbook readers. Increment it if their records or warnings change."""
 
 
@@ -108,10 +107,9 @@ def describe_block(block: TextBlock) -> SplitContent:
 
 
 def _list_folders(path: str, format: TextFormat) -> list[str | None]:
-    """Return the values of the ``partitions=`` columns, taken from a path's folder names."""
-    return [
-        find_raw_partition_values(path).get(name, "") for name, _ in format.rows.partitions or ()
-    ]
+    """Return the values of the partition columns, taken from a path's folder names."""
+    columns = *(format.rows.partitions or ()), *format.rows.found_partitions
+    return [find_raw_partition_values(path).get(name, "") for name, _ in columns]
 
 
 def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
@@ -128,9 +126,7 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
             # bytes.
             (text.start, text.end) if of_whole_file else text.start > 0,
             "" if kind.unit else text.path,
-            parse_partition_columns(text.path, None, (), text.format.rows.texts)
-            if kind.is_table
-            else None,
+            find_raw_partition_values(text.path) if kind.is_table else None,
             *(
                 [UNPACKING_VERSION]
                 if scan.is_archive or text.format.rows.kind == "workbook"

@@ -204,7 +204,6 @@ def _run_passes(
         planned = planned._replace(choose_basis=partial(choose_seed_path_basis, last, stages))
     return planned._replace(
         plan=stages,
-        is_copied=lambda source: shows_items and _is_copied(source, pruned),
         call_columns=_list_call_columns(last) if is_cached else (),
     )
 
@@ -217,12 +216,6 @@ def _list_call_columns(last: steps.Step) -> CallColumns:
         for step in steps.topological_order(last)
         if isinstance(call := step.item_operation, plan.CallItems) and call.columns is None
     )
-
-
-def _is_copied(source: steps.SourceFacts, last: steps.Step) -> bool:
-    from map_reduce.client.pipeline.planning import pruning
-
-    return source in pruning.list_copied_sources(last)
 
 
 def _explain_stable_options(options: Options) -> str:

@@ -23,7 +23,6 @@ Joins are planned in ``join_planner.py``, and steps with ``dedupe`` in ``dedupe.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -106,9 +105,6 @@ class PlanWithSources(NamedTuple):
     is_for_script: bool = False
     save: SaveTarget | None = None
     is_awaited: bool = True
-    # Returns whether the result can contain whole rows of a source. Few runs need this, so it is
-    # computed on demand.
-    is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False
     call_columns: CallColumns = ()
     planning_s: float = 0.0
     choose_basis: steps.ChooseBasis | None = None

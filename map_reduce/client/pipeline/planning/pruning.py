@@ -129,17 +129,6 @@ def replaces_rows(step: Step) -> bool:
     return not isinstance(function, _KEEPING_COLUMNS) and _find_union(step) is None
 
 
-def list_copied_sources(last: Step) -> list[steps.SourceFacts]:
-    """Return the sources whose whole rows can appear in the items of ``last``."""
-    ordered = steps.topological_order(last)
-    pruner = _Pruner(ordered, whole_for="", skips=False)
-    copied = {last}
-    for step in reversed(ordered):
-        if step in copied and pruner.can_copy(step):
-            copied.update(step.inputs[:1] if step.join_kind in ("semi", "anti") else step.inputs)
-    return steps.list_sources([*copied])
-
-
 class _Pruner:
     def __init__(self, ordered: list[Step], *, whole_for: str, skips: bool) -> None:
         self._skips = skips
@@ -202,14 +191,6 @@ class _Pruner:
         return not all(map(_is_column, need)) or name not in _select_unused_columns(
             ["", name], need
         )
-
-    def can_copy(self, step: Step) -> bool:
-        """Return whether a step's items can contain whole rows of its inputs."""
-        if _keeps_items(step) or not replaces_rows(step):
-            return True
-        paths = self._find_paths(tuple(self._list_keys(step, 0)))
-        # An integer index can select a whole row from a pair.
-        return any(str not in map(type, path) for path in paths)
 
     def _propagate_required_paths(self, step: Step, need: Need) -> list[Need]:
         """Return the paths needed from each input of ``step``, given those needed from its
