@@ -141,12 +141,6 @@ def no_warnings() -> AbstractContextManager[WarningLog]:
     return logged_warnings(raises=False, is_shown=False)
 
 
-def are_warnings_shown() -> bool:
-    """Return False inside :func:`no_warnings`, so that callers can skip expensive checks."""
-    log = _log.get()
-    return log is None or log.is_shown
-
-
 def get_collected_warnings() -> Warnings:
     """Return the warnings collected by the process and by the innermost :func:`logged_warnings`."""
     return join_warnings(*(log.as_tuple() for log in (*_process_logs, _log.get()) if log))

@@ -164,24 +164,26 @@ def test_single_column_tables_are_read_in_order(download, read):
 
 @pytest.mark.parametrize("name", ["a.txt", "part-0"])
 @pytest.mark.parametrize("text", [TABLE, "city\nRome\n"])
-def test_a_file_of_an_unknown_kind_is_read_with_a_warning(download, read, name, text):
+def test_a_file_of_an_unknown_kind_beside_tables_is_an_error(download, read, name, text):
     path = download({name: text, "z.csv": TABLE})
-    with pytest.warns(MapReduceWarning, match=f"are read as records.*{name}'"):
-        assert [row["city"] for row in read(Csv(path))] == ["Rome", "Rome"]
+    with pytest.raises(InputUnreadableError, match=f"would be read as records.*{name}'"):
+        read(Csv(path))
+    chosen = Csv(*sorted(path.parent.iterdir())) if path.name == "*" else Csv(path, members="*")
+    assert [row["city"] for row in read(chosen)] == ["Rome", "Rome"]
 
 
 def test_empty_files_beside_tables_cause_no_warning(download, read):
     assert read(Csv(download({".gitkeep": "", "_SUCCESS": "", "a.csv": TABLE}))) == [ROW]
 
 
-def test_readme_with_same_extension_as_tables_causes_warning(tmp_path, read):
+def test_readme_with_same_extension_as_tables_is_not_read_unless_chosen(tmp_path, read):
     files = {"README.txt": PROSE, "a.txt": TABLE}
     write_folder(tmp_path / "a", files)
     with pytest.warns(MapReduceWarning, match="skipped: .*README"):
         assert read(Csv(tmp_path / "a/*.txt")) == [ROW]
     path = write_zip(tmp_path / "a.zip", files | {"README.txt": TABLE})
-    with pytest.warns(MapReduceWarning, match="are read as records.*README"):
-        assert read(Csv(path, members="*.txt")) == [ROW, ROW]
+    with pytest.raises(InputUnreadableError, match=r"would be read as records.*README"):
+        read(Csv(path, members="*.txt"))
     assert read(Csv(path, members="*")) == [ROW, ROW]
 
 
@@ -192,10 +194,10 @@ def test_archive_with_only_skipped_members_raises_error(archive, read):
     assert read(Csv(path, members="*.json")) == [ROW]
 
 
-def test_readme_among_multiline_records_is_read_with_warning(download, read):
+def test_readme_among_multiline_records_is_an_error(download, read):
     path = download({"README": "genes", "a.fa": ">a"})
-    with pytest.warns(MapReduceWarning, match="are read as records.*README"):
-        assert read(TextRecords(path, begin=">")) == ["genes", ">a"]
+    with pytest.raises(InputUnreadableError, match=r"would be read as records.*README"):
+        read(TextRecords(path, begin=">"))
 
 
 def test_multiline_records_in_xml_and_txt_files_cause_no_warning(download, read):
@@ -214,9 +216,8 @@ def test_readme_does_not_affect_table_format_detection(download):
 
 
 def test_warning_raised_as_error_is_not_reported_as_corruption(tmp_path, read):
-    path = write_tar(tmp_path / "a", {"a": "a"})
-    path.write_bytes(gzip.decompress(path.read_bytes())[:1024])
-    with pytest.raises(MapReduceWarning, match="no end-of-archive marker"):
+    path = write_tar(tmp_path / "a", {"a": "a", ".git/HEAD": "b"})
+    with pytest.raises(MapReduceWarning, match="is skipped"):
         read(Files(path))
 
 

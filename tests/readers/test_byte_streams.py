@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from direct_reading import NO_WARNINGS, make_tar, make_zip, raises, warns_once, write_split
+from direct_reading import NO_WARNINGS, make_tar, make_zip, raises, write_split
 from msgspec.structs import replace
 
 from map_reduce.errors import InputChangedError, InputMissingError, InputUnreadableError
@@ -256,8 +256,8 @@ def test_zip_members_and_unsupported_archives():
 
 def test_truncated_tar_is_not_mistaken_for_complete():
     data = make_tar({"a": b"1", "b": b"2"})
-    with warns_once("no end-of-archive marker"):
-        assert members(data[:1024], "tar") == {"a": b"1"}
+    with raises("no end-of-archive marker"):
+        members(data[:1024], "tar")
     for damaged in (data[:1100], data[:1024] + b"x" * 512, b""):
         with raises("damaged tar"):
             members(damaged, "tar")

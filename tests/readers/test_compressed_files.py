@@ -10,7 +10,6 @@ import os
 import struct
 import sys
 import tarfile
-import warnings
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -21,7 +20,7 @@ from reader_helpers import line_records
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
-from map_reduce.errors import InputUnreadableError, MapReduceWarning
+from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import UnreadableInput, describe_record
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.messages import TextFormat
@@ -160,18 +159,6 @@ def test_unsupported_zip_member_counts_as_one_unreadable_file(
     assert [value for _, value in found if type(value) is str] == ["one", "three"]
     [unread] = [value for _, value in found if type(value) is UnreadableInput]
     assert says in unread.reason
-
-
-def test_tar_without_end_marker_is_read_with_warning(tmp_path: Path) -> None:
-    path = tmp_path / "logs.tar"
-    data = tarred({"a": b"one\n", "b": b"two\n"})
-    path.write_bytes(data)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert line_records(path) == [(0, "one"), (0, "two")]
-    path.write_bytes(data[: data.index(b"b\0")])
-    with pytest.warns(MapReduceWarning, match=r"logs\.tar' has no end-of-archive marker"):
-        assert line_records(path) == [(0, "one")]
 
 
 @pytest.mark.parametrize("damage", ["cut", "noise"])

@@ -426,11 +426,11 @@ def test_request_count_does_not_grow_with_partitions(
     assert len(counts) == 1
 
 
-def test_commit_marker_among_json_files_causes_warning(anywhere: Place) -> None:
+def test_commit_marker_among_json_files_is_skipped(anywhere: Place) -> None:
     anywhere.put("out/part-0.json", b'{"n": 1}')
     anywhere.put("out/_committed_12", b'{"added": ["part-0.json"]}')
-    with pytest.warns(UserWarning, match=r"another kind: '[^']*/_committed_12'\. To choose"):
-        anywhere.read(JsonLines, "out/*")
+    with pytest.warns(UserWarning, match=r"skipped: '[^']*/_committed_12'"):
+        assert numbers(anywhere.read(JsonLines, "out/*")) == [1]
 
 
 def test_glob_works_at_root_of_fsspec_file_system(tmp_path: Path) -> None:
@@ -640,13 +640,10 @@ def test_unusable_listing_links_cause_warning_or_error(web: ScriptedServer) -> N
     web.files["logs/a.log"] = b"a"
     web.page("logs/", '<a href="a.log"></a><a href="/old/b.log"></a><a href="closed/"></a>')
     web.answers["logs/closed/"] = 403, b"", {}
-    with pytest.warns(UserWarning, match="skipped") as caught:
-        assert values(web.address("logs/**/*.log")) == ["a"]
-    elsewhere, closed = (
-        str(one.message) for one in caught if issubclass(one.category, UserWarning)
-    )
-    assert "/old/b.log" in elsewhere
-    assert "no access to" in closed
+    with pytest.raises(InputUnreadableError, match=r"cannot be listed.*no access to"):
+        values(web.address("logs/**/*.log"))
+    with pytest.warns(UserWarning, match="skipped.*/old/b.log"):
+        assert values(web.address("logs/*.log")) == ["a"]
     web.page("logs/", '<a href="a.log?day=1"></a><a href="a.log?day=2"></a>')
     with pytest.raises(InputUnreadableError, match="differ in their query"):
         values(web.address("logs/*.log"))

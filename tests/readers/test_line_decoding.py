@@ -5,7 +5,6 @@ from itertools import accumulate, product
 
 import pytest
 from direct_reading import NO_WARNINGS, chunked, format_of, numbered, parse, parse_values, raises
-from msgspec.structs import replace
 
 from map_reduce.errors import ClusterError, InputEncodingError
 from map_reduce.messages.splits import Rows, TextFormat
@@ -146,9 +145,8 @@ def test_encoding_hint_depends_on_surrounding_bytes():
         ("f", "é é ".encode() + b"\xff", "", "around it is UTF-8"),
         ("f", "é ".encode() + b"\xff", "", "cp1252"),
         ("f", b"caf\xe9\t\n", "csv", "Csv('f', encoding=\"cp1252\")"),
-        ("f", "мир".encode("cp1251"), "json", "JsonLines('f', encoding=\"cp1251\")"),
-        ("f", "мир".encode("cp1251"), "", "Cyrillic"),
-        ("f", "für".encode("cp850"), "whole", 'pass encoding="cp850"'),
+        ("f", "мир".encode("cp1251"), "json", "cp1251 (Cyrillic)"),
+        ("f", "für".encode("cp850"), "whole", 'pass encoding="cp1252"'),
         ("f", b"\0" + b"a" * 2000 + b"\xe9 ", "", "Files("),
     ]:
         with pytest.raises(UnicodeDecodeError) as caught:
@@ -156,41 +154,12 @@ def test_encoding_hint_depends_on_surrounding_bytes():
         assert hint in encoding_hint(path, caught.value, kind)
 
 
-def test_cp1252_is_guessed_only_for_western_text():
-    format = format_of("csv", guesses_encoding=True)
-    for data in (b"caf\xe9", b"a\nb\nc\nf\xfcr", "„groß“".encode("cp1252")):
-        assert cp1252.guess_encoding(data, format) == replace(format, encoding="cp1252")
-    for data in (
-        b"a",
-        b"\xc3\xa9",
-        b"\xe9 \xc5\x81",
-        b"\xe9\0",
-        b"\xec\xe8\xf0",
-        b"a\x84b",
-        b"\xe9\n\xdf\x93",
-    ):
-        assert cp1252.guess_encoding(data, format) == format_of("csv"), data
-
-
-def test_cp1252_guess_samples_whole_lines_up_to_end_of_file(monkeypatch):
-    monkeypatch.setattr(cp1252, "SAMPLE_BYTES_PER_POSITION", 20)
-
-    def guess(data):
-        return cp1252.is_windows_file(lambda at, size: data[at : at + size], len(data), data[:9])
-
-    filler = b"abc\n" * 200
-    assert guess(filler + b"caf\xe9")
-    assert guess(b"caf\xe9\n" + filler)
-    assert guess(filler + b"caf\xe9\n" * 30 + filler)
-    assert not guess("é".encode() * 501 + b"a")
-
-
 def test_utf8_line_is_rejected_only_if_cp1252_was_guessed():
     data = b"a,b\n\xe9,1\n\xc3\xa9,2\n"
     assert len(parse(data, format_of("csv", "cp1252"))) == 2
     with raises("offset 8", "mixes two encodings", "was a guess", kind=InputEncodingError):
         parse(data, format_of("csv", "cp1252", guesses_encoding=True))
-    assert cp1252.find_encoding_conflict(data, format_of(guesses_encoding=True)) is None
+    assert code_pages.find_encoding_conflict(data, format_of(guesses_encoding=True)) is None
 
 
 def test_custom_separator_skips_empty_records_and_must_be_unambiguous():

@@ -90,7 +90,7 @@ def test_member_patterns_match_like_file_patterns():
         assert choose(members | {"l.db": None, "._a.db": b"1"}, "*.db") == []
     for pattern in ("*", "README.txt"):
         assert choose({"README.txt": b"1"}, pattern, kind="csv") == ["README.txt"]
-    with warns_once("suggest another kind"):
+    with pytest.raises(InputUnreadableError, match="suggest another kind"):
         choose({"README.txt": b"1"}, "*.txt", kind="csv")
 
 
@@ -99,9 +99,11 @@ def test_unknown_files_are_suspicious_only_beside_tables():
         ("csv", "a b", "", ""),
         ("json", "a.json b.json", "", ""),
         ("json", "a.json b", "", "'b'"),
-        ("json", "a.jsonl b.json c.csv", "c.csv", "'b.json'"),
-        ("csv", "a.csv.1.gz b c.zip d.json e.md f.jsonl", "d.json e.md f.jsonl", "'b'"),
-        ("array", "a.json b.csv", "b.csv", ""),
+        ("json", "a.jsonl b.json c.md", "c.md", "'b.json'"),
+        ("csv", "a.csv.1.gz b c.zip d.json e.md", "d.json e.md", "'b'"),
+        ("array", "a.json b.csv", "b.csv", "'b.csv'"),
+        ("csv", "a.csv b.jsonl.gz", "b.jsonl.gz", "'b.jsonl.gz'"),
+        ("csv", "a.csv datapackage.json", "datapackage.json", ""),
         ("detected", "a.json b.csv c.jsonl", "", ""),
         ("", "README", "", ""),
         ("grouped", "README readme.csv a", "", "'README'"),
@@ -109,10 +111,12 @@ def test_unknown_files_are_suspicious_only_beside_tables():
     ]:
         tracker = FileSelectionTracker(kind)
         assert [name for name in files.split() if not tracker.accepts(name)] == skipped.split()
-        _, warnings = with_warnings(partial(tracker.warn, "f", "Hint"))
-        assert len(warnings) == bool(skipped) + bool(suspicious), files
+        check = partial(tracker.check, "f", "Hint")
         if suspicious:
-            assert warnings["files of another kind are read"].endswith(f": {suspicious}. Hint")
+            with pytest.raises(InputUnreadableError, match=f": {suspicious}. Hint$"):
+                check()
+        else:
+            assert len(with_warnings(check)[1]) == bool(skipped), files
 
 
 def test_names_are_classified():
@@ -164,11 +168,11 @@ def test_first_data_file_determines_format():
 
 
 def test_pipe_format_is_detected_from_contents():
-    row = {"a": "é", "b": "1"}
+    row = {"a": "café", "b": "1"}
     for data in (
         json.dumps([row, row]).encode("utf-16"),
         f"{json.dumps(row)}\n" * 2,
-        b"# note\na,b\n\xe9,1\n\xe9,1\n",
+        b"# note\na,b\ncaf\xe9,1\ncaf\xe9,1\n",
     ):
         assert parse_values(data, format_of("detected")) == [row, row]
     assert parse_values(b"a\n\xe9\n", format_of("detected", "cp1251")) == [{"a": "й"}]

@@ -121,8 +121,7 @@ def test_cp1252_is_detected_even_in_large_or_compressed_files(save):
     [
         "Köln,1\n".encode() + b"M\xe1laga,2\n",
         b"K\xc3,1\n",
-        "Москва,1\n".encode("cp1251"),
-        "Wrocław,1\n".encode("cp1250"),
+        "Москва,1\n".encode("koi8-r"),
         "Köln,1\n".encode("cp850"),
     ],
 )

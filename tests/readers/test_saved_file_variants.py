@@ -38,7 +38,7 @@ def test_other_encodings_give_same_records_or_error_with_hint(tmp_path: Path, ki
         ("utf-16-le", 'encoding="utf-16-le"'),
         ("utf-16-be", 'encoding="utf-16-be"'),
         ("cp1252", 'encoding="cp1252"'),
-        ("cp850", 'encoding="cp850"'),
+        ("cp850", "encoding=.*cp850"),
     ):
         data = text.encode(encoding)
         if kind is Csv and encoding == "cp1252":

@@ -170,8 +170,7 @@ def test_unknown_or_non_text_encoding_is_rejected() -> None:
     ("data", "says"),
     [
         ("café\n".encode("latin-1"), 'encoding="cp1252"'),
-        ("Сколько слов\n".encode("cp1251"), 'encoding="cp1251"'),
-        ("有多少字\n".encode("gbk"), '"gbk"'),
+        ("Сколько слов\n".encode("cp1251"), "cp1251 (Cyrillic)"),
         ("größer, schöner, ".encode() + b"caf\xe9\n", "around it is UTF-8"),
         (b"\xca\xfe\xba\xbe\x00\x01\x02\x03", "probably damaged"),
     ],

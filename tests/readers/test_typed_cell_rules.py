@@ -276,20 +276,30 @@ def test_partition_values_survive_folder_names():
 
 def test_partition_folders_are_filtered_and_typed():
     path = "a=9/a=-1/b=01/c%20=x%20/d=0/e=1"
-    assert partitions.parse_partition_columns(path, None, ()) == {
+    assert partitions.parse_partition_columns(path, None, (), [("a", "int"), ("d", "int")]) == {
         "a": -1,
         "b": "01",
         "c ": "x ",
         "d": 0,
     }
-    assert partitions.parse_partition_columns(path, ["a", "b"], ["b"], ["a"]) == {"a": "-1"}
+    assert partitions.parse_partition_columns(path, ["a", "b"], ["b"]) == {"a": "-1"}
     assert partitions.parse_partition_columns(path, (), ()) == {}
     assert partitions.find_raw_partition_values(path)["c "] == "x "
-    null = "__HIVE_DEFAULT_PARTITION__"
-    assert partitions.find_mixed_type_partitions([path, "d=x/b=1/f", f"a={null}/d={null}/f"]) == (
-        "b",
-        "d",
-    )
+
+
+@pytest.mark.parametrize(
+    ("texts", "kind"),
+    [
+        ("1 -20", "int"),
+        ("1 2.5 3.0", "float"),
+        ("true False", "bool"),
+        ("2026-01-02", "date"),
+        ("2026-01-02T03:04:05", "datetime"),
+        *((texts, "str") for texts in ("09 10", "1.10 1.1", "y n", "NA 1", "2026-02-30", "")),
+    ],
+)
+def test_partition_type_is_inferred_only_if_no_value_changes(texts, kind):
+    assert partitions.infer_partition_type(texts.split()) == kind
 
 
 def test_declared_missing_values_apply_to_every_type():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
+from map_reduce.errors import ambiguous_input
 from map_reduce.readers.detection.names import (
     detect_format_from_name,
     is_archive_name,
@@ -33,6 +33,9 @@ RECORD_KINDS = (*_FORMATS, "grouped", "separated")
 
 _NUMBER = re.compile(r"[.-][\d-]+(?=(\.(gz|bz2|xz|zst|lz4))?$)")
 """Matches the numeric suffix of a rotated file, as in ``a.csv.1``."""
+
+_MARKER = re.compile(r"(^|/)_(SUCCESS|(committed|started)_\w+)$")
+"""Matches the files in which Spark records the state of its output."""
 
 
 class FileSelectionTracker:
@@ -59,7 +62,7 @@ class FileSelectionTracker:
         named = _infer_format(name)
         if named in own:
             self._has_table = True
-        elif named in foreign or is_document(name) or is_hidden:
+        elif named in foreign or is_document(name) or is_hidden or _MARKER.search(name):
             self.record_skipped(name, "of another kind")
             if named in ("csv", "jsonl") and not (is_hidden or is_document(name)):
                 self._other_tables.append(name)
@@ -84,10 +87,10 @@ class FileSelectionTracker:
         """Warn about the skipped files, once all files have been recorded.
 
         Raises:
-            AmbiguousInputError: a skipped file can contain rows, or a file that is read might not.
+            InputUnreadableError: a skipped file can contain rows, or a file that is read might not.
         """
         if self._other_tables:
-            raise AmbiguousInputError(
+            raise ambiguous_input(
                 f"{where} also has tables of another format, whose rows would be missing: "
                 f"{_format_names(self._other_tables)}. {hint}"
             )
@@ -96,7 +99,7 @@ class FileSelectionTracker:
         others = [name for name in self._unknown if self._has_table or not _infer_format(name)]
         has_table = self._has_table or others != self._unknown
         if suspicious := self._readmes + (others if has_table else []):
-            raise AmbiguousInputError(
+            raise ambiguous_input(
                 f"files of {where} would be read as records, although their names suggest another "
                 f"kind: {_format_names(suspicious)}. {hint}"
             )

@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.errors import ambiguous_input
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines, Undecodable, bad_record
@@ -127,7 +127,7 @@ def _reject_single_array(text: str, path: str, *, is_complete: bool) -> None:
         return
     if _LINES_NAME.search(path) and (text.endswith("\n") or not is_complete):
         return
-    raise AmbiguousInputError(
+    raise ambiguous_input(
         f"{path!r} seems to be one JSON array. To read its items, pass JsonArray(…) or "
         "--input-format json. If each line is one record, write server.read(Files(…))"
         ".map(json.loads), or pass --input-format lines"

@@ -116,7 +116,8 @@ def _choose_code_page(text: bytes) -> str:
     confidences: dict[str, float] = {}
     code_pages = {text.decode(_WESTERN, "replace"): _WESTERN}
     for found in ranking:
-        if encoding := found["encoding"]:
+        # chardet reports cp950 under the name of another extension of Big5.
+        if encoding := (found["encoding"] or "").replace("big5hkscs", "cp950"):
             reading = text.decode(encoding, "replace")
             confidences.setdefault(reading, found["confidence"])
             if encoding in _WINDOWS:
@@ -128,7 +129,10 @@ def _choose_code_page(text: bytes) -> str:
         for reading, confidence in confidences.items()
         if reading in code_pages and "\ufffd" not in reading
     ]
-    if dict(valid).get(_WESTERN, -1.0) >= WESTERN_RATIO_MIN * best:
+    if dict(valid).get(_WESTERN, 0.0) > WESTERN_RATIO_MIN * best:
         return _WESTERN
     (code_page, first), (_, second), *_ = *valid, ("", 0.0), ("", 0.0)
+    if code_page in _DOUBLE_BYTE:
+        # Japanese names in EUC-JP rank a little higher as Chinese.
+        second = [*confidences.values(), 0.0][1]
     return code_page if first >= max(best, CONFIDENCE_MIN, LEAD_MIN * second) else ""

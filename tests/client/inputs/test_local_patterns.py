@@ -143,21 +143,24 @@ def test_trailing_slash_matches_only_folders() -> None:
 
 
 @pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/*/*.log"])
-def test_unreadable_folder_is_skipped_with_warning(
+def test_unreadable_folder_is_an_error_unless_the_system_made_it(
     logs: Path, pattern: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = os.scandir
 
     def scandir(path: str) -> object:
-        if path.endswith("2025"):
+        if path.endswith(("2025", "lost+found")):
             raise PermissionError(errno.EACCES, "Permission denied", path)
         return real(path)
 
     (logs / "2026").mkdir()
     (logs / "c.log").rename(logs / "2026" / "c.log")
     monkeypatch.setattr(os, "scandir", scandir)
-    with pytest.warns(UserWarning, match="'logs/2025' are skipped: Permission denied"):
-        assert matching_files(pattern) == ["2026/c.log"]
+    with pytest.raises(InputUnreadableError, match=r"'logs/2025/' cannot be listed \(Permission"):
+        matching_files(pattern)
+    assert matching_files("logs/2026/*.log") == ["2026/c.log"]
+    (logs / "2025").rename(logs / "lost+found")
+    assert matching_files(pattern) == ["2026/c.log"]
 
 
 def test_url_passed_as_path_object_raises_with_hint() -> None:

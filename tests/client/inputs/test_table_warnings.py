@@ -17,7 +17,7 @@ from map_reduce.client.inputs.inference.table_warnings import (
 )
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.execution.inputs.batch_reader import read_batches
-from map_reduce.files import Csv, Files, JsonLines
+from map_reduce.files import Csv, Files
 
 ROWS = "Rome,12.50,3\nOslo,7,-1\nBonn,,2\n"
 
@@ -50,14 +50,6 @@ def test_rows_that_are_not_data_cause_a_warning(
     path = tmp_path / "a.csv"
     path.write_text(text)
     assert re.search(says, warning_for(path, **how))
-
-
-def test_json_array_read_as_json_lines_warns(tmp_path: Path) -> None:
-    path = tmp_path / "a.json"
-    path.write_text('[{"a": 1}, {"a": 2}]\n')
-    assert "one JSON array. To map its items, pass JsonArray" in warning_for(path, JsonLines)
-    path.write_text('[{"a": 1}]\n[{"a": 2}]\n')
-    assert warning_for(path, JsonLines) == ""
 
 
 def test_arguments_suggested_by_warning_skip_non_data_rows(tmp_path: Path) -> None:

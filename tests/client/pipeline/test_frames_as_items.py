@@ -65,7 +65,6 @@ def apply_remedy(items, message):
     return eval(f"items.{step}", {"items": items})
 
 
-@pytest.mark.filterwarnings("ignore:.*seems to be one JSON array")
 @pytest.mark.parametrize("maker", MAKERS)
 @pytest.mark.parametrize("writer", WRITERS)
 def test_writer_warns_once_and_its_remedy_gives_the_rows(worker_server, tmp_path, maker, writer):

@@ -1,6 +1,7 @@
-"""``partitions=``, overrides of ``types="infer"``, and the warnings that suggest them."""
+"""Partition columns, overrides of ``types="infer"``, and the warnings that suggest them."""
 
 import gzip
+import shutil
 import warnings
 from datetime import date
 
@@ -37,87 +38,32 @@ def write_folders(root, kind):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Csv, JsonLines, JsonArray, Parquet])
-def test_partition_columns_get_declared_types(read, tmp_path, kind):
+def test_partition_columns_get_their_types(read, tmp_path, kind):
     path = write_folders(tmp_path, kind)
-    rows = read(kind(path, partitions=TYPES))
-    assert told(rows.collect) == (ROWS, [])
-    assert sorted(rows.count_by("paid").collect()) == [(False, 1), (True, 1)]
-    plain, [text] = told(read(kind(path)).filter(lambda row: row.get("paid") != "").collect)
-    assert f"{kind.__name__}(…, partitions={{'paid': bool, 'day': date}})" in text
-    assert [row.get("paid") for row in plain] == (
-        ["false", "true"] if kind is Parquet else [None] * 2
-    )
-    kept = read(kind(path, partitions={})).filter(lambda row: row.get("paid") != "")
-    assert told(kept.collect) == (plain, [])
+    for partitions in (None, TYPES):
+        rows = read(kind(path, partitions=partitions))
+        assert told(rows.collect) == (ROWS, [])
+        assert sorted(rows.count_by("paid").collect()) == [(False, 1), (True, 1)]
+        assert rows.select("n", "day").to_arrow()["day"].to_pylist() == [None, date(2026, 1, 2)]
+    plain = read(kind(path, partitions={})).map(lambda row: row.get("paid"))
+    assert told(plain.collect) == (["false", "true"] if kind is Parquet else [None] * 2, [])
 
 
-def day_of(row):
-    return row.get("day")
+def test_folder_that_the_user_names_is_only_a_location(tmp_path):
+    write_folders(tmp_path, Csv)
+    [record] = read_records(Csv(tmp_path / "paid=true" / "*" / "data"))
+    assert record.value == {"n": "1", "day": date(2026, 1, 2)}
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
-def test_undeclared_partition_column_warns_only_if_used(server, tmp_path, kind):
-    files = kind(write_folders(tmp_path / "in", kind))
-    rows = server.read(files)
-    names = server.read([{"n": "1"}])
-    for action in (
-        rows.count,
-        rows.count_by("n").collect,
-        rows.filter(bool).select("n").collect,
-        rows.map(lambda row: row["n"]).collect,
-        names.join(rows, "n", how="semi").collect,
-    ):
-        assert told(action)[1] == []
-    [text] = told(
-        lambda: server.startup(files, lambda _, row: [(day_of(row), 1)], reducers.sum).result()
-    )[1]
-    assert "the column 'day' of" in text
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
-def test_using_whole_rows_warns_if_partition_columns_are_missing(server, tmp_path, kind):
-    rows = server.read(kind(write_folders(tmp_path / "in", kind)))
-    for action in (
-        rows.collect,
-        lambda: rows.take(1),
-        lambda: rows.sort("n").save(tmp_path / "out.parquet"),
-        rows.assign(m=lambda row: row["n"]).to_arrow,
-        rows.map(dict).collect,
-        server.read([{"n": "1"}]).join(rows, "n").map(lambda pair: pair[1]).collect,
-    ):
-        are_missing = ["missing from the rows" in text for text in told(action)[1]]
-        assert are_missing == ([] if kind is Parquet else [True])
-
-
-@pytest.mark.long
-def test_warning_is_issued_if_partition_type_depends_on_glob_pattern(server, tmp_path):
-    parquet, pyarrow = map(pytest.importorskip, ("pyarrow.parquet", "pyarrow"))
-    for month in ("09", "10", "11"):
-        (tmp_path / f"month={month}").mkdir()
-        parquet.write_table(pyarrow.table({"n": [1]}), tmp_path / f"month={month}" / "data")
-
-    def count(pattern, month, **how):
-        rows = server.read(Parquet(tmp_path / pattern / "*", **how))
-        return told(rows.filter(lambda row: row["month"] == month).count)
-
-    found, [text] = count("*", 10)
-    assert (found, "as text here, but as ints" in text) == (0, True)
-    found, [text] = count("month=1?", "10")
-    assert (found, "never equal '10'" in text) == (0, True)
-    assert "partitions={'month': str}" in text
-    assert count("month=1?", "10", partitions={"month": str}) == (1, [])
-    assert count("month=1?", 10) == count("*", 10, partitions={"month": int}) == (1, [])
-
-
-@pytest.mark.long
-def test_no_partition_warning_if_folder_is_explicit_or_files_have_column(read, tmp_path):
-    path = write_folders(tmp_path, Csv)
-    assert told(read(Csv(tmp_path / FOLDERS[0] / "*")).map(day_of).collect) == ([None], [])
-    for folder in FOLDERS:
-        (tmp_path / folder / "data").write_text("paid,day\nx,y\n")
-    assert told(read(Csv(path)).map(day_of).collect) == (["y"] * 2, [])
+@pytest.mark.parametrize(
+    ("format", "kind"), [("csv", Csv), ("jsonl", JsonLines), ("parquet", Parquet)]
+)
+def test_saved_partitions_keep_their_values(inline_server, tmp_path, format, kind):
+    rows = [{"n": "1", "code": "7", "flag": "true", "day": "2026-01-02"}]
+    inline_server.read(rows).save(tmp_path / "out", format, partition_by=["code", "flag", "day"])
+    saved = inline_server.read(kind(tmp_path / "out"))
+    assert saved.collect() == saved.to_arrow().to_pylist() == rows
+    assert saved.count_by("code").collect() == [("7", 1)]
 
 
 @pytest.mark.long
@@ -128,6 +74,11 @@ def test_equal_files_in_different_partitions_have_separate_cache_entries(read, t
         one = Csv(tmp_path / "in" / path / "*" / "data", partitions={"paid": bool})
         assert read(one, options=options).map(dict).collect()[0]["paid"] == ("true" in path)
     assert read(files).collect() == ROWS
+    for folder, row in zip(FOLDERS, reversed(ROWS), strict=True):
+        moved = (tmp_path / "in" / folder).parent.rename(tmp_path / folder.partition("/")[0])
+        one = Csv(tmp_path / "paid*" / "*" / "data")
+        assert read(one, options=options).map(dict).collect() == [row]
+        shutil.rmtree(moved)
 
 
 @pytest.mark.parametrize(

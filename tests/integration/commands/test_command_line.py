@@ -55,11 +55,12 @@ def call(*arguments, folder=None, timeout=60):
 
 
 def test_warnings_are_printed_as_plain_messages(folder):
-    (folder / "a.json").write_text('[{"a": 1}, {"a": 2}]')
-    done = call("run", "a.json", "--input-format", "jsonl", "--map", "lines", "--reduce", "count",
+    (folder / "a.jsonl").write_text('{"a": 1}')
+    (folder / "a.md").write_text("Notes")
+    done = call("run", "a.*", "--input-format", "jsonl", "--map", "lines", "--reduce", "count",
                 folder=folder)  # fmt: skip
-    [warning] = [line for line in done.stderr.splitlines() if "one JSON array" in line]
-    assert warning.startswith("map-reduce: '")
+    [warning] = [line for line in done.stderr.splitlines() if "is skipped" in line]
+    assert warning.startswith("map-reduce: ")
     assert "sys.exit" not in done.stderr
 
 

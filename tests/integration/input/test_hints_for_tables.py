@@ -13,7 +13,7 @@ from store_servers import closing_store_connections, s3_server
 
 from map_reduce import Csv, Parquet
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.errors import InputError, MapReduceError, MapReduceWarning
+from map_reduce.errors import InputError, MapReduceError
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -43,47 +43,42 @@ def write_delta(folder, *actions):
 @pytest.mark.parametrize(
     ("actions", "ignored"),
     [
-        ([metadata(shop="string")], "type string of the partition column 'shop'"),
-        ([metadata(shop="double")], "type double"),
         ([metadata(town="string")], "column 'town'"),
         ([metadata("name")], "column mapping"),
-        ([metadata(), metadata(shop="long")], "changes of the schema"),
         ([{"protocol": {"readerFeatures": ["typeWidening"]}}], "typeWidening"),
     ],
 )
 @pytest.mark.sampled
-def test_unsupported_delta_log_features_trigger_warning(server, tmp_path, path, actions, ignored):
+def test_unsupported_delta_log_features_are_errors(server, tmp_path, path, actions, ignored):
     write_delta(tmp_path, *actions)
-    with pytest.warns(MapReduceWarning, match=f"{ignored}.*DeltaTable") as caught:
-        assert server.read(Parquet(tmp_path / path)).collect() == [{"n": 1, "shop": 10}]
-    assert len(caught) == 1
+    with pytest.raises(InputError, match=f"{ignored}.*DeltaTable"):
+        server.read(Parquet(tmp_path / path)).collect()
 
 
 @pytest.mark.parametrize(
     ("kind", "partitions", "shop"),
-    [("long", None, 10), ("string", {"shop": str}, "10"), ("string", {}, 10)],
+    [("long", None, 10), ("string", None, "10"), ("string", {"shop": int}, 10), ("string", {}, 10)],
 )
-def test_plain_delta_table_triggers_no_warning(server, tmp_path, kind, partitions, shop):
-    write_delta(
-        tmp_path, metadata(shop=kind), {"protocol": {"readerFeatures": ["deletionVectors"]}}
-    )
-    assert server.read(Parquet(tmp_path, partitions=partitions)).collect() == [
-        {"n": 1, "shop": shop}
-    ]
+@pytest.mark.parametrize("path", ["", FILE])
+def test_delta_log_gives_the_partition_types(server, tmp_path, path, kind, partitions, shop):
+    protocol = {"protocol": {"readerFeatures": ["deletionVectors"]}}
+    write_delta(tmp_path, metadata(), metadata(shop=kind), protocol)
+    rows = server.read(Parquet(tmp_path / path, partitions=partitions))
+    assert rows.collect() == [{"n": 1, "shop": shop}]
 
 
-def test_local_delta_file_with_deletion_vector_triggers_warning(server, tmp_path):
+def test_local_delta_file_with_deletion_vector_is_an_error(server, tmp_path):
     write_delta(tmp_path, {"add": {"path": FILE, "deletionVector": {"cardinality": 1}}})
-    with pytest.warns(MapReduceWarning, match="deleted rows"):
+    with pytest.raises(InputError, match=r"deleted rows"):
         server.read(Parquet(tmp_path / FILE)).collect()
 
 
 @pytest.mark.long
-def test_s3_delta_file_with_deletion_vector_triggers_warning(tmp_path):
+def test_s3_delta_file_with_deletion_vector_is_an_error(tmp_path):
     write_delta(tmp_path, {"add": {"path": FILE, "deletionVector": {"cardinality": 1}}})
     with loopback_only(), closing_store_connections(), s3_server() as s3:
         s3.files.put(str(tmp_path), "books/sales", recursive=True)
-        with pytest.warns(MapReduceWarning, match="'s3://books/sales' .* deleted rows"):
+        with pytest.raises(InputError, match=r"'s3://books/sales' .* deleted rows"):
             describe_input(Parquet(f"s3://books/sales/{FILE}", storage_options=s3.options))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from map_reduce import Csv, Files, Parquet
-from map_reduce.errors import InputMissingError, InputUnreadableError, MapReduceWarning
+from map_reduce.errors import InputMissingError, InputUnreadableError
 
 VCF = '##INFO=<ID=X{},Number=1,Description="a, b">\n'
 
@@ -66,8 +66,9 @@ def test_error_for_pattern_of_folders_gives_a_pattern_for_their_files(server, fo
     assert server.read(Parquet(f"{folders}/**/*")).collect() == [{"n": 1, "year": 2026}] * 2
 
 
-def test_pattern_of_files_and_folders_warns_that_folders_are_skipped(server, folders, tmp_path):
+def test_pattern_of_files_and_folders_is_an_error(server, folders, tmp_path):
     server.read([{"n": 2}]).save(tmp_path / "c.parquet", single_file=True)
-    with pytest.warns(MapReduceWarning, match=r"a\.parquet' is skipped"):
-        assert server.read(Parquet(folders)).count() == 1
+    with pytest.raises(InputUnreadableError, match=r"a\.parquet' would be missing"):
+        server.read(Parquet(folders)).count()
+    assert server.read(Parquet(*tmp_path.glob("*.parquet"))).count() == 3
     assert server.read(Parquet(f"{folders}/**/*")).count() == 2

@@ -20,7 +20,7 @@ from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.utils.concurrent import ExecutorFactory
 
 from map_reduce import Parquet
-from map_reduce.errors import InputError, MapReduceWarning
+from map_reduce.errors import InputError
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("allow_one_open_socket")]
 
@@ -56,16 +56,15 @@ def test_hint_for_delta_table_with_deletion_vector_works(server, tmp_path):
     (tmp_path / f"_delta_log/{1:020}.json").write_text("\n".join(map(json.dumps, second)))
     names = {"DeltaTable": deltalake.DeltaTable, "path": tmp_path}
     assert follow_advice(server, tmp_path, "deltalake", **names) == ROWS[2:]
-    with pytest.warns(MapReduceWarning, match="deletion vectors"):
+    with pytest.raises(InputError, match="deletion vectors"):
         server.read(Parquet(*deltalake.DeltaTable(tmp_path).file_uris())).count()
 
 
-def test_delta_table_with_checkpoint_warns_about_partition_column_type(server, tmp_path):
+def test_delta_table_with_checkpoint_gives_partition_column_type(server, tmp_path):
     deltalake.write_deltalake(tmp_path, TABLE, partition_by="shop")
     table = deltalake.DeltaTable(tmp_path)
     table.create_checkpoint()
-    with pytest.warns(MapReduceWarning, match="type string of the partition column 'shop'"):
-        server.read(Parquet(tmp_path)).count()
+    assert server.read(Parquet(tmp_path)).sort("id").collect() == ROWS
     stream = table.scan()
     assert server.read(stream).sort("id").collect() == ROWS
     with pytest.raises(InputError, match="has not been read yet"):

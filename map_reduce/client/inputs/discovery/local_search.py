@@ -10,9 +10,8 @@ from pathlib import Path
 from map_reduce.client.inputs.discovery.patterns import Names, PathPattern
 from map_reduce.client.inputs.discovery.saved_folders import MANIFEST
 from map_reduce.client.inputs.discovery.search import MAGIC_BYTES, Entry, FileSearch
-from map_reduce.errors import InputError, InputMissingError, shortened
+from map_reduce.errors import InputError, InputMissingError, ambiguous_input, shortened
 from map_reduce.messages import Rows
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.detection.names import is_hidden_name
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
@@ -130,7 +129,7 @@ class LocalSearch(FileSearch[str]):
             except OSError as error:
                 is_gone = isinstance(error, FileNotFoundError | NotADirectoryError)
                 if not (is_gone or os.path.basename(start.rstrip("/")) in _VOLUME_FOLDERS):
-                    raise AmbiguousInputError(
+                    raise ambiguous_input(
                         f"the folder {start or '.'!r} cannot be listed ({error.strerror}), so "
                         "files could be missing. To omit it, narrow the pattern, or pass the "
                         "files of glob.glob(pattern, recursive=True), or let the shell expand it"

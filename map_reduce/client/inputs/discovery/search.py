@@ -27,9 +27,8 @@ from map_reduce.client.inputs.discovery.saved_folders import (
     is_unfinished,
     parse_manifest,
 )
-from map_reduce.errors import InputMissingError, shortened
+from map_reduce.errors import InputMissingError, ambiguous_input, shortened
 from map_reduce.messages import Rows
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.util.redaction import redact_argument
 
@@ -112,7 +111,7 @@ class FileSearch(ABC, Generic[File]):
         ]
         if tables:
             folder = redact_argument(self._root + "/".join(min(tables)))
-            raise AmbiguousInputError(
+            raise ambiguous_input(
                 f"a pattern matches only files, so the rows in the folder {folder!r} would be "
                 "missing. Name the files and folders that you want, as Parquet(*glob.glob(pattern))"
                 " does, or let the shell expand the pattern"
@@ -152,7 +151,7 @@ class FileSearch(ABC, Generic[File]):
         return [files[path] for path in paths]
 
     def _find(self) -> dict[str, File]:
-        """Return the matching files by path. Raises AmbiguousInputError if a save is incomplete."""
+        """Return the matching files by path. Raises InputUnreadableError during a save."""
         files = self.walk()
         folders = [
             one for one in sorted(self._saving | self._unlisted) if _to_relative_paths(one, files)
@@ -173,7 +172,7 @@ class FileSearch(ABC, Generic[File]):
             if (found & leftovers and found != leftovers) or found != _to_relative_paths(
                 folder, later
             ):
-                raise AmbiguousInputError(f"{state}, so rows could be missing or repeated. {hint}")
+                raise ambiguous_input(f"{state}, so rows could be missing or repeated. {hint}")
             if leftovers:
                 self.warnings.append(f"{state}, so you get either the old or the new rows. {hint}")
         return files

@@ -9,8 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from map_reduce.client.inputs.discovery.patterns import Names, PathPattern
 from map_reduce.client.inputs.discovery.search import MAGIC_BYTES, Entry, FileSearch, T, U
-from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
+from map_reduce.errors import InputError, InputMissingError, InputUnreadableError, ambiguous_input
 from map_reduce.readers.storage import file_status, store_errors, timeouts
 from map_reduce.readers.storage import store as storage_store
 from map_reduce.readers.storage.content_encoding import decode_content
@@ -56,9 +55,9 @@ class RemoteSearch(FileSearch[StoredFile]):
                 if path:
                     self.warnings.append(f"a folder no longer exists: {error}")
             elif path and not store_errors.is_transient_error(error):
-                raise AmbiguousInputError(
-                    f"a folder cannot be listed, so files could be missing: {error}. To omit it, "
-                    "pass a pattern for each of the other folders"
+                raise ambiguous_input(
+                    "a folder cannot be listed, so files could be missing. To omit it, pass a "
+                    f"pattern for each of the other folders. The cause: {error}"
                 ) from None
             else:
                 raise

@@ -15,8 +15,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from map_reduce.client.inputs.discovery import table_logs
-from map_reduce.errors import InputMissingError, InputUnreadableError
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
+from map_reduce.errors import InputMissingError, InputUnreadableError, ambiguous_input
 from map_reduce.readers.detection.contents import TABLE_MAGIC
 from map_reduce.readers.detection.names import detect_format_from_name
 from map_reduce.util.redaction import redact_argument
@@ -53,7 +52,7 @@ def table_files(
 
     Raises:
         InputMissingError: the folder has no data files.
-        AmbiguousInputError: the folder also has CSV or JSON Lines files.
+        InputUnreadableError: the folder also has CSV or JSON Lines files.
     """
     start = len(folder.rstrip("/")) + 1
     visible = [
@@ -79,7 +78,7 @@ def table_files(
     if with_data := sorted(path[start:] for path in skipped if heads[path] != b""):
         for path in with_data:
             if detect_format_from_name(path) in ("csv", "jsonl"):
-                raise AmbiguousInputError(
+                raise ambiguous_input(
                     f"{name!r} also has {path!r}, whose rows would be missing. To omit them, pass "
                     f"a pattern such as {name.rstrip('/') + '/**/*.parquet'!r}"
                 )

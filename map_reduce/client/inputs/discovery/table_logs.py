@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from urllib.parse import unquote
 
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
+from map_reduce.errors import ambiguous_input
+from map_reduce.readers.tables.partition_columns import find_raw_partition_values
 from map_reduce.util.redaction import WEB_SCHEMES, redact_argument
 
 ListFolders = Callable[[list[str]], Iterable[Sequence[str] | None]]
@@ -58,7 +59,7 @@ def are_delta_files_current(
         partition_types: receives the types of the table's partition columns.
 
     Raises:
-        AmbiguousInputError: the log changes the rows of these files.
+        InputUnreadableError: the log changes the rows of these files.
     """
     # If a catalog manages the commits, it can have later ones than the log.
     if "_commits" in log or "_staged_commits" in log:
@@ -93,6 +94,9 @@ def are_delta_files_current(
             settings = dict(metadata[-1].get("configuration") or ())
             if settings.get("delta.columnMapping.mode") in ("name", "id"):
                 ignored.add("the names of the columns (column mapping)")
+            for name in metadata[-1].get("partitionColumns") or ():
+                if not all(name in find_raw_partition_values(file) for file in files):
+                    ignored.add(f"the partition column {name!r}")
             partition_types |= _read_partition_types(metadata[-1])
     except (OSError, ValueError, KeyError, ImportError):
         return False
@@ -104,7 +108,7 @@ def are_delta_files_current(
     if False in states:
         ignored.add("deleted rows (deletion vectors)")
     if ignored:
-        raise AmbiguousInputError(
+        raise ambiguous_input(
             f"{redact_argument(root)!r} is a Delta table, and reading its files as plain Parquet "
             f"would ignore {', '.join(sorted(ignored))}. {DELTA_HINT}"
         )

@@ -19,7 +19,6 @@ from map_reduce.client.inputs.discovery.web_search import WebSearch
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages import Rows
 from map_reduce.messages.splits import Storage
-from map_reduce.readers.ambiguous_input import AmbiguousInputError
 from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store_errors import FolderError
@@ -48,15 +47,15 @@ def find_all_files(
 ) -> dict[str, FoundFiles]:
     """Call :func:`find_files` for several URLs concurrently.
 
-    An InputError is stored in the result instead of being raised, except for an AmbiguousInputError.
+    An InputError is stored in the result instead of being raised, unless it is unskippable.
     """
 
     def find_files_or_record_error(address: str) -> FoundFiles:
         try:
             return find_files(address, storage, table)
-        except AmbiguousInputError:
-            raise
         except InputError as error:
+            if error._is_unskippable:
+                raise
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
     distinct = list(dict.fromkeys(addresses))
@@ -70,9 +69,9 @@ def find_all_files(
                 try:
                     search = StoreSearch(open_store(files[0], storage), is_folder=True)
                     search.check_delta_logs(files)
-                except AmbiguousInputError:
-                    raise
-                except InputError:
+                except InputError as error:
+                    if error._is_unskippable:
+                        raise
                     # The files can be readable even if their Delta log is not.
                     continue
                 found[files[0]] = found[files[0]]._replace(partition_types=search.partition_types)
