@@ -97,7 +97,7 @@ def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
                     raise InputUnreadableError(
                         f"{path!r} has no end-of-archive marker, so it was probably cut off, and "
                         "files are missing. To read the files that it has, unpack it, or pass "
-                        'Options(on_bad_record="skip:100%") or --on-bad-record skip:100%'
+                        'Options(on_bad_record="skip") or --on-bad-record skip'
                     ) from None
                 raise
 

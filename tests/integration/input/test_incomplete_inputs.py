@@ -10,7 +10,7 @@ import pytest
 from map_reduce import Csv, Files, JsonArray, JsonLines, Options, Parquet
 from map_reduce.errors import InputUnreadableError
 
-SKIP = Options(on_bad_record="skip:100%")
+SKIP = Options(on_bad_record="skip")
 
 
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
@@ -19,7 +19,7 @@ def test_tar_without_end_marker_is_read_only_on_request(inline_server, tmp_path)
     with tarfile.open(path := tmp_path / "a.tar", "w", format=tarfile.USTAR_FORMAT) as archive:
         archive.add(tmp_path / "a", "a")
     path.write_bytes(path.read_bytes()[:1024])
-    with pytest.raises(InputUnreadableError, match=r"no end-of-archive marker.*skip:100%"):
+    with pytest.raises(InputUnreadableError, match=r"no end-of-archive marker.*skip"):
         inline_server.read(Files(path)).collect()
     assert inline_server.read(Files(path), options=SKIP).collect() == ["1"]
 

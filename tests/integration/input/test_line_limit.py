@@ -47,6 +47,7 @@ def test_line_is_named_in_a_split_whose_lines_were_not_counted(write):
         [block for split in later for block in read_split_blocks(split, 1 << 16)]
 
 
+@pytest.mark.long
 def test_json_arrays_and_whole_files_have_no_line_limit(inline_server, write):
     path = write(LIMIT)
     path.write_text("[" + "1000000," * LIMIT + "1]")
