@@ -40,10 +40,15 @@ PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
     # pandas and NumPy write "True".
     "bool": lambda text: text.lower() == "true",
     "date": date.fromisoformat,
+}
+"""Maps each type that ``save`` writes into folder names to its parser."""
+
+_PARSERS: dict[str, Callable[[str], Any]] = {
+    **PARTITION_TYPES,
     "float": float,
     "datetime": datetime.fromisoformat,
 }
-"""Maps each type that a partition column can have without ``partitions=`` to its parser."""
+"""The parsers of all types that a partition column can have without ``partitions=``."""
 
 _CLOCK = r"[T ]\d\d:\d\d:\d\d(\.\d{3}|\.\d{6})?"
 
@@ -132,7 +137,7 @@ def can_parse(kind: str, texts: Iterable[str]) -> bool:
     """Return whether all of a column's values can be converted to a type."""
     try:
         for text in texts:
-            PARTITION_TYPES[kind](text)
+            _PARSERS[kind](text)
     except ValueError:
         return False
     return True
@@ -155,7 +160,7 @@ def parse_partition_columns(
     """
     kinds = dict(types)
     return {
-        name: None if text is None else PARTITION_TYPES[kinds.get(name, "str")](text)
+        name: None if text is None else _PARSERS[kinds.get(name, "str")](text)
         for name, text in find_raw_partition_values(path).items()
         if name not in known and (wanted is None or name in wanted)
     }

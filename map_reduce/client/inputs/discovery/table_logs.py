@@ -42,7 +42,7 @@ _FOLDER_TYPES = {
     **dict.fromkeys(("double", "float"), "float"),
     **dict.fromkeys(("timestamp", "timestamp_ntz"), "datetime"),
 }
-"""Maps Delta's column types to those of ``PARTITION_TYPES``."""
+"""Maps Delta's column types to the types in ``Rows.found_partitions``."""
 
 
 def are_delta_files_current(
