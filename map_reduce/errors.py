@@ -69,6 +69,9 @@ _PLAIN_DATA = (str, int, float, bool, type(None), tuple, list, dict)
 class MapReduceError(Exception):
     """The base class of all exceptions that this library raises deliberately."""
 
+    def __str__(self) -> str:
+        return escape_controls(super().__str__())
+
 
 class UserCodeError(MapReduceError):
     """User code failed. ``original`` is the user's exception, if the worker could send it back."""
@@ -299,6 +302,9 @@ class BlockCorruptError(ClusterError):
 class MapReduceWarning(UserWarning):
     """Warns of skipped data or a likely mistake. The message says what to change."""
 
+    def __str__(self) -> str:
+        return escape_controls(super().__str__())
+
 
 def is_missing_package(error: InputError) -> bool:
     """Return whether the input is unreadable only because a package is not installed."""
@@ -316,6 +322,16 @@ def blames_no_file(error: InputError) -> bool:
 def shortened(text: str, length_max: int = 60) -> str:
     """Truncate ``text`` to at most ``length_max`` characters, for quoting in a message."""
     return text if len(text) <= length_max else text[: length_max - 1] + "…"
+
+
+def escape_controls(text: str) -> str:
+    """Escape the characters that a terminal would execute. Tabs and newlines are kept."""
+    return text.translate(_CONTROL_ESCAPES)
+
+
+_CONTROL_ESCAPES = {
+    code: repr(chr(code))[1:-1] for code in (*range(9), *range(11, 32), *range(127, 160))
+}
 
 
 def with_article(name: str) -> str:

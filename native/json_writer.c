@@ -126,7 +126,8 @@ put_number(Writer *writer, PyObject *number)
     }
     int is_int = PyLong_Check(number);
     if (!is_int && !isfinite(PyFloat_AS_DOUBLE(number))) {
-        return put_text(writer, "null");
+        /* The Python fallback handles infinity, which JSON cannot represent. */
+        return isnan(PyFloat_AS_DOUBLE(number)) && put_text(writer, "null");
     }
     PyObject *string = is_int ? PyLong_Type.tp_repr(number) : PyFloat_Type.tp_repr(number);
     const char *text = string == NULL ? NULL : PyUnicode_AsUTF8(string);
@@ -327,14 +328,14 @@ encode_json(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs
     return text != NULL || PyErr_Occurred() ? text : Py_NewRef(Py_None);
 }
 
-/* Return 1 if a value consists of exact JSON types and tuples, 0 if not, or -1 with RecursionError set. This runs no
- * Python code. */
+/* Return 1 if a value consists of exact JSON types and tuples, and has no infinity, 0 if not, or -1 with
+ * RecursionError set. This runs no Python code. */
 static int
 check_plain(PyObject *value)
 {
     int is_object = PyDict_CheckExact(value);
     if (!is_object && !PyList_CheckExact(value) && !PyTuple_CheckExact(value)) {
-        return is_exact_scalar(value);
+        return PyFloat_CheckExact(value) ? !isinf(PyFloat_AS_DOUBLE(value)) : is_exact_scalar(value);
     }
     if (Py_EnterRecursiveCall(" while encoding JSON")) {
         return -1;

@@ -14,13 +14,13 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import reduce
 from typing import Any, NamedTuple
 
-from map_reduce.cli.text_checks import MISSING, TextChecks
+from map_reduce.cli.numerals import MISSING, Numerals
 from map_reduce.counters import origin
 from map_reduce.errors import FunctionError, did_you_mean, shown
 from map_reduce.util.column_names import find_name
-from map_reduce.util.user_warnings import warn
 from map_reduce.util.written_numbers import UNKNOWN, DecimalMarkError, parse_number
 
 MODULES = (
@@ -42,7 +42,24 @@ RECORD_NAMES = {
 
 _CONVERSIONS = ("num", "_num_or_text")
 _TEXT_FUNCTIONS = ("str", "format", "join", "strftime", "zfill", "ljust", "rjust")
+_OPERATORS: dict[type, str] = {
+    ast.Sub: "sub",
+    ast.Mult: "mul",
+    ast.Div: "truediv",
+    ast.FloorDiv: "floordiv",
+    ast.Mod: "mod",
+    ast.Pow: "pow",
+    ast.In: "in",
+    ast.NotIn: "not in",
+    ast.Eq: "eq",
+    ast.NotEq: "ne",
+    ast.Lt: "lt",
+    ast.LtE: "le",
+    ast.Gt: "gt",
+    ast.GtE: "ge",
+}
 _CAPITALISED = {"line": "Line", "row": "Row", "f": "F"}
+_UNAMBIGUOUS = {"line": "f[0]", "row": "f[0]", "f": "f[1:]", "NF": "len(f)", "FNR": "+FNR"}
 _SUBMODULES = {"urllib": ("parse", "request")}
 _LAMBDA = re.compile(r"\s*lambda[\s:*]")
 _AWK_SYNTAX = (
@@ -106,26 +123,26 @@ class Inline:
         whole = self.tree = self._converted = _parse(text, flag)
         self.names = _free_names(whole)
         self.parameters = given = parameters
+        self._numerals = numerals = _NumeralCallInserter(flag)
         if isinstance(whole, ast.Lambda):
             self.tree = whole.body
             given = ()
             self.parameters = tuple(argument.arg for argument in whole.args.args)
-            source = ast.unparse(_add_text_checks(whole, flag))
+            source = ast.unparse(numerals.rewrite(whole))
         elif parameters:
-            source = (
-                f"lambda {', '.join(parameters)}: ({ast.unparse(_add_text_checks(whole, flag))})"
-            )
+            source = f"lambda {', '.join(parameters)}: ({ast.unparse(numerals.rewrite(whole))})"
         else:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))
             self._converted = _NumericFieldConverter().visit(_parse(text, flag))
-            body = ast.unparse(_MatchColumnNames().visit(_add_text_checks(self._converted, flag)))
-            containers = {"f", "row"}.difference(_names_used_as_cells(whole))
+            body = ast.unparse(_MatchColumnNames().visit(numerals.rewrite(self._converted)))
             values = ", ".join(RECORD_NAMES[name] for name in given)
-            checks = "".join(f"_warn_of_column(_record, {n!r}) or " for n in {*given} - containers)
+            cells = sorted({*given}.intersection(_names_used_as_cells(whole)))
+            checks = "".join(f"_reject_column(_record, {name!r}) or " for name in cells)
             source = f"lambda _record: {checks}(lambda {', '.join(given)}: ({body}))({values})"
         scope = {**_HELPERS, "_separator": notation.separator, **_import_modules(self.names)}
         scope |= {"num": notation.to_number, "_num_or_text": notation.to_number_or_text}
-        scope["_checked"] = TextChecks(f"--{flag} {text!r}", notation.decimal or "")
+        where = f"--{flag} {text!r}"
+        scope["_numerals"] = Numerals(where, notation.to_number_or_text, is_lambda(text))
         unknown = self.names - {*given, *scope, *vars(builtins)}
         unknown |= self.names.intersection(_names_used_as_cells(whole)).difference(given)
         if unknown:
@@ -168,27 +185,38 @@ class Inline:
         """Whether the result is explicitly converted to a string, as in ``str(f[1])``."""
         return _callee_name(self._result_node) == "str"
 
+    @property
+    def returns_string_value(self) -> bool:
+        """Whether the last cell of the result is explicitly converted to a string."""
+        return _callee_name(self._value_node) == "str"
+
     def result_column_names(self) -> tuple[str, ...]:
         """Return a column name for each result cell, such as ``city`` for ``row["city"]``."""
         return _derive_column_names(self._result_node)
 
-    def list_numeric_fields(self, *, with_value: bool) -> list[int | str]:
+    def list_numeric_fields(self, *, with_value: bool, with_operands: bool) -> list[int | str]:
         """Return the names or positions of the fields that the function reads as numbers.
 
         Args:
             with_value: whether the last cell of the result is also converted to a number.
+            with_operands: whether to include fields that are numbers only if the other operands
+                are, as in ``f[1] + f[2]``.
         """
         parts = [
             node.args[0]
             for node in ast.walk(self._converted)
             if isinstance(node, ast.Call) and node.args and ast.unparse(node.func) in _CONVERSIONS
         ]
-        if with_value:
-            result = self._result_node
-            parts += result.elts[-1:] if isinstance(result, ast.Tuple) else [result]
+        parts += [self._value_node] if with_value else []
+        parts += self._numerals.operands if with_operands else []
         records = ("f", "row", *self.parameters[-1:])
         found = (_constant_subscript(one, name) for one in _list_values(parts) for name in records)
         return [field for field in found if field and type(field) in (int, str)]
+
+    @property
+    def _value_node(self) -> ast.expr:
+        result = self._result_node
+        return result.elts[-1] if isinstance(result, ast.Tuple) and result.elts else result
 
     @property
     def _result_node(self) -> ast.expr:
@@ -262,21 +290,22 @@ def _spelled(row: Any, name: str) -> str:
     return name if not isinstance(row, dict) or name in row else find_name(name, row) or name
 
 
-def _warn_of_column(record: Any, name: str) -> None:
-    """Warn if the record has a column whose name is reserved in expressions, such as ``line``."""
+def _reject_column(record: Any, name: str) -> None:
+    """Raise FunctionError if the record has a column with a reserved name, such as ``line``."""
     can_show = type(record) is str or isinstance(record, dict)
     if can_show and (name in record or _CAPITALISED.get(name, name) in record):
         # This pattern matches the name in a CSV header, or as a key of a JSON object.
         in_header = rf'(?i)(^|[,;|\t]) *"?{name}"? *([,;|\t]|$)|[{{,] *"{name}" *:'
         if isinstance(record, dict) or (re.search(in_header, record) and origin().number == 0):
-            warn(
+            raise FunctionError(
                 f"the input has a column {name!r}, but the name {name} has another meaning in "
-                f'expressions. For the column write row["{name}"], and for the whole record f[0]'
+                f'expressions. For the column write row["{name}"], and for the other meaning '
+                f"{_UNAMBIGUOUS.get(name, f'format({name})')}"
             )
 
 
 _HELPERS = {
-    "_warn_of_column": _warn_of_column,
+    "_reject_column": _reject_column,
     "_spelled": _spelled,
     "_split": _split,
     "_as_line": _as_line,
@@ -320,23 +349,37 @@ class _NumericFieldConverter(ast.NodeTransformer):
         return ast.Call(ast.Name(function, ast.Load()), [node], [])
 
 
-class _TextCheckInserter(ast.NodeTransformer):
-    """Rewrites operations into :class:`TextChecks` calls, unless the operand types are evident."""
+class _NumeralCallInserter(ast.NodeTransformer):
+    """Rewrites operations into :class:`Numerals` calls, unless the operand types are evident.
+
+    Attributes:
+        operands: the operands whose decimal mark can affect the result.
+    """
 
     def __init__(self, flag: str) -> None:
+        self.operands: list[ast.expr] = []
         self._is_value = flag == "value"
 
+    def rewrite(self, tree: ast.expr) -> ast.expr:
+        rewritten: ast.expr = self.visit(copy.deepcopy(tree))
+        return rewritten
+
     def visit_BinOp(self, node: ast.BinOp) -> ast.AST:
-        sides = (node.left, node.right)
-        is_clear = any(map(_is_text, sides)) or all(map(_is_number, sides))
-        if isinstance(node.op, ast.Add):
-            is_clear |= any(map(_is_number, sides))
+        is_sum = isinstance(node.op, ast.Add)
+        terms = _list_terms(node) if is_sum else [node.left, node.right]
+        is_clear = any(map(_is_text, terms)) or all(map(_is_converted, terms))
+        if is_sum and not self._is_value and not any(map(_is_number, terms)):
             # Slices are usually concatenated on purpose, for example to build a key from a date.
-            is_clear |= any(map(_is_slice, sides)) and not self._is_value
-        self.generic_visit(node)
-        if is_clear or not isinstance(node.op, ast.Add | ast.Mult):
-            return node
-        return _check("add" if isinstance(node.op, ast.Add) else "multiply", node.left, node.right)
+            is_clear |= any(map(_is_slice, terms))
+        if not is_sum and (is_clear or type(node.op) not in _OPERATORS):
+            return self.generic_visit(node)
+        terms = [*map(self.visit, terms)]
+        if is_clear:
+            return reduce(lambda left, right: ast.BinOp(left, ast.Add(), right), terms)
+        self.operands += terms
+        if is_sum:
+            return _call("add", *terms)
+        return _call("calculate", ast.Constant(_OPERATORS[type(node.op)]), *terms)
 
     def visit_Compare(self, node: ast.Compare) -> ast.AST:
         if not all(map(_can_be_repeated, node.comparators[:-1])):
@@ -352,32 +395,41 @@ class _TextCheckInserter(ast.NodeTransformer):
         is_clear = (
             isinstance(op, ast.Is | ast.IsNot)
             or len(sides) == 1
-            or all(_is_number(side) or _callee_name(side) in _CONVERSIONS for side in sides)
+            or all(map(_is_converted, sides))
             or any(_is_text(side) for side in sides if side not in quoted)
             or not all(re.search(r"\d", str(side.value)) for side in quoted)
         )
         left, right = (self.visit(copy.deepcopy(side)) for side in (left, right))
         if is_clear:
             return ast.Compare(left, [op], [right])
-        return _check(
-            "compare", ast.Constant(type(op).__name__), left, right, ast.Constant(bool(quoted))
-        )
+        name = _OPERATORS[type(op)]
+        self.operands += [] if is_in or name in ("eq", "ne") else sides
+        return _call("compare", ast.Constant(name), left, right, ast.Constant(bool(quoted)))
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
-        is_clear = any(map(_is_text, node.args)) or any(word.arg == "key" for word in node.keywords)
+        cells = [cell for one in node.args for cell in getattr(one, "elts", [one])]
+        cells = [getattr(cell, "elt", cell) for cell in cells]
+        is_clear = any(map(_is_text, cells)) or any(word.arg == "key" for word in node.keywords)
         self.generic_visit(node)
         if is_clear or ast.unparse(node.func) not in ("min", "max", "sorted"):
             return node
-        return _check("order", node.func, *node.args, keywords=node.keywords)
+        self.operands += cells
+        return _call("order", node.func, *node.args, keywords=node.keywords)
 
 
-def _add_text_checks(tree: ast.expr, flag: str) -> ast.expr:
-    checked: ast.expr = _TextCheckInserter(flag).visit(copy.deepcopy(tree))
-    return checked
+def _list_terms(node: ast.expr) -> list[ast.expr]:
+    """Return the terms of ``a + b + …``."""
+    if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
+        return [*_list_terms(node.left), node.right]
+    return [node]
 
 
-def _check(method: str, *arguments: ast.expr, keywords: Iterable[ast.keyword] = ()) -> ast.expr:
-    function = ast.Attribute(ast.Name("_checked", ast.Load()), method, ast.Load())
+def _is_converted(node: ast.expr) -> bool:
+    return _is_number(node) or _callee_name(node) in _CONVERSIONS
+
+
+def _call(method: str, *arguments: ast.expr, keywords: Iterable[ast.keyword] = ()) -> ast.expr:
+    function = ast.Attribute(ast.Name("_numerals", ast.Load()), method, ast.Load())
     return ast.Call(function, [*arguments], [*keywords])
 
 

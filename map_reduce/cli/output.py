@@ -11,21 +11,23 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain, islice
+from functools import partial
+from itertools import chain, islice, starmap
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
+from map_reduce.cli.expressions import Notation
+from map_reduce.cli.query_steps import read_number
 from map_reduce.cli.tables import TABLE_STYLES, Layout, escape_newlines, format_table
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.reporting.formatting import short_id
-from map_reduce.client.results.destinations import open_destination
+from map_reduce.client.results.destinations import choose_format, open_destination
 from map_reduce.client.results.fetch import ResultPairs
-from map_reduce.client.results.save_options import SaveOptions, check_save_options, choose_format
-from map_reduce.errors import ConfigError, OutputError, shown
+from map_reduce.client.results.save_options import SaveOptions, check_save_options
+from map_reduce.errors import ConfigError, OutputError, escape_controls, shown
 from map_reduce.util.ordering import IncomparableError, in_order, is_nan
-from map_reduce.util.user_warnings import logged_warnings, no_warnings
 from map_reduce.writers.formats import check_format, check_header
 from map_reduce.writers.unwritable import unwritable_error, unwritable_item_error
 from map_reduce.writers.values import json_encoder
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
 
 SKIP_HINT = "To skip up to ten such records and keys: --on-bad-record skip:10"
 RESULTS_PER_BATCH = 1 << 14
+_PLAIN = Notation()
+_CONTROLS_IN_JSON = re.compile("[\x7f-\x9f]")
 _NON_ASCII = re.compile(r"[^\0-\x7f]+")
 
 
@@ -56,7 +60,7 @@ def prepare_output(options: argparse.Namespace) -> None:
         raise ConfigError("--top prints results; to write them to a file, use > FILE, not --output")
     if format is not None:
         check_format(format)
-        if folder is None and choose_style(options) != "csv-raw":
+        if folder is None and not choose_style(options).endswith("-raw"):
             print(
                 "map-reduce: --format is for files: without --output FOLDER, results are printed "
                 "as lines of text, unless you pass --csv, --tsv or --json",
@@ -74,8 +78,7 @@ def prepare_output(options: argparse.Namespace) -> None:
         )
     if folder is not None:
         # The format is only a guess, because a job can have written its files already.
-        with no_warnings():
-            chosen = choose_format(folder, format or "", saving, has_header=bool(header))
+        chosen = choose_format(folder, None, format or "", saving, has_header=bool(header))
         open_destination(folder, None, saving, chosen).check()
     elif options.by is not None:
         raise ConfigError("--by chooses a file for each result, so it needs --output FOLDER")
@@ -150,6 +153,7 @@ class Printer:
         top: if set, print only this many results, choosing those with the largest values.
         head: if set, print only this many results from the start.
         ranks_first: whether the values are dicts, which ``top`` ranks by their first entry.
+        notation: how ``top`` reads numerals.
     """
 
     style: str
@@ -157,6 +161,7 @@ class Printer:
     top: int | None = None
     head: int | None = None
     ranks_first: bool = False
+    notation: Notation = _PLAIN
 
     def print(self, results: Iterable[Any]) -> None:
         """Print the results. Raises OutputError if they cannot be ranked or written."""
@@ -181,12 +186,17 @@ class Printer:
         else:
             write_results(results, out, as_json=style == "json")
 
-    # The decorator ensures that a warning is issued only once for all batches.
-    @logged_warnings(raises=True)
     def _rank(self, pairs: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
-        if not self.ranks_first:
-            return select_largest(pairs, count)
-        ranked = select_largest(((pair, next(iter(pair[1].values()))) for pair in pairs), count)
+        def find_rank(pair: tuple[Any, Any]) -> Any:
+            value = next(iter(pair[1].values())) if self.ranks_first else pair[1]
+            if type(value) is not str:
+                return value
+            try:
+                return read_number(self.notation.to_number_or_text, value)
+            except ValueError as error:
+                raise OutputError(f"--top: {error}") from None
+
+        ranked = select_largest(((pair, find_rank(pair)) for pair in pairs), count)
         return [pair for pair, _ in ranked]
 
 
@@ -200,7 +210,7 @@ def choose_style(options: argparse.Namespace) -> str:
         raise ConfigError(
             f"--{style} prints results; to write them to a file, use > FILE, not --output"
         )
-    return "csv-raw" if (style, options.format) == ("csv", "csv-raw") else style
+    return f"{style}-raw" if options.format == f"{style}-raw" else style
 
 
 def _as_pair(item: Any) -> tuple[Any, Any]:
@@ -263,23 +273,11 @@ def select_largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPair
             ordered = in_order(numbers, itemgetter(1), descending=True)
         except IncomparableError as error:
             raise OutputError(
-                f"--top: the results cannot be ranked: {error}. Run it without --top"
+                f"--top: the results cannot be ranked: {error}. "
+                "Select one kind of value with --where, or remove --top"
             ) from error
-        if ordered and type(ordered[0][1]) is str:
-            advice = (
-                "Convert the values to numbers, for example with fields(1, number=2) or float(…)"
-            )
-            warn_about_numeric_strings([value for _, value in ordered], "--top", advice)
         best = (ordered + nans + nones)[:count]
     return best
-
-
-def warn_about_numeric_strings(texts: list[str], flag: str, advice: str) -> None:
-    """Warn if all strings are numeric, and would sort differently as numbers."""
-    # This is imported lazily, because most results are numbers.
-    from map_reduce.cli.text_checks import TextChecks
-
-    TextChecks(flag, "", advice).order(sorted, texts)
 
 
 def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: bool) -> None:
@@ -289,12 +287,14 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
     cannot encode are escaped.
     """
     encode = json_encoder(repr)
-    for key, value in results:
+
+    def to_line(key: Any, value: Any) -> str:
         try:
-            text = encode([key, value]) if as_json else f"{escape_newlines(f'{key}')}\t{value}"
+            return encode([key, value]) if as_json else f"{escape_newlines(f'{key}')}\t{value}"
         except ValueError as error:
             raise unwritable_error("JSON" if as_json else "text", key, value, str(error)) from error
-        _write_line(text, out, as_json=as_json)
+
+    _write_lines(starmap(to_line, results), out, as_json=as_json)
 
 
 def write_items(items: Iterable[Any], out: TextIO, *, as_json: bool) -> None:
@@ -303,34 +303,34 @@ def write_items(items: Iterable[Any], out: TextIO, *, as_json: bool) -> None:
     In text mode, the elements of a tuple are separated by tabs.
     """
     encode = json_encoder(repr)
-    for item in items:
+
+    def to_line(item: Any) -> str:
         cells = item if isinstance(item, tuple) else (item,)
         if len(cells) > 1 and not as_json:
             cells = (escape_newlines(str(cells[0])), *cells[1:])
         try:
-            text = encode(item) if as_json else "\t".join(map(str, cells))
+            return encode(item) if as_json else "\t".join(map(str, cells))
         except ValueError as error:
             form = "JSON" if as_json else "text"
             raise unwritable_item_error(form, item, str(error), "Convert it with map()") from error
-        _write_line(text, out, as_json=as_json)
+
+    _write_lines(map(to_line, items), out, as_json=as_json)
 
 
-def _write_lines(lines: Iterable[str], out: TextIO) -> None:
+def _write_lines(lines: Iterable[str], out: TextIO, *, as_json: bool = False) -> None:
+    """Write lines. Control characters are escaped for a terminal, which would execute them."""
+    if out.isatty():
+        lines = map(partial(_CONTROLS_IN_JSON.sub, _to_json) if as_json else escape_controls, lines)
     for line in lines:
-        _write_line(line, out, as_json=False)
+        try:
+            out.write(f"{line}\n")
+        except UnicodeEncodeError:
+            text = _NON_ASCII.sub(_to_json, line) if as_json else line
+            out.write(f"{text.encode(out.encoding, 'backslashreplace').decode(out.encoding)}\n")
 
 
-def _write_line(text: str, out: TextIO, *, as_json: bool) -> None:
-    try:
-        out.write(f"{text}\n")
-    except UnicodeEncodeError:
-        out.write(f"{_escape(text, out.encoding, as_json=as_json)}\n")
-
-
-def _escape(text: str, encoding: str, *, as_json: bool) -> str:
-    if as_json:
-        return _NON_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
-    return text.encode(encoding, "backslashreplace").decode(encoding)
+def _to_json(match: re.Match[str]) -> str:
+    return json.dumps(match[0])[1:-1]
 
 
 def write_summary(job: JobControl, out: TextIO) -> None:
@@ -338,12 +338,12 @@ def write_summary(job: JobControl, out: TextIO) -> None:
     if reuse := job.report.cache:
         out.write(f"map-reduce: cache: {reuse}\n")
     for name, count in sorted(job.counters.items()):
-        out.write(f"map-reduce: {name}: {count:,}\n")
+        out.write(escape_controls(f"map-reduce: {name}: {count:,}\n"))
     if total := job.skipped_total:
         # A warning has already reported the number of skipped records, before the results.
         out.write("map-reduce: skipped:\n")
         skipped = job.skipped
         for where, record, error in skipped:
-            out.write(f"  {where}{': ' if record else ''}{record}: {error}\n")
+            out.write(escape_controls(f"  {where}{': ' if record else ''}{record}: {error}\n"))
         if total > len(skipped):
             out.write(f"  and {total - len(skipped):,} more\n")

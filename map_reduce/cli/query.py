@@ -20,8 +20,8 @@ from map_reduce.calls import is_async
 from map_reduce.cli import query_steps as steps
 from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation
 from map_reduce.cli.functions import REFERENCE, load_functions, load_record_function, split_reducers
+from map_reduce.cli.numerals import Numerals
 from map_reduce.cli.tables import Layout
-from map_reduce.cli.text_checks import TextChecks
 from map_reduce.errors import ConfigError, FunctionError, shortened
 from map_reduce.readers.detection.names import detect_format_from_name
 from map_reduce.reducers.quantiles import Quantile
@@ -42,6 +42,7 @@ _TABLE_FORMATS = ("csv", "excel", "parquet")
 """Input formats whose records are always rows with named columns."""
 
 _COUNTING = (reducers.count, reducers.count_distinct)
+_COPYING = (reducers.first, reducers.last, reducers.distinct, reducers.collect)
 _ZERO_WITHOUT_VALUES = (*_COUNTING, reducers.sum)
 
 Function = Callable[..., Any]
@@ -54,6 +55,7 @@ class Query:
         functions: the functions for ``--map``, ``--reduce``, ``--combine``, ``--sort-values`` and
             ``--by``, by role.
         layout: the columns of the results.
+        notation: the input's field separator and decimal mark.
         doubts: for each flag whose value was interpreted as a column name, the reason why the value
             is not a valid expression.
 
@@ -80,7 +82,7 @@ class Query:
                 self._map = self._map.with_decimal(notation.recognised)
             if self._map.value is not None and not self._map.is_number:
                 self._check_rankings(self._map.value, notation)
-        self._notation = notation
+        self.notation = notation
         self._convert = self._choose_conversion()
         self._filters = [
             load_record_function(text, "where", notation) for text in options.where or ()
@@ -135,9 +137,11 @@ class Query:
         """The column names that ``fields``, ``--key`` and ``--value`` refer to."""
         return [name for part in self._record_functions for name in maps.column_names(part)]
 
-    @property
-    def number_fields(self) -> list[maps.Fields]:
-        """A ``fields`` map for each field that the query converts to a number."""
+    def list_number_fields(self, *, with_operands: bool) -> list[maps.Fields]:
+        """Return a ``fields`` map for each field that the query converts to a number.
+
+        For ``with_operands``, see :meth:`Inline.list_numeric_fields`.
+        """
         gives_value = self._map if self._map_takes_only_record else self._value
         is_converted = self._convert is not None
         columns: list[Any] = [
@@ -145,7 +149,7 @@ class Query:
             for function in self._record_functions
             if isinstance(function, Inline)
             for column in function.list_numeric_fields(
-                with_value=is_converted and function is gives_value
+                with_value=is_converted and function is gives_value, with_operands=with_operands
             )
         ]
         columns += [
@@ -155,7 +159,7 @@ class Query:
             and (function.is_number or (is_converted and function is self._value))
             and not function.decimal
         ]
-        separator = self._notation.separator
+        separator = self.notation.separator
         return [maps.fields(column, separator, number=column) for column in dict.fromkeys(columns)]
 
     @property
@@ -209,7 +213,7 @@ class Query:
         has_fields = self._map_takes_only_record if self._map else function is not None
         if not has_fields or (isinstance(function, Inline) and function.returns_string):
             return items.sort(0 if of_pairs else None)
-        mark = self._notation.decimal or self._notation.recognised
+        mark = self.notation.decimal or self.notation.recognised
         return items.sort(steps.NumeralsInOrder("," if mark == "," else ".", of_pairs))
 
     @property
@@ -274,29 +278,48 @@ class Query:
         # This is imported lazily, because plain jobs do not need it.
         from map_reduce.reducers.figures import AggregateIncludingNone
 
-        aggregates: dict[str, Any] = {
-            f"--reduce {name or self._options.reduce}": (
-                (2, part) if part in _COUNTING else AggregateIncludingNone(1, part)
-            )
+        copies = [
+            name or self._options.reduce for name, r in self._reducers.items() if r in _COPYING
+        ]
+        keeps_missing = bool(
+            copies or (not self._convert and (self._text_reducer or self._is_total))
+        )
+
+        def choose_aggregate(part: Any) -> Any:
+            if part in _COUNTING:
+                return 2, part
+            if part in _COPYING:
+                return AggregateIncludingNone(3, part)
+            return (1, part) if copies and self._convert else AggregateIncludingNone(1, part)
+
+        aggregates = {
+            f"--reduce {name or self._options.reduce}": choose_aggregate(part)
             for name, part in self._reducers.items()
         }
-        keeps_missing = not self._convert and bool(self._text_reducer or self._is_total)
-        rows = self._read_values(pairs, for_aggregate=True, keeps_missing=keeps_missing)
+        rows = self._read_values(
+            pairs, text_reducer=",".join(copies), for_aggregate=True, keeps_missing=keeps_missing
+        )
         return rows.aggregate(0, **aggregates).map(
             partial(steps.row_as_pair, tuple(self._reducers))
         )
 
-    def _read_values(self, pairs: Pipeline[Any], **options: bool) -> Pipeline[Any]:
+    def _read_values(self, pairs: Pipeline[Any], **options: Any) -> Pipeline[Any]:
         """Add a step that converts the pairs' values to numbers, and counts missing values."""
         column = f" in {shortened(repr(self._options.value), 60)}" if self._value else ""
         counter = steps.WITHOUT_VALUE + column
-        with_number = steps.WithNumber(self._convert, counter, self._text_reducer, **options)
-        return pairs.flat_map(with_number)
+        function = self._map or self._value
+        is_text = isinstance(function, Inline) and function.returns_string_value
+        convert = self._convert or (str if is_text else None)
+        return pairs.flat_map(steps.WithNumber(convert, counter, **options))
 
     def _check_rankings(self, field: int | str, notation: Notation) -> None:
-        """Wrap reducers such as ``max``, so that they warn if they compare numbers as strings."""
-        advice = f"To compare numbers, write number={field!r} instead of value={field!r}"
-        checks = TextChecks(f"--map {self._options.map!r}", notation.decimal or "", advice)
+        """Wrap reducers such as ``max``, so that they do not compare numbers as strings."""
+        advice = (
+            f"To compare numbers, write number={field!r} instead of value={field!r}. To compare "
+            "text, write --reduce 'max(values, key=str)', or the same with min or sorted"
+        )
+        where = f"--map {self._options.map!r}"
+        checks = Numerals(where, notation.to_number_or_text, is_strict=True, advice=advice)
         wrapped = {
             name: steps.RankingOfTexts(part, checks)
             for name, part in self._reducers.items()
@@ -347,7 +370,7 @@ class Query:
         names = [name.strip() for name in text.split(",")]
         if not _COLUMNS.fullmatch(text):
             try:
-                return load_record_function(text, flag, self._notation)
+                return load_record_function(text, flag, self.notation)
             except FunctionError as error:
                 if _CODE.search(text) or REFERENCE.fullmatch(text):
                     raise
@@ -364,12 +387,10 @@ class Query:
             # A value that is not a valid expression, such as "line,station" or "row number", is
             # treated as column names.
             with suppress(FunctionError):
-                return load_record_function(text, flag, self._notation)
+                return load_record_function(text, flag, self.notation)
         columns = [int(name) if re.fullmatch(r"-?\d+", name) else name for name in names]
         if flag == "key":
-            return maps.fields(
-                columns if len(columns) > 1 else columns[0], self._notation.separator
-            )
+            return maps.fields(columns if len(columns) > 1 else columns[0], self.notation.separator)
         if len(columns) > 1:
             raise ConfigError(f"--value takes one column, got {text!r}; run one command per column")
         return self._build_field_selector(columns[0], columns[0])
@@ -377,19 +398,19 @@ class Query:
     def _build_field_selector(self, key: Any, value: int | str) -> maps.Fields:
         needs_text = self._text_reducer or reducers.count_distinct in self._reducers.values()
         if self._convert and not needs_text:
-            numbers = maps.fields(key, self._notation.separator, number=value)
-            return numbers.with_decimal(self._notation.decimal or self._notation.recognised)
-        return maps.fields(key, self._notation.separator, value=value)
+            numbers = maps.fields(key, self.notation.separator, number=value)
+            return numbers.with_decimal(self.notation.decimal or self.notation.recognised)
+        return maps.fields(key, self.notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:
         """Return the function that converts values to numbers, if a reducer or --top needs it."""
         parts = [*self._reducers.values()]
         if any(map(_is_arithmetic, parts)):
-            return self._notation.to_number
+            return self.notation.to_number
         gives_a_value = parts[0] in (None, reducers.first, reducers.last)
         is_ranked = self._options.top is not None and gives_a_value
         return (
-            self._notation.to_number_or_text
+            self.notation.to_number_or_text
             if is_ranked or any(map(_is_comparing_reducer, parts))
             else None
         )

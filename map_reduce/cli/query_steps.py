@@ -9,12 +9,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.cli.text_checks import MISSING, ZERO_PADDED, TextChecks
+from map_reduce.cli.numerals import MISSING, Numerals
 from map_reduce.counters import counter, origin
-from map_reduce.errors import shown
+from map_reduce.errors import FunctionError
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.batching import as_list, in_batches
-from map_reduce.util.user_warnings import warn
 
 NO_KEY = ()
 """The key of a total over all records. It is empty, so it adds no columns to the output."""
@@ -173,11 +172,12 @@ class WithNumber:
     """Converts a pair's value to a number, and drops the pair if the value is missing.
 
     Attributes:
+        convert: None if the values are only counted, or ``str`` if they are known to be text.
         counter_name: the name of the counter for missing values.
-        text_reducer: the name of a reducer that would receive unconverted values if used alone.
-        for_aggregate: whether to append a third element for counting reducers: the unconverted
-            value, or None if it is missing.
-        keeps_missing: whether to keep pairs with a missing value, so that only counts skip them.
+        text_reducer: the name of a reducer, such as ``first``, that needs the original values.
+        for_aggregate: whether to return the rows that ``Query`` aggregates: the key, the number,
+            the value to count, and with ``text_reducer`` the original value.
+        keeps_missing: whether to keep pairs with a missing value, for the reducers that use them.
     """
 
     convert: Callable[[Any], Any] | None
@@ -188,27 +188,35 @@ class WithNumber:
 
     def __call__(self, pair: Any) -> list[tuple[Any, ...]]:
         key, value = pair
-        number = None if _is_missing(value) else value
-        if self.convert and number is not None:
-            number = self.convert(value)
-            number = None if type(number) is str and _NOT_AVAILABLE.fullmatch(number) else number
+        number = self._read(value)
+        row: tuple[Any, ...] = (key, number, value)
         if number is None:
             counter(self.counter_name).add()
-            if self.keeps_missing:
-                return [(key, value, None)]
-            if self.text_reducer:
-                self._warn(f"does not receive the missing value {shown(value)}")
-            return []
-        if self.text_reducer and number is not value and ZERO_PADDED.match(value):
-            self._warn(f"receives {shown(value)} as the number {number}")
-        return [(key, number, value) if self.for_aggregate else (key, number)]
+            if not self.keeps_missing:
+                return []
+            row = (key, value if self.convert in (None, str) else None, None)
+        if not self.for_aggregate:
+            return [row[:2]]
+        return [(*row, value) if self.text_reducer else row]
 
-    def _warn(self, seen: str) -> None:
-        warn(
-            f"--reduce {self.text_reducer} {seen}, because another reducer or --top needs numbers. "
-            "To use the values as they are written, run this reducer on its own",
-            subject="values of several reducers",
-        )
+    def _read(self, value: Any) -> Any:
+        if self.convert in (None, str) and type(value) is str and value.strip() == "NA":
+            if self.convert is None:
+                raise FunctionError(
+                    "the value 'NA' can be missing, or text such as the code of Namibia. To count "
+                    "it, wrap the value in str(…), as in --value 'str(f[2])'. To skip it, write "
+                    """--value 'num(f[2])' for numbers, or add --where 'f[2] != "NA"'"""
+                )
+            return value
+        if self.convert in (None, str):
+            return None if _is_missing(value) else value
+        return read_number(self.convert, value)
+
+
+def read_number(convert: Any, value: Any) -> Any:
+    """Return ``convert(value)``, or None if the value marks a missing number."""
+    number = None if _is_missing(value) else convert(value)
+    return None if type(number) is str and _NOT_AVAILABLE.fullmatch(number) else number
 
 
 def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
@@ -221,9 +229,9 @@ def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
 
 
 class RankingOfTexts(Reducer):
-    """Wraps a reducer such as ``max``, and warns if strings would rank differently as numbers."""
+    """Wraps a reducer such as ``max``, and rejects strings that rank differently as numbers."""
 
-    def __init__(self, ranking: Reducer, checks: TextChecks) -> None:
+    def __init__(self, ranking: Reducer, checks: Numerals) -> None:
         super().__init__(ranking.name)
         self._ranking = ranking
         self._checks = checks
@@ -243,7 +251,9 @@ class RankingOfTexts(Reducer):
 
     def _check(self, values: Sequence[Any]) -> None:
         if len(texts := {value for value in values if type(value) is str}) > 1:
-            self._checks.order({"min": min, "max": max}.get(self.name, sorted), texts)
+            # The sorting makes ties, such as "1" and "1.0", independent of the set's order.
+            ordered = sorted(texts, reverse=self.name == "max")
+            self._checks.order({"min": min, "max": max}.get(self.name, sorted), ordered)
 
 
 def _is_missing(value: Any) -> bool:

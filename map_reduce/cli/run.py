@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +21,6 @@ from map_reduce.cli.output import (
     prepare_output,
     save_output,
     use_plain_warnings,
-    warn_about_numeric_strings,
     write_job_started,
     write_next_steps,
     write_summary,
@@ -29,20 +29,17 @@ from map_reduce.cli.query import Query
 from map_reduce.cli.run_input import apply_detected_decimal_mark, choose_input, load_query
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.submission import equal_job_policy
-from map_reduce.client.results.save_options import warn_if_named_like_other_format
+from map_reduce.client.results.destinations import find_named_format
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import format_cluster_flags
 from map_reduce.util.schema import UNKNOWN, Column, Schema
-from map_reduce.writers.formats import format_by_extension, look_up_format
+from map_reduce.writers.formats import look_up_format
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.handle import PipelineHandle
     from map_reduce.client.pipeline.pipeline import Pipeline
-
-KEYS_CHECKED = 1000
-"""Number of sorted keys that are checked, to warn if numbers were sorted as strings."""
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -80,16 +77,19 @@ def run_job(options: argparse.Namespace) -> int:
         return 0
     query = load_query(options)
     _check_query_flags(options, query)
-    if options.output is not None:
-        options.format = options.format or format_by_extension(options.output) or None
+    if options.output is not None and not options.format:
+        saving = choose_save_options(options)
+        options.format = find_named_format(options.output, None, saving) or None
     if options.write_header:
         options.format = options.format or "csv"
     prepare_output(options)
-    # With --by, the save chooses the format and warns.
-    if options.output is not None and not options.format and options.by is None:
-        warn_if_named_like_other_format(options.output, "jsonl")
     printer = Printer(
-        choose_style(options), query.layout, options.top, options.head, query.has_several_reducers
+        choose_style(options),
+        query.layout,
+        options.top,
+        options.head,
+        query.has_several_reducers,
+        query.notation,
     )
     limits = {
         "concurrency": options.concurrency,
@@ -123,7 +123,9 @@ def run_job(options: argparse.Namespace) -> int:
         # This is imported lazily, because plain jobs do not need pipelines.
         from map_reduce.client.pipeline.sources import ReadOnce
 
-        query = apply_detected_decimal_mark(server._session, options, query, files)
+        is_paid = _has_call_limits(options)
+        query = apply_detected_decimal_mark(server._session, options, query, files, is_paid=is_paid)
+        printer = replace(printer, notation=query.notation)
         source: Any = ReadOnce(files)
         results = query.apply(server.read(source, options=job_options), limits)
         if _is_preview(options, query):
@@ -255,11 +257,7 @@ def _wait_and_output_results(
             job.save_bad_records(options.bad_records)
         if options.output is None:
             results = iter(job.stream())
-            checks_order = options.sort and query.has_job_style_results
-            first = list(islice(results, KEYS_CHECKED if checks_order else 1))
-            if checks_order and all(type(key) is str for key, _ in first):
-                advice = "To sort numerically, use --key instead of --map"
-                warn_about_numeric_strings([key for key, _ in first], "--sort", advice)
+            first = list(islice(results, 1))
             printer.print(chain(first or query.results_for_empty_input(), results))
         else:
             save_output(job, options, query.functions.get("by"))

@@ -28,10 +28,12 @@ def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
 
 
 def apply_detected_decimal_mark(
-    session: Session, options: argparse.Namespace, query: Query, files: Any
+    session: Session, options: argparse.Namespace, query: Query, files: Any, *, is_paid: bool
 ) -> Query:
     """Detect the decimal mark in a sample of the input, and return a query that uses it."""
-    if options.decimal or not (columns := query.number_fields):
+    # The mark is part of the cache keys of paid calls, so it must not depend on further fields.
+    columns = query.list_number_fields(with_operands=not is_paid)
+    if options.decimal or not columns:
         return query
     # This is imported lazily, because few jobs need it.
     from map_reduce.client.inputs.inference.samples import detect_decimal_mark

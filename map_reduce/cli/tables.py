@@ -27,7 +27,7 @@ from map_reduce.writers.columns import (
 from map_reduce.writers.csv_cells import protect_formula
 from map_reduce.writers.formats import look_up_format
 
-TABLE_STYLES = ("table", "tsv", "csv", "csv-raw")
+TABLE_STYLES = ("table", "tsv", "tsv-raw", "csv", "csv-raw")
 ROWS_PER_BATCH = 1 << 12
 MEMORY_BYTES_MAX = 1 << 24
 
@@ -130,8 +130,9 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
 
     Even the last item can add or widen a column, so the rows are buffered in a temporary file.
     """
-    formulas = _FormulaGuard()
-    to_text = {"table": readable_text, "csv": formulas.protect}.get(style, cell_text)
+    formulas = _FormulaGuard(style)
+    is_guarded = style in ("csv", "tsv")
+    to_text = formulas.protect if is_guarded else readable_text if style == "table" else cell_text
     cells = map(layout.to_row, _unify_column_names(items))
     rows = ({name: to_text(cell) for name, cell in row.items()} for row in cells)
     columns: dict[str, TableColumn] = {}
@@ -144,7 +145,7 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
                     column.fit([row.get(name, "") for row in batch])
         columns = columns or {name: TableColumn(name) for name in layout.header()}
         header, join = _start_table(columns, style)
-        if style == "csv":
+        if is_guarded:
             formulas.report(columns)
         if columns:
             yield header
@@ -181,17 +182,20 @@ def _start_table(
         return header[:-1], lambda texts: format_row(texts or [""])[:-1]
 
     def join(texts: Iterable[str]) -> str:
-        if style == "tsv":
+        if style != "table":
             return "\t".join(text.translate(_TSV_ESCAPES) for text in texts)
         return join_aligned(columns.values(), texts)
 
-    return join(columns if style == "tsv" else map(readable_text, columns)), join
+    if style == "tsv":
+        return join(protect_formula(name, name) for name in columns), join
+    return join(map(readable_text, columns) if style == "table" else columns), join
 
 
 class _FormulaGuard:
     """Escapes cells that a spreadsheet would execute as formulas, and reports them to the user."""
 
-    def __init__(self) -> None:
+    def __init__(self, style: str) -> None:
+        self._style = style
         self._count = 0
         self._first = ""
 
@@ -210,8 +214,8 @@ class _FormulaGuard:
             self.protect(name)
         if self._count:
             print(
-                f"map-reduce: --csv changed {self._count:,} of the cells: text that a "
+                f"map-reduce: --{self._style} changed {self._count:,} of the cells: text that a "
                 f"spreadsheet would run as a formula, such as {shown(self._first)}, has a leading "
-                "apostrophe. For the unchanged text, add --format csv-raw",
+                f"apostrophe. For the unchanged text, add --format {self._style}-raw",
                 file=sys.stderr,
             )

@@ -131,7 +131,9 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     records: int
     inline: bytes
     ref: BlockRef | None
-    form: Literal["", "jsonl", "text", "csv", "lines", "csv-raw", "parquet"] = ""
+    form: Literal[
+        "", "jsonl", "text", "csv", "lines", "csv-raw", "parquet", "json", "tsv", "tsv-raw"
+    ] = ""
     packing: Literal["", "gz", "zst"] = ""
     columns: tuple[tuple[str, str], ...] = ()
     ends_with_columns: bool = False
@@ -141,6 +143,11 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     batched_items: Count = 0
     joining: Joining = ""
     is_shared: bool = False
+
+    @property
+    def format(self) -> str:
+        """The name of the file's format, such as ``csv.gz``, or "" if the part is not a file."""
+        return f"{self.form}.{self.packing}" if self.packing else self.form
 
     @property
     def size_bytes(self) -> int:

@@ -14,7 +14,12 @@ from map_reduce.util.user_warnings import warn
 _FORMULA_STARTS = frozenset("=+-@\uff1d\uff0b\uff0d\uff20")
 """Leading characters that make a spreadsheet evaluate a cell as a formula."""
 
-_HARMLESS = re.compile(r"[+-]|-[\d.,]+(?:[eE][+-]?\d+)?%?")
+_HARMLESS = re.compile(
+    r"[+-]"
+    r"| *[+-][$€£¥]?[\d.,][\d.,' \xa0\u202f]*(?:[eE][+-]?\d+)?[%$€£¥]?"
+    r"| *\+[ (]*\d[\d ()./\xa0-]*(?:(?:x|ext\.? ?)\d+)?"
+)
+"""Pattern for a sign, a signed numeral or a phone number, none of which can call a function."""
 
 SPREADSHEET_SEPARATORS = ";\t"
 """Characters that spreadsheets treat as column separators in some locales."""
@@ -46,7 +51,7 @@ class FormulaReporter:
             self._warning = (
                 f"CSV cells such as {shown(text)}{where} are saved with a leading apostrophe, "
                 "because a spreadsheet would run them as formulas. To save the text unchanged, "
-                'pass format="csv-raw", or --format csv-raw in the shell'
+                'pass format="csv-raw" or "tsv-raw", or --format csv-raw in the shell'
             )
         # Report every cell, because an encoder can outlive a failed attempt and its warnings.
         warn(self._warning, subject="formulas in CSV")
@@ -58,26 +63,28 @@ def _is_duration(cell: object) -> bool:
 
 
 def csv_row_formatter(
-    also_quoted: str = SPREADSHEET_SEPARATORS, *, quote_all: bool = False
+    also_quoted: str = SPREADSHEET_SEPARATORS, *, quote_all: bool = False, separator: str = ","
 ) -> Callable[[Sequence[str | None]], str]:
     """Return a function that formats a sequence of cells as a CSV row.
 
     The output matches the csv module's, but long cells are formatted many times faster.
 
     Args:
-        also_quoted: characters that force a cell to be quoted, besides commas, quotes and newlines.
+        also_quoted: characters that force a cell to be quoted, besides the separator, quotes and
+            newlines.
         quote_all: quote every cell.
     """
-    special_chars = {*'"\r\n', *also_quoted} - {","}
-    needs_quotes = re.compile("" if quote_all else f"[,{re.escape(''.join(special_chars))}]").search
+    special_chars = {*'"\r\n', *also_quoted} - {separator}
+    quoted = separator + "".join(special_chars)
+    needs_quotes = re.compile("" if quote_all else f"[{re.escape(quoted)}]").search
 
     def format_row(cells: Sequence[str | None]) -> str:
         texts = [cell or "" for cell in cells]
-        row = ",".join(texts)
+        row = separator.join(texts)
         if not row:
             # Quote a single empty cell, because readers skip blank lines.
             return '""\n' if cells else "\n"
-        if not quote_all and row.count(",") < len(cells):
+        if not quote_all and row.count(separator) < len(cells):
             for char in special_chars:
                 if char in row:
                     break
@@ -89,8 +96,8 @@ def csv_row_formatter(
                 # arguments.
                 doubled = str.replace(text, '"', '""')
                 texts[at] = f'"{doubled}"'
-        return ",".join(texts) + "\n"
+        return separator.join(texts) + "\n"
 
-    if compiled and not quote_all:
-        return partial(compiled.format_csv_row, "," + "".join(special_chars), format_row)
+    if compiled and separator == "," and not quote_all:
+        return partial(compiled.format_csv_row, quoted, format_row)
     return format_row

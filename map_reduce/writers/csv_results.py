@@ -96,12 +96,12 @@ def _reject_nul(texts: list[str]) -> None:
         raise ValueError("before Python 3.11, a cell cannot contain a NUL character")
 
 
-def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
+def csv_result_encoder(*, raw: bool, separator: str = ",") -> Callable[[Any, Any], str]:
     """Return a function that encodes a job result as a CSV row.
 
     For ``raw``, see :func:`_cell_encoder`.
     """
-    format_row, to_strings = csv_row_formatter(), _cell_encoder(raw=raw)
+    format_row, to_strings = csv_row_formatter(separator=separator), _cell_encoder(raw=raw)
 
     def encode(key: Any, value: Any) -> str:
         try:

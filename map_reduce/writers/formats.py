@@ -16,14 +16,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from map_reduce.errors import ConfigError, did_you_mean, shortened, shown
 from map_reduce.util import hints
 from map_reduce.util.plurals import format_count
 from map_reduce.writers import text
-from map_reduce.writers.compressors import make_compressor
+from map_reduce.writers.compressors import Compressor, make_compressor
 
 Header = bool | Sequence[str] | None
 """A CSV ``header`` option: a bool, a list of column names, or None to decide from the results."""
@@ -42,6 +41,7 @@ class FileFormat(NamedTuple):
             the format.
         takes_only_lines: whether every item must be a string or a number.
         package: the name of a module that must be installed.
+        separator: the character between the cells of a row.
     """
 
     suffix: str
@@ -51,12 +51,16 @@ class FileFormat(NamedTuple):
     can_be_compressed: bool = True
     takes_only_lines: bool = False
     package: str = ""
+    separator: str = ","
 
 
-def _csv_encoders(*, raw: bool) -> tuple[ResultEncoder, ItemEncoder]:
-    from map_reduce.writers.csv_results import csv_item_encoder, csv_result_encoder
+def _csv_format(suffix: str, separator: str, *, raw: bool) -> FileFormat:
+    def make_encoders() -> tuple[ResultEncoder, ItemEncoder]:
+        from map_reduce.writers.csv_results import csv_item_encoder, csv_result_encoder
 
-    return csv_result_encoder(raw=raw), csv_item_encoder(raw=raw)
+        return csv_result_encoder(raw=raw, separator=separator), csv_item_encoder(raw=raw)
+
+    return FileFormat(suffix, "csv", make_encoders, has_header=True, separator=separator)
 
 
 def _table_encoders() -> tuple[ResultEncoder, ItemEncoder]:
@@ -71,8 +75,11 @@ FORMATS = {
     "text": FileFormat(
         "txt", "text", lambda: (text.result_to_text, text.item_to_line), takes_only_lines=True
     ),
-    "csv": FileFormat("csv", "csv", partial(_csv_encoders, raw=False), has_header=True),
-    "csv-raw": FileFormat("csv", "csv", partial(_csv_encoders, raw=True), has_header=True),
+    "csv": _csv_format("csv", ",", raw=False),
+    "csv-raw": _csv_format("csv", ",", raw=True),
+    "tsv": _csv_format("tsv", "\t", raw=False),
+    "tsv-raw": _csv_format("tsv", "\t", raw=True),
+    "json": FileFormat("json", "text", text.json_encoders),
     "lines": FileFormat(
         "txt", "text", lambda: (text.result_to_lines, text.item_to_line), takes_only_lines=True
     ),
@@ -94,6 +101,18 @@ def look_up_format(format: str) -> FileFormat:
     return FORMATS[split_format(format)[0]]
 
 
+def make_packer(format: str) -> Compressor | None:
+    """Return the filter that turns a format's lines into a file's bytes, if they differ."""
+    base, compression = split_format(format)
+    compressor = make_compressor(compression) if compression else None
+    if base != "json":
+        return compressor
+    # Imported lazily, because few runs need it.
+    from map_reduce.writers.json_array import ArrayPacker
+
+    return ArrayPacker(compressor)
+
+
 def is_merge_byte_identical(format: str) -> bool:
     """Return whether merging files in this format gives the same bytes as writing a single file.
 
@@ -112,7 +131,7 @@ def format_by_extension(path: str | os.PathLike[str]) -> str:
     suffixes = os.path.basename(os.fspath(path).rstrip("/")).lower().split(".")[1:]
     compression = f".{suffixes.pop()}" if suffixes and suffixes[-1] in COMPRESSIONS else ""
     suffix = suffixes[-1] if suffixes else ""
-    suffix = "jsonl" if suffix in ("json", "ndjson") else suffix
+    suffix = "jsonl" if suffix == "ndjson" else suffix
     return next((name + compression for name in TASK_FORMATS if FORMATS[name].suffix == suffix), "")
 
 
@@ -188,7 +207,7 @@ def check_header(header: Header, format: str) -> None:
             raise ConfigError(f"column names must be unique, got {header!r}")
     if not look_up_format(format).has_header:
         raise ConfigError(
-            f"only CSV files have a header, but the format is {format}; use the csv format"
+            f"only CSV and TSV files have a header, but the format is {format}; use the csv format"
         )
 
 

@@ -1,11 +1,11 @@
-"""Warns if a whole item is a data frame, which a table stores in one cell instead of as rows."""
+"""Rejects an item that is a whole data frame, which a table would store in one cell."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 from typing import Any
 
-from map_reduce.util.user_warnings import warn
+from map_reduce.errors import OutputError
 
 FRAME_HINT = "To turn each frame into its rows, add the step flat_map(lambda frame: frame)"
 
@@ -16,12 +16,11 @@ def is_frame_class(kind: type) -> bool:
     return hasattr(kind, "__arrow_c_stream__") and hasattr(kind, "columns")
 
 
-def warn_if_frame(item: Any) -> None:
-    """Warn if an item is a data frame, an Arrow table or a record batch."""
+def reject_frame(item: Any) -> None:
+    """Raise OutputError if an item is a data frame, an Arrow table or a record batch."""
     kind: type = type(item)
     if is_frame_class(kind):
-        warn(
-            f"an item is a whole {kind.__name__}, so all of its rows become a single value. "
-            f"{FRAME_HINT}. To keep each frame as one value, put it in a dict",
-            subject="frames as items",
+        raise OutputError(
+            f"an item is a whole {kind.__name__}, so all of its rows would become one value. "
+            f"{FRAME_HINT}. To keep each frame as one value, put it in a dict"
         )

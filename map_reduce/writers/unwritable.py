@@ -28,6 +28,11 @@ def choose_hint(reason: str, default: str) -> str:
 
     if NAIVE_AND_AWARE in reason:
         return f"To store them in one column, {TIME_ZONE_HINT}"
+    if "surrogates not allowed" in reason:
+        return (
+            'The text is not valid Unicode. Save as "jsonl", which keeps it, or replace such '
+            'characters with text.encode(errors="replace").decode()'
+        )
     return default
 
 

@@ -206,6 +206,7 @@ class JobHandle(JobControl, Generic[K, V]):
                 several columns, and puts ``'`` before text that a spreadsheet would treat as a
                 formula; "csv-raw" omits that prefix. "lines" writes each value, which is a line or
                 a list of lines, without its key. "parquet" has the columns of :meth:`to_arrow`.
+                "json" is "jsonl" as one array per file, and "tsv" is "csv" with tabs.
                 "pickle" writes consecutive lists of (key, value) pairs. All except "parquet" can be
                 compressed, as in "csv.gz" or "csv.zst". By default, the format follows from the
                 extension of ``folder``, such as ".parquet", and is otherwise "jsonl".
@@ -244,7 +245,9 @@ class JobHandle(JobControl, Generic[K, V]):
         saved_as = "" if status is None else saved_format(status)
         # If no task ran, the status has no format, so fall back to the job's save_as.
         named = saved_as or format or (self._job.save_as if self._job else "")
-        chosen = save_options.choose_format(folder, named, options, has_header=bool(header))
+        chosen = destinations.choose_format(
+            folder, storage_options, named, options, has_header=bool(header)
+        )
         formats.check_format(chosen)
         formats.check_header(header, chosen)
         destination = destinations.open_destination(folder, storage_options, options, chosen)

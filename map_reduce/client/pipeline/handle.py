@@ -217,8 +217,8 @@ class PipelineHandle(JobControl, Generic[T]):
             options = save_options.check_save_options(
                 mode, written, single_file, rows_per_file, bytes_per_file
             )
-        format = save_options.choose_format(
-            folder, saved_as or format, options, has_header=bool(header)
+        format = destinations.choose_format(
+            folder, storage_options, saved_as or format, options, has_header=bool(header)
         )
         check_format(format, TASK_FORMATS)
         check_header(header, format)

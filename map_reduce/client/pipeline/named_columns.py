@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from map_reduce import maps
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.sources import PipelineSource
-from map_reduce.files import Csv, Files, JsonLines
+from map_reduce.errors import ConfigError
+from map_reduce.files import Csv, Files
 from map_reduce.plan import plan
 from map_reduce.util.user_warnings import warn
 
@@ -31,19 +32,15 @@ _PASS_THROUGH = steps.SampleStep | steps.ConcatStep | steps.RebalanceStep | step
 """Steps that neither inspect nor change their items."""
 
 
-def warn_if_table_is_read_as_lines(last: steps.Step) -> None:
-    """Warn if the items are the raw lines of a table that was given as a bare path."""
+def reject_table_read_as_lines(last: steps.Step) -> None:
+    """Raise ConfigError if the items are the raw lines of a table that was given as a bare path."""
     for source in _list_unchanged_sources(last):
-        if (table := _detect_table(source)) is None:
-            continue
-        from map_reduce.writers.text import UNPARSED_JSON
-
-        warn(
-            f"{source.name} is read as lines of text, so the result has one value per line. "
-            f"For rows with columns, write read({type(table).__name__}(…)). To keep the "
-            "lines without this warning, write read(Files(…))",
-            subject=UNPARSED_JSON if isinstance(table, JsonLines) else "",
-        )
+        if (table := _detect_table(source)) is not None:
+            raise ConfigError(
+                f"{source.name} is a table, but would be read as lines of text, with one value per "
+                f"line. For rows with columns, write read({type(table).__name__}(…)). To keep the "
+                "lines, write read(Files(…))"
+            )
 
 
 def warn_if_csv_lines_are_counted(last: steps.Step) -> None:

@@ -19,8 +19,8 @@ from map_reduce.client.reporting.progress_bar import bar_html, escape, get_noteb
 from map_reduce.client.reporting.summary import RunSummary
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
-from map_reduce.util.user_warnings import no_warnings
 from map_reduce.writers.columns import PIPELINE, ColumnUnion, name_columns, split_item
+from map_reduce.writers.frame_items import is_frame_class
 
 ROWS_MAX = 10
 """Maximum number of results to show in a job's table."""
@@ -126,11 +126,9 @@ class JobCard:
 def split_into_columns(items: Iterable[Any]) -> tuple[Sequence[str], list[Any]]:
     """Return the column names and rows that the items would have in a saved table."""
     union = ColumnUnion()
-    # The items can be lazy, and their own warnings must not be suppressed.
-    items = [*items]
     # A preview loses nothing if it shows a frame in one cell.
-    with no_warnings():
-        rows = [union.add(split_item(item)) for item in items]
+    items = ({"value": item} if is_frame_class(type(item)) else item for item in items)
+    rows = [union.add(split_item(item)) for item in items]
     named = name_columns(union.columns, PIPELINE)
     return [*named.values()], [*map(union.make_column_selector(named), rows)]
 

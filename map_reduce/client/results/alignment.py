@@ -88,7 +88,7 @@ def _name_all_columns(
 def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns:
     if part.ends_with_columns:
         with open(path, "rb") as file:
-            return FileColumns.decode(deque(unpack(file, part.packing), maxlen=1)[0])
+            return FileColumns.decode(deque(unpack(file, part.format), maxlen=1)[0])
     if not part.records:
         return FileColumns([], [])
     if not (part.columns or rule.has_header):
@@ -97,7 +97,7 @@ def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns
             f"in shape or have more than {PART_COLUMNS_MAX} columns. Have reduce return a dict for "
             "each key, or start the job without save_as"
         )
-    columns = part.columns or columns_from_names(read_csv_header(path, part.packing))
+    columns = part.columns or columns_from_names(read_csv_header(path, part.format))
     return FileColumns([columns], [0, part.records])
 
 

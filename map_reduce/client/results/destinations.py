@@ -1,8 +1,9 @@
-"""Selects the :class:`Destination` implementation for a user's output path or URL."""
+"""Selects the :class:`Destination` and the format for a user's output path or URL."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, cast
@@ -12,10 +13,19 @@ from map_reduce.client.inputs.discovery.listing import encode_storage_options, l
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.publishing import Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
-from map_reduce.errors import InputError, OutputError
+from map_reduce.errors import ConfigError, InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_url, is_address
 from map_reduce.system.paths import real_path
 from map_reduce.util.redaction import redact_url
+from map_reduce.writers.formats import file_extension, format_by_extension, suggest_workbook
+
+_OTHER_EXTENSION = re.compile(
+    r"\.(xlsx?|ods|orc|avro|feather|arrow|pq|zip)(\.gz|\.zst)?$", re.IGNORECASE
+)
+"""Matches the extensions of common formats that cannot be saved."""
+
+_FITTING_EXTENSIONS = {"jsonl": ("json",), "txt": ("json", "tsv")}
+"""The other extensions that a single file can have, if its format is specified."""
 
 
 def open_destination(
@@ -72,6 +82,55 @@ def open_location(
     if not options.single_file:
         return object_store.StoreDestination(address, encoded, options.mode)
     return object_store.StoreFile(address, encoded, overwrites=options.mode == "overwrite")
+
+
+def choose_format(
+    path: str | os.PathLike[str],
+    storage_options: Mapping[str, Any] | None,
+    format: str,
+    options: SaveOptions,
+    *,
+    has_header: bool,
+) -> str:
+    """Return the explicit format, or else the format for the path's extension, or else the default.
+
+    Raises:
+        ConfigError: the extension contradicts the format.
+    """
+    if not format:
+        named = find_named_format(path, storage_options, options)
+        return named or ("csv" if has_header else "jsonl")
+    if options.single_file and (named := format_by_extension(path)):
+        base, dot, compression = (extension := file_extension(format)).partition(".")
+        fitting = [one + dot + compression for one in (base, *_FITTING_EXTENSIONS.get(base, ()))]
+        if file_extension(named) not in fitting:
+            raise ConfigError(
+                f"the format is {format}, but {os.path.basename(path)!r} has the extension of "
+                f"{named}; use a name that ends with .{extension}"
+            )
+    return format
+
+
+def find_named_format(
+    path: str | os.PathLike[str], storage_options: Mapping[str, Any] | None, options: SaveOptions
+) -> str:
+    """Return the format that a path's extension implies, or "". Raises ConfigError, OutputError."""
+    name = os.path.basename(os.fspath(path).rstrip("/"))
+    named = format_by_extension(name)
+    other = _OTHER_EXTENSION.search(name)
+    if options.mode == "append" and (other or named.partition(".")[0] in ("json", "tsv")):
+        # Up to release 0.11.0, folders with these names got JSON Lines or CSV.
+        location = open_location(path, storage_options, options)
+        location.check()
+        if location.earlier:
+            return format_by_extension(location.earlier[0])
+    extension = other[1] if other else os.path.splitext(name)[1][1:]
+    if not named and (other or (options.single_file and extension)):
+        raise ConfigError(
+            f"no format matches the extension of {name!r}; use .csv, .tsv, .json, .jsonl, .parquet "
+            f"or .txt, or keep the name and pass format= or --format{suggest_workbook(extension)}"
+        )
+    return named
 
 
 def protect_inputs(

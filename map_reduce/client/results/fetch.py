@@ -132,7 +132,4 @@ def open_parts(
 
 def saved_format(status: JobStatus) -> str:
     """Return the format in which a finished job's tasks wrote its results, or "" for pairs."""
-    if not status.parts:
-        return ""
-    first = status.parts[0]
-    return f"{first.form}.{first.packing}" if first.packing else first.form
+    return status.parts[0].format if status.parts else ""

@@ -16,9 +16,8 @@ from map_reduce.client.results.small_files import TaskFile
 from map_reduce.execution.outputs.csv_files import read_raw_row, unpack
 from map_reduce.system.files import open_for_writing
 from map_reduce.writers import parquet as parquet_files
-from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.file_limits import FIRST_GUESS_ROWS, FileLimits, fill_file
-from map_reduce.writers.formats import look_up_format, split_format
+from map_reduce.writers.formats import look_up_format, make_packer
 
 RowRange = tuple[Path, int, int]
 """A file, and the start and the exclusive end of a range of its rows."""
@@ -82,19 +81,18 @@ def _copy_text(format: str, has_header: bool, ranges: Sequence[RowRange], target
         below_header = ((path, start + 1, stop + 1) for path, start, stop in ranges)
         ranges = [(ranges[0][0], 0, 1), *below_header]
     rows = chain.from_iterable(_read_rows(format, *one) for one in ranges)
-    packing = split_format(format)[1]
+    packer = make_packer(format)
     with open_for_writing(target) as file:
-        if not packing:
+        if packer is None:
             file.writelines(rows)
             return
-        compressor = make_compressor(packing)
-        file.writelines(map(compressor.compress, rows))
-        file.write(compressor.flush())
+        file.writelines(map(packer.compress, rows))
+        file.write(packer.flush())
 
 
 def _read_rows(format: str, path: Path, start: int, stop: int) -> Iterator[bytes]:
     with open(path, "rb") as file:
-        text = unpack(file, split_format(format)[1])
+        text = unpack(file, format)
         is_csv = look_up_format(format).kind == "csv"
         rows = iter(partial(read_raw_row, text), b"") if is_csv else text
         yield from islice(rows, start, stop)

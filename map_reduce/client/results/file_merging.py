@@ -26,9 +26,9 @@ from map_reduce.system.files import open_for_writing
 from map_reduce.util.plurals import format_count
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_from_names
-from map_reduce.writers.compressors import CHUNK_BYTES, make_compressor
+from map_reduce.writers.compressors import CHUNK_BYTES
 from map_reduce.writers.csv_results import FileColumns
-from map_reduce.writers.formats import look_up_format, split_format
+from map_reduce.writers.formats import look_up_format, make_packer, split_format
 
 
 def merge_files(
@@ -52,7 +52,6 @@ def merge_files(
     if look_up_format(format).kind == "parquet":
         parquet_files.merge_parquet([*chain.from_iterable(splits)], merged)
         return
-    packing = split_format(format)[1]
 
     def read_chunks(paths: Sequence[Path]) -> Iterator[bytes]:
         """Yield the concatenated contents of the files in chunks of a fixed size.
@@ -62,7 +61,7 @@ def merge_files(
         chunk = b""
         for path in paths:
             with open(path, "rb") as file:
-                source = unpack(file, packing)
+                source = unpack(file, format)
                 if has_header and path != splits[0][0]:
                     read_raw_row(source)
                 while len(chunk := chunk + source.read(CHUNK_BYTES - len(chunk))) == CHUNK_BYTES:
@@ -72,7 +71,7 @@ def merge_files(
         if chunk:
             yield chunk
 
-    compressor = make_compressor(packing) if packing else None
+    compressor = make_packer(format)
     with open_for_writing(merged) as target:
         for data in chain.from_iterable(map(read_chunks, splits)):
             target.write(compressor.compress(data) if compressor else data)
@@ -87,7 +86,7 @@ def is_empty(path: Path, format: str, *, has_header: bool = False) -> bool:
 
         return not parquet.read_metadata(path).num_rows
     with open(path, "rb") as file:
-        text = unpack(file, split_format(format)[1])
+        text = unpack(file, format)
         if has_header:
             read_raw_row(text)
         return not text.read(1)
@@ -102,8 +101,7 @@ def match_csv_columns(
     has_header: bool,
 ) -> None:
     """Reorder the CSV files' columns to match ``model``. Raises OutputError if they differ."""
-    packing = split_format(format)[1]
-    old, new = (read_csv_header(path, packing) for path in (model, paths[0]))
+    old, new = (read_csv_header(path, format) for path in (model, paths[0]))
     if not has_header:
         if len(old) != len(new):
             columns = format_count(len(old), "column")
@@ -112,7 +110,7 @@ def match_csv_columns(
     _check_same_names(old, new)
     if old != new:
         # The raw format leaves the column names exactly as they were written.
-        raw = f"csv-raw.{packing}".rstrip(".")
+        raw = f"{look_up_format(format).suffix}-raw.{split_format(format)[1]}".rstrip(".")
         # Use a huge row count, so that this column layout applies to every row.
         written = FileColumns([columns_from_names(new)], [0, 1 << 62])
         for path in paths:
@@ -127,7 +125,7 @@ def has_compatible_header(path: Path, other: Path, format: str) -> bool:
     """
     if is_empty(path, format):
         return True
-    own, names = ({*read_csv_header(file, split_format(format)[1])} for file in (path, other))
+    own, names = ({*read_csv_header(file, format)} for file in (path, other))
     return own <= names or own >= names
 
 

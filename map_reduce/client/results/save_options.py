@@ -1,26 +1,18 @@
-"""Validates the file layout arguments of ``save``, and infers the format from a file extension."""
+"""Validates the file layout arguments of ``save``."""
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Sequence
 from numbers import Integral
 from typing import Literal, NamedTuple, get_args
 
 from map_reduce.errors import ConfigError, did_you_mean, shown
-from map_reduce.util.user_warnings import warn
 from map_reduce.writers.file_limits import FileLimits
-from map_reduce.writers.formats import file_extension, format_by_extension, suggest_workbook
 
 SaveMode = Literal["error", "overwrite", "append"]
 
 _PARTITION_NAME = re.compile(r"[^\W_][\w .-]*")
-
-_OTHER_EXTENSION = re.compile(
-    r"\.(xlsx?|ods|tsv|orc|avro|feather|arrow|pq|zip)(\.gz|\.zst)?$", re.IGNORECASE
-)
-"""Matches the extensions of common formats that cannot be saved."""
 
 
 class SaveOptions(NamedTuple):
@@ -97,46 +89,3 @@ def check_partition_by(partition_by: str | Sequence[str] | None) -> tuple[str, .
                 "it: begin with a letter, and use only letters, digits, spaces, '_', '-' and '.'"
             )
     return tuple(names)
-
-
-def choose_format(
-    path: str | os.PathLike[str], format: str, options: SaveOptions, *, has_header: bool
-) -> str:
-    """Return the explicit format, or else the format for the path's extension, or else the default.
-
-    Warns if a folder with a misleading extension gets the default.
-
-    Raises:
-        ConfigError: a single file would get a misleading extension.
-    """
-    by_extension = format_by_extension(path)
-    if options.single_file and not (format or by_extension) and os.path.splitext(path)[1]:
-        hint = suggest_workbook(os.path.splitext(path)[1][1:]) or ", or pass format="
-        raise ConfigError(
-            f"no format matches the extension of {os.path.basename(path)!r}; use .csv, .jsonl, "
-            f".parquet or .txt{hint}"
-        )
-    if options.single_file and format and by_extension:
-        extension = file_extension(format)
-        if extension != file_extension(by_extension):
-            raise ConfigError(
-                f"the format is {format}, but {os.path.basename(path)!r} has the extension of "
-                f"{by_extension}; use a name that ends with .{extension}"
-            )
-    if chosen := format or by_extension:
-        return chosen
-    default = "csv" if has_header else "jsonl"
-    warn_if_named_like_other_format(path, default)
-    return default
-
-
-def warn_if_named_like_other_format(folder: str | os.PathLike[str], default: str) -> None:
-    """Warn if a folder gets the default format, but has the extension of an unsupported one."""
-    name = os.path.basename(os.fspath(folder).rstrip("/"))
-    if match := _OTHER_EXTENSION.search(name):
-        warn(
-            f"{name!r} will be a folder of .{default} files, because results cannot be saved as "
-            f".{match[1]}. For one file that a spreadsheet opens, choose a name that ends with "
-            f'.csv, and pass single_file=True. To keep this folder, pass format="{default}"'
-            f"{suggest_workbook(match[1])}"
-        )

@@ -28,7 +28,7 @@ from map_reduce.writers.csv_cells import (
     looks_like_formula,
 )
 from map_reduce.writers.csv_results import FileColumns
-from map_reduce.writers.formats import split_format
+from map_reduce.writers.formats import look_up_format, split_format
 from map_reduce.writers.text import encode_lines
 
 BATCH_ROWS = 1 << 10
@@ -39,18 +39,20 @@ _PLAIN_NAME = re.compile(r"\w[\w .-]*")
 def prepare_csv(names: Sequence[str], format: str) -> tuple[str, Callable[[Sequence[Any]], str]]:
     """Return the header line for a file with these columns, and a function that formats a row."""
     is_plain = all(map(_PLAIN_NAME.fullmatch, names))
-    if split_format(format)[0] != "csv-raw":
+    if not split_format(format)[0].endswith("-raw"):
         for name in filter(looks_like_formula, names):
             FormulaReporter().report(name)
         names = [f"'{name}" if looks_like_formula(name) else name for name in names]
     # With a single column, any character that occurs in both the name and the cells could be
     # mistaken for the separator.
     quote_all = len(names) == 1 and not is_plain
+    separator = look_up_format(format).separator
+    # A header with tabs identifies the separator, and tools such as cut do not expect quotes.
+    is_evident = separator == "\t" and len(names) > 1
+    also_quoted = BYTE_ORDER_MARK + ("" if is_evident else SPREADSHEET_SEPARATORS + SEPARATORS)
     return (
-        csv_row_formatter(quote_all=not is_plain)(names),
-        csv_row_formatter(
-            SPREADSHEET_SEPARATORS + SEPARATORS + BYTE_ORDER_MARK, quote_all=quote_all
-        ),
+        csv_row_formatter(quote_all=not is_plain, separator=separator)(names),
+        csv_row_formatter(also_quoted, quote_all=quote_all, separator=separator),
     )
 
 
@@ -75,7 +77,7 @@ def rewrite_csv(
     Raises:
         OSError: the file cannot be written.
     """
-    old_rows = read_rows(path, split_format(format)[1])
+    old_rows = read_rows(path, format)
     below_header = islice(old_rows, int(has_header), None)
     selectors = [ColumnUnion(layout).make_column_selector(columns) for layout in written.layouts]
     rows = chain.from_iterable(
@@ -101,18 +103,18 @@ def rewrite_csv(
     return rewritten
 
 
-def read_csv_header(path: Path, packing: str) -> list[str]:
+def read_csv_header(path: Path, format: str) -> list[str]:
     """Return the column names of a CSV file that a task has written."""
-    with unlimited_field_size(), closing(read_rows(path, packing)) as rows:
+    with unlimited_field_size(), closing(read_rows(path, format)) as rows:
         return next(rows)
 
 
-def read_rows(path: Path, packing: str) -> Generator[list[str], None, None]:
+def read_rows(path: Path, format: str) -> Generator[list[str], None, None]:
     """Yield the header and all rows of a CSV file. Unlike the input reader, skip no rows."""
     with open(path, "rb") as file:
-        data = unpack(file, packing)
+        data = unpack(file, format)
         with io.TextIOWrapper(data, "utf-8", "surrogateescape", newline="") as text:
-            yield from csv.reader(text)
+            yield from csv.reader(text, delimiter=look_up_format(format).separator)
 
 
 def read_raw_row(file: Any) -> bytes:
@@ -127,8 +129,14 @@ def read_raw_row(file: Any) -> bytes:
     return b"".join(lines)
 
 
-def unpack(file: Any, packing: str) -> Any:
-    """Wrap a file to decompress it. ``packing`` is the compression format, or "" for none."""
-    if packing == "gz":
-        return import_gzip().open(file)
-    return import_zstd().ZstdFile(file) if packing else file
+def unpack(file: Any, format: str) -> Any:
+    """Wrap a saved file to read its lines. This reverses ``formats.make_packer``."""
+    base, packing = split_format(format)
+    if packing:
+        file = import_gzip().open(file) if packing == "gz" else import_zstd().ZstdFile(file)
+    if base != "json":
+        return file
+    # Imported lazily, because few runs need it.
+    from map_reduce.writers.json_array import ArrayLines
+
+    return io.BufferedReader(ArrayLines(file))

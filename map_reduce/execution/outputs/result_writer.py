@@ -34,8 +34,7 @@ from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
 from map_reduce.system.files import open_for_writing
 from map_reduce.util.native import compiled
-from map_reduce.writers.compressors import make_compressor
-from map_reduce.writers.formats import split_format
+from map_reduce.writers.formats import make_packer, split_format
 from map_reduce.writers.text import encode_lines as bytes_of_lines
 from map_reduce.writers.text import result_to_lines, warn_if_encoded_twice
 
@@ -200,8 +199,7 @@ class TextWriter(ResultWriter):
     def __init__(self, path: Path, format: str, *, digests: bool = True) -> None:
         super().__init__(path, digests=digests)
         self._format = format
-        packing = split_format(format)[1]
-        self._packer = make_compressor(packing) if packing else None
+        self._packer = make_packer(format)
         self._texts: list[bytes | bytearray] = []
         self._keys_of_texts = 0
 
@@ -232,7 +230,7 @@ class TextWriter(ResultWriter):
             self._keys_of_texts = 0
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        if not self.encoded_bytes and self._format.startswith("jsonl"):
+        if not self.encoded_bytes and self._format.startswith("json"):
             warn_if_encoded_twice(values)
         return b"\n".join([*values, b""]) if type(values[0]) is bytes else bytes_of_lines(values)
 

@@ -42,8 +42,7 @@ from map_reduce.system.names import host_name
 from map_reduce.system.paths import to_extended_folder_path
 from map_reduce.util.running_task import running_task
 from map_reduce.writers.columns import PIPELINE, columns_from_names, name_columns
-from map_reduce.writers.compressors import make_compressor
-from map_reduce.writers.formats import Header, look_up_format
+from map_reduce.writers.formats import Header, look_up_format, make_packer
 
 log = logging.getLogger(__name__)
 
@@ -221,17 +220,14 @@ def _apply_header(
     from map_reduce.execution.outputs import csv_files
     from map_reduce.writers.csv_results import FileColumns
 
-    columns = part.columns or columns_from_names(csv_files.read_csv_header(path, part.packing))
+    columns = part.columns or columns_from_names(csv_files.read_csv_header(path, part.format))
     names = name_columns(columns, PIPELINE)
     custom_names = header if isinstance(header, tuple) else ()
     if custom_names and len(custom_names) != len(names):
         return part, None
-    format = f"{part.form}.{part.packing}"
     written = FileColumns([columns], [0, part.records])
     running_task().keep_alive()
-    csv_files.rewrite_csv(
-        path, format.rstrip("."), written, names, custom_names or None, has_header=True
-    )
+    csv_files.rewrite_csv(path, part.format, written, names, custom_names or None, has_header=True)
     return replace(part, columns=tuple(names)), header
 
 
@@ -250,12 +246,10 @@ def _make_file_excerpt(path: Path, part: OutputPart) -> bytes:
             end = file.seek(-8, os.SEEK_END)
             file.seek(end - int.from_bytes(file.read(4), "little"))
             return b"PAR1" + file.read()
-        text = csv_files.unpack(file, part.packing)
+        text = csv_files.unpack(file, part.format)
         data: bytes = csv_files.read_raw_row(text) if kind == "csv" else text.read(1)
-    if not part.packing:
-        return data
-    compressor = make_compressor(part.packing)
-    return compressor.compress(data) + compressor.flush()
+    packer = make_packer(part.format)
+    return packer.compress(data) + packer.flush() if packer else data
 
 
 class _LocalStagingFolder:

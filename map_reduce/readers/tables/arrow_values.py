@@ -204,6 +204,8 @@ def _converter(column: _Column, field: Any) -> Converter | None:
     """Return the converter for a field, or None if pyarrow's own conversion is exact."""
     kind = field.type
     metadata = field.metadata or {}
+    if getattr(kind, "extension_name", "") == "arrow.fixed_shape_tensor" and len(kind.shape) > 1:
+        return _make_nullable_converter(partial(_convert_tensor, kind.shape, kind.permutation))
     if isinstance(kind, pa.BaseExtensionType):
         serialize = getattr(kind, "__arrow_ext_serialize__", bytes)
         convert_storage = _extension_converter(
@@ -292,6 +294,12 @@ def _convert_struct(names: list[str], converters: list[Converter], scalar: Any) 
     if len(values) < len(names):
         raise ValueError("several of its fields have the same name")
     return values
+
+
+def _convert_tensor(shape: list[int], permutation: list[int] | None, scalar: Any) -> Any:
+    """Return a NumPy array, because a tensor is stored as a flat list."""
+    array = scalar.value.values.to_numpy(zero_copy_only=False, writable=True).reshape(shape)
+    return array.transpose(permutation) if permutation else array
 
 
 def _convert_time(column: _Column, unit_ns: int, scalar: Any) -> Any:
