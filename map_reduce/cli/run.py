@@ -26,6 +26,7 @@ from map_reduce.cli.output import (
     write_summary,
 )
 from map_reduce.cli.query import Query
+from map_reduce.cli.query_steps import NumeralsInOrder
 from map_reduce.cli.run_input import apply_detected_decimal_mark, choose_input, load_query
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.submission import equal_job_policy
@@ -35,11 +36,15 @@ from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import format_cluster_flags
 from map_reduce.util.schema import UNKNOWN, Column, Schema
+from map_reduce.util.user_warnings import warn
 from map_reduce.writers.formats import look_up_format
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.handle import PipelineHandle
     from map_reduce.client.pipeline.pipeline import Pipeline
+
+KEYS_CHECKED = 1000
+"""Number of sorted keys that are inspected, to suggest a numeric order."""
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -257,7 +262,10 @@ def _wait_and_output_results(
             job.save_bad_records(options.bad_records)
         if options.output is None:
             results = iter(job.stream())
-            first = list(islice(results, 1))
+            sorts_as_job = options.sort and query.has_job_style_results
+            first = list(islice(results, KEYS_CHECKED if sorts_as_job else 1))
+            if sorts_as_job:
+                _suggest_numeric_order([key for key, _ in first])
             printer.print(chain(first or query.results_for_empty_input(), results))
         else:
             save_output(job, options, query.functions.get("by"))
@@ -273,6 +281,12 @@ def _wait_and_output_results(
         # The remaining results were not read, so the job must be released explicitly.
         job.release()
     return 0
+
+
+def _suggest_numeric_order(keys: list[Any]) -> None:
+    are_digits = all(type(key) is str and key.isdecimal() for key in keys)
+    if are_digits and keys != sorted(keys, key=NumeralsInOrder(".", of_pairs=False)):
+        warn("--sort orders a map function's strings as text. To sort numerically, use --key")
 
 
 def _retry_from_flags(options: argparse.Namespace) -> Retry | int | None:

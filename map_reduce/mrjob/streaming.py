@@ -11,6 +11,7 @@ consecutively.
 
 from __future__ import annotations
 
+import codecs
 import math
 import os
 import shlex
@@ -19,7 +20,7 @@ from argparse import Namespace
 from collections.abc import Iterable
 
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.errors import ConfigError
+from map_reduce.errors import ConfigError, escape_controls
 from map_reduce.mrjob.job import MRJob
 from map_reduce.mrjob.runner import MRJobRunner
 from map_reduce.mrjob.step import MRStep
@@ -81,8 +82,15 @@ def run_commands(options: Namespace) -> None:
         with MRJobRunner(job, server) as runner:
             runner.run()
             if options.output is None:
-                for chunk in runner.cat_output():
-                    sys.stdout.buffer.write(chunk)
+                _print_output(runner.cat_output())
+
+
+def _print_output(chunks: Iterable[bytes]) -> None:
+    """Print the output unchanged, but escape its control characters for a terminal."""
+    if sys.stdout.isatty():
+        texts = codecs.iterdecode(chunks, "utf-8", "backslashreplace")
+        chunks = (escape_controls(text).encode() for text in texts)
+    sys.stdout.buffer.writelines(chunks)
 
 
 def named_files(options: Namespace) -> Iterable[str]:

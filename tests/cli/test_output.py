@@ -110,6 +110,7 @@ def test_printer_formats_each_style(capsys):
         (Printer("", ITEMS), [("a\nb", 1), ("c\nd",), 5], "a\\nb\t1\nc\nd\n5\n"),
         (Printer("json", ITEMS), [("a\nb", 1), "c"], '["a\\nb", 1]\n"c"\n'),
         (Printer("tsv", flat), [("a\t\\", None)], "k\tn\na\\t\\\\\t\n"),
+        (Printer("tsv-raw", flat), [("=1", -1)], "k\tn\n=1\t-1\n"),
         (Printer("csv", flat), [], "k,n\n"),
         (Printer("csv-raw", flat), [("=1", -1)], "k,n\n=1,-1\n"),
     ):
@@ -120,6 +121,8 @@ def test_printer_formats_each_style(capsys):
     assert out == "k,n\n'=1,-1\n'=2,1\n"
     assert "changed 2 of the cells" in err
     assert "such as '=1'" in err
+    Printer("tsv", Layout(("@k",), ("n",), is_flat=True)).print([("=1", "+47 22 00")])
+    assert capsys.readouterr().out == "'@k\tn\n'=1\t+47 22 00\n"
     with pytest.raises(OutputError, match="--top ranks"):
         Printer("", ITEMS, top=1).print([(1, 2, 3)])
 
@@ -171,3 +174,18 @@ def test_summary_lists_counters_and_number_of_omitted_bad_records():
         output.write_summary(job, out := io.StringIO())
         start = ["map-reduce: cache: reused", "map-reduce: a: 1", "map-reduce: b: 1,000"]
         assert out.getvalue().splitlines() == start + ending
+
+
+@pytest.mark.parametrize("style", ["", "json", *tables.TABLE_STYLES])
+def test_only_a_pipe_receives_control_characters(monkeypatch, style):
+    for is_terminal in (False, True):
+        out = io.StringIO()
+        out.isatty = lambda is_terminal=is_terminal: is_terminal
+        monkeypatch.setattr(sys, "stdout", out)
+        Printer(style, ITEMS).print(["a\x1b[2J\x9b"])
+        assert ("\x9b" in out.getvalue()) == (not is_terminal and style != "table")
+    assert "\x1b" not in out.getvalue()
+
+
+def test_error_messages_escape_control_characters():
+    assert str(OutputError("a\x1b[2J\n\tb")) == "a\\x1b[2J\n\tb"

@@ -52,10 +52,9 @@ def test_last_element_of_a_tuple_is_the_value():
 
 
 def test_values_are_converted_and_missing_values_are_counted(monkeypatch):
-    counted, warned = [], []
+    counted = []
     counter = type("Counter", (), {"add": lambda _: counted.append(1)})
     monkeypatch.setattr(steps, "counter", lambda _: counter())
-    monkeypatch.setattr(steps, "warn", lambda text, subject: warned.append(text))
     convert = PLAIN.to_number_or_text
     for value, number in (("0", 0), (0, 0), ("007", 7), ("x", "x")):
         assert steps.WithNumber(convert)(("k", value)) == [("k", number)]
@@ -63,11 +62,12 @@ def test_values_are_converted_and_missing_values_are_counted(monkeypatch):
     assert not counted
     for value in (None, math.nan, "", " - ", "?", "n.a."):
         assert steps.WithNumber(convert)(("k", value)) == []
-    assert steps.WithNumber(None, keeps_missing=True)(("k", "-")) == [("k", "-", None)]
-    assert (len(counted), warned) == (7, [])
-    for value, count in (("7", 0), (7, 0), ("007", 1), ("-", 2)):
-        steps.WithNumber(convert, text_reducer="last")(("k", value))
-        assert len(warned) == count
+    keeping = {"for_aggregate": True, "keeps_missing": True}
+    assert steps.WithNumber(None, **keeping)(("k", "-")) == [("k", "-", None)]
+    assert len(counted) == 7
+    with_original = steps.WithNumber(convert, text_reducer="last", **keeping)
+    assert with_original(("k", "007")) == [("k", 7, "007", "007")]
+    assert with_original(("k", "-")) == [("k", None, None, "-")]
 
 
 def test_fields_are_numbered_as_in_awk():
@@ -103,8 +103,8 @@ def test_fields_become_numbers_only_next_to_numbers():
 def test_expression_reports_its_columns_and_numeric_fields():
     function = expression('[(row["a"], f[2], f[3] * 2, row["b"].strip())]')
     assert function.result_column_names() == ("a", "f2", "f[3] * 2", "row['b'].strip()")
-    assert function.list_numeric_fields(with_value=False) == [3]
-    assert function.list_numeric_fields(with_value=True) == [3, "b"]
+    assert function.list_numeric_fields(with_value=False, with_operands=False) == [3]
+    assert function.list_numeric_fields(with_value=True, with_operands=True) == [3, "b"]
     for text in ("row", "lambda row: 1", 'lambda n, r: r["a"]'):
         assert expression(text).uses_column_names
     for text in ("f[1]", "lambda r: r[0]", 'lambda n, r: n["a"]'):

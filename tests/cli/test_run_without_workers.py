@@ -109,7 +109,9 @@ def test_query_derives_columns_numeric_fields_and_kind_of_job():
     ):
         loaded = run_input.load_query(parse(f"a.log {flags}"))
         assert " ".join(loaded.layout.header()) == header, flags
-        assert [field.value for field in loaded.number_fields] == numeric, flags
+        assert [
+            field.value for field in loaded.list_number_fields(with_operands=True)
+        ] == numeric, flags
         assert loaded.is_plain_job == is_plain, flags
 
 

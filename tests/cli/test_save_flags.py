@@ -84,11 +84,9 @@ def test_overwrite_replaces_a_foreign_file_but_not_the_input(shell, query):
     [
         ("--csv", "apostrophe"),
         ("--output o.csv", "apostrophe"),
-        ("--output o.xlsx", "folder of .jsonl"),
-        ("--map 'fields(1)' --reduce count --by str --output o.xlsx", "folder of .jsonl"),
     ],
 )
 def test_surprising_output_is_reported_once(shell, recwarn, flags, message):
-    Path("phones.csv").write_text("@id,phone\n1,+15550100\n2,+15550101\n")
+    Path("phones.csv").write_text("@id,phone\n1,=A1\n2,=A2\n")
     shell(f"phones.csv {flags}")
     assert (shell.messages + str([*map(str, recwarn)])).count(message) == 1

@@ -1,8 +1,8 @@
-"""The CLI reports numbers that are treated as strings, and missing columns."""
+"""The CLI calculates with numerals, and rejects what can be both a number and text."""
 
 from __future__ import annotations
 
-import base64
+import math
 import pickle
 from pathlib import Path
 
@@ -11,45 +11,66 @@ import pytest
 from map_reduce.cli.expressions import Inline, Notation
 from map_reduce.cli.query import Query
 from map_reduce.errors import FunctionError
-from map_reduce.util.user_warnings import logged_warnings
 
 ROW = {"a": "9", "b": "10", "c": "9.0", "de": "10,5", "code": "009", "none": "", "int": 9}
 ROW |= {"from": "2024-01-05", "to": "2024-11-02", "first": "Nan", "last": "Inf"}
 
 
-def evaluate(text, record=ROW, flag="map"):
-    """Evaluate an expression after a pickle round trip, and return its result and warnings."""
-    function = pickle.loads(pickle.dumps(Inline(text, flag, (), Notation())))
-    with logged_warnings(raises=False) as log:
-        return function(record), [text for _, text in log.as_tuple()]
+def evaluate(text, record=ROW, flag="map", decimal=None):
+    """Evaluate an expression after a pickle round trip."""
+    return pickle.loads(pickle.dumps(Inline(text, flag, (), Notation(None, decimal))))(record)
 
 
 @pytest.mark.parametrize(
     ("text", "result"),
     [
-        ('row["a"] + row["b"]', "910"),
-        ('row.get("a") + row["de"].strip()', "910,5"),
-        ('row["a"] > row["b"]', True),
-        ('row["a"] < row["de"]', False),
-        ('row["a"] >= "10"', True),
-        ('row["a"] <= row["c"] <= row["b"]', False),
-        ('row["a"] == row["c"]', False),
-        ('row["a"] not in (row["b"], row["c"])', True),
-        ('row["int"] == "9"', False),
-        ('row["from"].split("-")[0] == 2024', False),
-        ('row["from"][:4] in (2023, 2024)', False),
-        ('row["from"][:4] * 2', "20242024"),
-        ('max(row["a"], row["b"], row["none"])', "9"),
-        ('min(row[name] for name in "ab")', "10"),
-        ("sorted(f[1:3], reverse=True)", ["9", "10"]),
-        ('lambda r: r["a"] + r["b"]', "910"),
+        ('row["a"] + row["b"]', 19),
+        ('(row["a"] + row["b"] + row["c"]) / 2', 14),
+        ('row["int"] + row["b"]', 19),
+        ('row["a"] > row["b"]', False),
+        ('row["a"] > row["none"]', False),
+        ('row["code"] < row["b"]', True),
+        ('row["a"] <= row["c"] <= row["b"]', True),
+        ('row["a"] == row["c"]', True),
+        ('row["a"] not in (row["b"], row["c"])', False),
+        ('row["int"] == "9"', True),
+        ('row["from"].split("-")[0] == 2024', True),
+        ('row["from"][:4] in (2023, 2024)', True),
+        ('row["from"][:4] * 2', 4048),
+        ('max(row["a"], row["b"], row["none"]) - 1', 9),
+        ('min(row[name] for name in ("none", "b", "code"))', "009"),
+        ('sorted([*f[1:3], "-"][::-1])', ["9", "10", "-"]),
     ],
 )
-def test_numbers_treated_as_strings_trigger_warning(text, result):
-    got, (warning,) = evaluate(text)
-    assert got == result
-    assert repr(text) in warning
-    assert "num(" in warning
+def test_numerals_are_numbers(text, result):
+    assert evaluate(text) == result
+
+
+def test_sum_with_a_missing_value_is_missing():
+    for cells in ("9,", "NA,9", "-,-"):
+        assert math.isnan(evaluate("f[1] + f[2]", cells.split(",")))
+
+
+def test_sum_needs_the_decimal_mark():
+    assert evaluate('row["a"] + row["de"]', decimal=",") == 19.5
+    with pytest.raises(ValueError, match="--decimal"):
+        evaluate('row["a"] + row["de"]')
+
+
+@pytest.mark.parametrize(
+    ("template", "number", "text"),
+    [
+        ('{0}(row["code"]) + {0}(row["b"])', 19, "00910"),
+        ('{0}(row["a"]) >= {0}("10")', False, True),
+        ('lambda r: {0}(r["a"]) + {0}(r["b"])', 19, "910"),
+        ('lambda r: max({0}(r["a"]), {0}(r["b"]))', 10, "9"),
+    ],
+)
+def test_ambiguous_operation_is_rejected_until_it_is_confirmed(template, number, text):
+    with pytest.raises(FunctionError, match=r"num\(…\).*str\(…\)"):
+        evaluate(template.format(""))
+    assert evaluate(template.format("num")) == number
+    assert evaluate(template.format("str")) == text
 
 
 @pytest.mark.parametrize(
@@ -63,6 +84,12 @@ def test_numbers_treated_as_strings_trigger_warning(text, result):
         ('str(row["a"]) > row["b"]', True),
         ('max(row["a"], row["b"], key=str)', "9"),
         ('row["first"] + row["last"]', "NanInf"),
+        ('row["a"] + row["b"] + "x", row["a"] + row["b"] + row["last"]', ("910x", "910Inf")),
+        ('row["first"] + row["none"], row["de"] == row["a"]', ("Nan", False)),
+        (
+            'lambda r: (r["a"] + r["none"], r["a"] < r["b"] + "x", r["b"] > r["none"])',
+            ("9", False, True),
+        ),
         ('row["a"] + "." + row["b"]', "9.10"),
         ('row["from"][:4] + row["from"][5:7]', "202401"),
         ('"2024" <= row["from"] < row["to"]', True),
@@ -78,12 +105,12 @@ def test_numbers_treated_as_strings_trigger_warning(text, result):
         ("[choose(1, 2) for choose in (min, max)]", [1, 2]),
     ],
 )
-def test_unambiguous_expressions_trigger_no_warning(text, result):
-    assert evaluate(text) == (result, [])
+def test_other_operations_have_their_usual_result(text, result):
+    assert evaluate(text) == result
 
 
-def test_concatenating_line_slices_as_value_triggers_warning():
-    assert evaluate("line[:2] + line[2:]", "1020", "value")[1]
+def test_slices_are_added_in_a_value():
+    assert evaluate("line[:2] + line[2:]", "1020", "value") == 30
 
 
 @pytest.mark.parametrize(
@@ -101,17 +128,6 @@ def test_function_or_module_name_used_as_column_is_rejected(text, name):
         evaluate(text)
 
 
-def test_old_pickled_number_conversion_still_works():
-    stored = base64.b64decode(
-        "gASVmwAAAAAAAACMGm1hcF9yZWR1Y2UuY2xpLnF1ZXJ5X3N0ZXBzlIwKV2l0aE51bWJlcpSTlCmBlH2UjAdjb252"
-        "ZXJ0lIwIYnVpbHRpbnOUjAdnZXRhdHRylJOUjBptYXBfcmVkdWNlLmNsaS5leHByZXNzaW9uc5SMCE5vdGF0aW9u"
-        "lJOUTowBLJSMAJSHlIGUjAl0b19udW1iZXKUhpRSlHNiLg=="
-    )
-    with_number = pickle.loads(stored)
-    assert with_number(("k", "7,5")) == [("k", 7.5)]
-    assert with_number(("k", "NA")) == []
-
-
 @pytest.fixture
 def _files(working_folder):
     Path("seats.csv").write_text("Line,row,line no,time,n\nA,1,7,am,9\nA,2,7,am,5\nB,2,8,pm,10\n")
@@ -119,6 +135,8 @@ def _files(working_folder):
     Path("gaps.csv").write_text("k,n\na,\na,007\na,NA\na,5\na,5\n")
     Path("keys.csv").write_text("k,n\na,1\na,1.0\nb,\nb,NA\n")
     Path("nulls.jsonl").write_text('{"n": null}\n{"n": "N/A"}\n' * 20)
+    Path("lands.csv").write_text("c\nNA\nDE\nDE\n")
+    Path("de.csv").write_text("a;b\n1,5;2,25\n1.200;0,5\n")
     Path("prose.txt").write_text("a line of text\nline\n")
 
 
@@ -127,11 +145,12 @@ def _files(working_folder):
 @pytest.mark.parametrize(
     ("arguments", "expected", "says"),
     [
-        ('seats.csv --value \'row["row"] + row["n"]\' --reduce max', "210\n", "num("),
-        ('seats.csv --where \'row["n"] > row["row"]\' --key n --head 5', "9\n5\n", "num("),
-        ("seats.csv --key line --reduce count --top 1", "A,1,7,am,9\t1\n", 'row["line"]'),
-        ("seats.csv --where 'row == \"2\"' --reduce count", "0\n", 'row["row"]'),
-        ("seats.jsonl --where 'line == \"A\"'", "", 'row["line"]'),
+        ('seats.csv --value \'row["row"] + row["n"]\' --reduce max', "12\n", ""),
+        ('de.csv --value \'row["a"] + row["b"]\' --reduce sum', "1204.25\n", ""),
+        ('seats.csv --where \'row["n"] > row["row"]\' --key n --head 5', "9\n5\n10\n", ""),
+        ("seats.jsonl --where '\"A\" in line' --map 'len(line)'", "21\n", ""),
+        ("lands.csv --value 'str(row[\"c\"])' --reduce count,count_distinct", "3\t2\n", ""),
+        ('lands.csv --value c --where \'row["c"] != "NA"\' --reduce count', "2\n", ""),
         ("seats.csv --where 'f[0] == \"A\"'", "", ""),
         ("prose.txt --key line", "a line of text\nline\n", ""),
         ("seats.csv --key line --value n --reduce sum --sort", "A\t14\nB\t10\n", ""),
@@ -139,29 +158,32 @@ def _files(working_folder):
         ("seats.csv --key 'line no' --value row --reduce sum --top 1", "7\t3\n", ""),
         ("seats.csv --key row --reduce count --top 1", "2\t2\n", ""),
         ("seats.csv --key time --value n --reduce last --top 1", "pm\t10\n", ""),
-        ("gaps.csv --value n --reduce count", "3\n", "without a value in 'n': 2\n"),
-        ("gaps.csv --value n --reduce count,count_distinct", "3\t2\n", "in 'n': 2\n"),
+        ("gaps.csv --value 'num(row[\"n\"])' --reduce count,count_distinct", "3\t2\n", ": 2\n"),
         ("gaps.csv --value n --reduce count,count_distinct,max", "3\t2\t7\n", "in 'n': 2\n"),
-        ("keys.csv --key k --value n --reduce count_distinct", "a\t2\n", "in 'n': 2\n"),
         ("keys.csv --key k --value n --reduce count_distinct,sum", "a\t2\t2.0\n", "in 'n': 2\n"),
         ("keys.csv --value n --reduce 'p50,count_distinct,len(values)'", "1.0\t2\t2\n", "'n': 2\n"),
         (
-            'seats.csv --map \'fields("row", value="n")\' --reduce max --sort',
+            "seats.csv --map 'fields(\"row\", value=\"n\")' --reduce 'max(values, key=str)' --sort",
             "1\t9\n2\t5\n",
-            "number=",
+            "",
         ),
         (
             'seats.csv --map \'fields("time", value="n")\' --reduce max --sort',
             "am\t9\npm\t10\n",
             "",
         ),
-        ('gaps.csv --map \'row["k"], row["n"]\' --reduce count', "a\t3\n", "a value: 2\n"),
-        ("gaps.csv --key n --value n --reduce count --sort --head 1", "007\t1\n", "in 'n': 2\n"),
-        ("gaps.csv --value n --reduce 'first,count,len(values)'", "\t3\t5\n", "in 'n': 2\n"),
+        ('gaps.csv --map \'row["k"], str(row["n"])\' --reduce count', "a\t4\n", "a value: 1\n"),
         (
-            'seats.csv --map \'fields("time", value="n")\' --reduce first --top 1',
-            "am\t9\n",
-            "--top: ",
+            "gaps.csv --value 'str(row[\"n\"])' --reduce 'first,count,len(values)'",
+            "\t4\t5\n",
+            ": 1\n",
+        ),
+        ('seats.csv --map \'fields("time", value="n")\' --reduce first --top 1', "pm\t10\n", ""),
+        ("gaps.csv --where 'row[\"n\"]' --value n --reduce first,max", "007\t7\n", ": 1\n"),
+        (
+            "gaps.csv --where 'row[\"n\"]' --key k --value n --reduce first --top 1",
+            "a\t007\n",
+            ": 1\n",
         ),
         (
             "nulls.jsonl --value n --reduce first,count --json",
@@ -173,7 +195,7 @@ def _files(working_folder):
             "7\n",
             ": 2",
         ),
-        ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not receive the missing"),
+        ("gaps.csv --value n --reduce first,sum", "\t17\n", ": 2\n"),
     ],
 )
 def test_commands_print_expected_output_and_warnings(shell, arguments, expected, says):
@@ -184,7 +206,23 @@ def test_commands_print_expected_output_and_warnings(shell, arguments, expected,
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_files")
-@pytest.mark.parametrize(("column", "reduce"), [("k", "max"), ("n", "count,max")])
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        ("seats.csv --key line --reduce count", 'row["line"]'),
+        ("seats.csv --where 'row == \"2\"' --reduce count", 'row["row"]'),
+        ("seats.jsonl --where 'line == \"A\"'", 'row["line"]'),
+        ("lands.csv --value c --reduce count_distinct", "str("),
+        ('seats.csv --map \'fields("row", value="n")\' --reduce max', "number="),
+    ],
+)
+def test_ambiguous_command_fails_even_if_bad_records_are_skipped(shell, arguments, says):
+    assert says in shell(f"{arguments} --on-bad-record skip", status=1)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_files")
+@pytest.mark.parametrize(("column", "reduce"), [("k", "max"), ("k", "count,max")])
 def test_ranking_check_does_not_change_cache_keys(shell, monkeypatch, column, reduce):
     command = f'gaps.csv --map \'fields("k", value="{column}")\' --reduce {reduce} --cache'
     with monkeypatch.context() as without_check:

@@ -66,7 +66,7 @@ def content(part, path):
 
 
 def lines(data, packing=""):
-    return csv_files.unpack(io.BytesIO(data), packing).read().decode().splitlines()
+    return csv_files.unpack(io.BytesIO(data), f"csv.{packing}").read().decode().splitlines()
 
 
 def parquet(data):

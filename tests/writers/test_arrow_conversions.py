@@ -184,7 +184,6 @@ def test_tuples_become_structs_only_if_their_elements_differ_in_type():
         (series, [struct]),
         (series.to_numpy(), [struct]),
         (series.to_frame("a"), [{"a": struct}]),
-        ("a\ud800", "a\ufffd"),
     ]:
         assert cells_to_array([cell, None]).to_pylist() == [expected, None]
 

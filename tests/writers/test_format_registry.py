@@ -42,7 +42,8 @@ def test_parquet_encoders_keep_values_as_cells():
 def test_file_name_implies_a_format():
     for path, name in [
         ("a.b.CSV.GZ", "csv.gz"),
-        ("a.json", "jsonl"),
+        ("a.json", "json"),
+        ("a.tsv.gz", "tsv.gz"),
         ("a.ndjson.zst", "jsonl.zst"),
         ("a.parquet/", "parquet"),
         (Path("a.txt"), "text"),

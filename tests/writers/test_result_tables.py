@@ -44,7 +44,6 @@ class Place(NamedTuple):
             {"key": [date(2024, 2, 29)], "value": [Decimal("1.50")]},
         ),
         ({"a": {1: 2}}, {"key": ["a"], "1": [2]}),
-        ({"\ud83d": "ü", "x": None}, {"key": ["\ufffd", "x"], "value": ["ü", None]}),
     ],
 )
 def test_results_are_converted_to_expected_columns(

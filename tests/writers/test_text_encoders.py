@@ -110,7 +110,7 @@ def test_warning_needs_json_containers_in_all_of_the_first_strings():
         for lines in ([*map(encode_item, values)], [encode_result("k", one) for one in values]):
             with logged_warnings(raises=False) as log:
                 text.warn_if_encoded_twice(lines)
-            assert [*dict(log.as_tuple())] == [text.UNPARSED_JSON] * warns, lines
+            assert len(log.as_tuple()) == warns, lines
 
 
 def test_escaped_bytes_are_restored_and_other_surrogates_are_replaced():

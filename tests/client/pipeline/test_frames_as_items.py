@@ -1,7 +1,6 @@
 """The table writers warn if a whole item is a data frame, and their remedy gives its rows."""
 
 import re
-import warnings
 
 import pandas
 import polars
@@ -9,7 +8,7 @@ import pyarrow
 import pytest
 
 from map_reduce import Csv, JsonLines, Parquet, Source
-from map_reduce.errors import MapReduceWarning, OutputError
+from map_reduce.errors import MapReduceError, OutputError
 
 pytestmark = pytest.mark.long
 
@@ -65,19 +64,15 @@ def apply_remedy(items, message):
     return eval(f"items.{step}", {"items": items})
 
 
-@pytest.mark.filterwarnings("ignore:.*seems to be one JSON array")
 @pytest.mark.parametrize("maker", MAKERS)
 @pytest.mark.parametrize("writer", WRITERS)
-def test_writer_warns_once_and_its_remedy_gives_the_rows(worker_server, tmp_path, maker, writer):
+def test_writer_rejects_a_frame_and_its_remedy_gives_the_rows(
+    worker_server, tmp_path, maker, writer
+):
     frames = read_frames(worker_server, maker)
-    with pytest.warns(MapReduceWarning, match="an item is a whole") as caught:
-        cells = WRITERS[writer](frames, tmp_path / "cells")
-    # On a busy machine, a Source can also cause warnings that depend on timing.
-    [warning] = [one for one in caught if "an item is a whole" in str(one.message)]
-    assert worker_server.read(cells).count() == 3
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", message=".*an item is a whole")
-        rows = WRITERS[writer](apply_remedy(frames, warning.message), tmp_path / "rows")
+    with pytest.raises(MapReduceError, match="an item is a whole") as caught:
+        WRITERS[writer](frames, tmp_path / "cells")
+    rows = WRITERS[writer](apply_remedy(frames, caught.value), tmp_path / "rows")
     assert worker_server.read(rows).count() == 3 * len(ROWS)
 
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from map_reduce import JsonLines, Options
-from map_reduce.errors import MapReduceWarning
+from map_reduce import Csv, Files, JsonLines, Options
+from map_reduce.errors import ConfigError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -54,8 +54,10 @@ def test_lines_format_writes_json_strings_unchanged(server, tmp_path):
     assert json.loads(path.read_text()) == {"a": 1}
 
 
-def test_json_file_read_as_lines_warns_once(server, tmp_path):
-    (path := tmp_path / "a.jsonl").write_text(STRINGS[0])
-    with pytest.warns(MapReduceWarning, match=r"write read\(JsonLines") as caught:
-        server.read(path).save(tmp_path / "out.jsonl")
-    assert len(caught) == 1
+def test_table_read_as_lines_is_rejected_until_it_is_confirmed(server, tmp_path):
+    (path := tmp_path / "a.csv").write_text("id\n1\n")
+    with pytest.raises(ConfigError, match=r"write read\(Csv.*read\(Files"):
+        server.read(path).save(tmp_path / "out")
+    for reader, expected in (Csv, '{"id":"1"}\n'), (Files, '"id"\n"1"\n'):
+        [saved] = server.read(reader(path)).save(tmp_path / reader.__name__)
+        assert saved.read_text() == expected

@@ -7,8 +7,9 @@ import pytest
 from one_folder import module_folder, working_folder  # noqa: F401  # fixtures
 
 from map_reduce import Csv, Files, Options, reducers
+from map_reduce.errors import ConfigError
 
-CONTACTS = [{"id": n % 2, "phone": f"+155501{n:02}"} for n in range(4)]
+CONTACTS = [{"id": n % 2, "phone": f"=155501{n:02}"} for n in range(4)]
 
 pytestmark = pytest.mark.usefixtures("working_folder")
 
@@ -53,7 +54,7 @@ SAVES = {
 def test_escaped_cells_cause_one_warning_per_run(server, how, workers):
     for path in "first", "second":
         [warning] = list_warnings(lambda path=path: SAVES[how](server, path, "csv"))
-        assert "'+155501" in warning
+        assert "'=155501" in warning
         assert 'format="csv-raw"' in warning
     assert list_warnings(lambda: SAVES[how](server, "raw", "csv-raw")) == []
 
@@ -89,20 +90,12 @@ def test_top_of_counts_warns_unless_it_has_a_key(read, then):
 
 
 @pytest.mark.parametrize("how", ["folder", "handle", "job"])
-@pytest.mark.parametrize(
-    ("path", "format", "count"),
-    [
-        ("report.xlsx", "", 1),
-        ("REPORT.TSV.gz/", "", 1),
-        ("report.xlsx", "jsonl", 0),
-        ("run-1.2", "", 0),
-        ("a.xlsx/out", "", 0),
-    ],
-)
-def test_folder_named_like_another_format_causes_a_warning(server, how, path, format, count):
-    found = list_warnings(lambda: SAVES[how](server, path, format))
-    assert ["folder of .jsonl files" in warning for warning in found] == [True] * count
-    assert {file.suffix for file in Path(path).iterdir()} == {".jsonl"}
+def test_folder_named_like_another_format_needs_a_format(server, how):
+    with pytest.raises(ConfigError, match="pass format="):
+        SAVES[how](server, "REPORT.XLSX/", "")
+    for path, format in ("report.xlsx", "jsonl"), ("run-1.2", ""), ("a.xlsx/out", ""):
+        SAVES[how](server, path, format)
+        assert {file.suffix for file in Path(path).iterdir()} == {".jsonl"}
 
 
 @pytest.mark.parametrize(
