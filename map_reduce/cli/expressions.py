@@ -376,7 +376,7 @@ class _NumeralCallInserter(ast.NodeTransformer):
         terms = [*map(self.visit, terms)]
         if is_clear:
             return reduce(lambda left, right: ast.BinOp(left, ast.Add(), right), terms)
-        self.operands += terms
+        self.operands += copy.deepcopy(terms)
         if is_sum:
             return _call("add", *terms)
         return _call("calculate", ast.Constant(_OPERATORS[type(node.op)]), *terms)
@@ -403,7 +403,7 @@ class _NumeralCallInserter(ast.NodeTransformer):
         if is_clear:
             return ast.Compare(left, [op], [right])
         name = _OPERATORS[type(op)]
-        self.operands += [] if is_in or name in ("eq", "ne") else sides
+        self.operands += [] if is_in or name in ("eq", "ne") else copy.deepcopy(sides)
         return _call("compare", ast.Constant(name), left, right, ast.Constant(bool(quoted)))
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
@@ -413,7 +413,7 @@ class _NumeralCallInserter(ast.NodeTransformer):
         self.generic_visit(node)
         if is_clear or ast.unparse(node.func) not in ("min", "max", "sorted"):
             return node
-        self.operands += cells
+        self.operands += copy.deepcopy(cells)
         return _call("order", node.func, *node.args, keywords=node.keywords)
 
 

@@ -17,9 +17,9 @@ SECOND = [{"id": "c", "note": "two\nlines"}, {"text": "p, q", "id": "d"}]
 THIRD = [{"note": "r,\ts", "id": "e"}, {"text": "t"}]
 
 
-def read_csv(path):
+def read_csv(path, delimiter=","):
     with open(path, newline="", encoding="utf-8") as file:
-        names, *rows = csv.reader(file)
+        names, *rows = csv.reader(file, delimiter=delimiter)
     return [dict(zip(names, row, strict=True)) for row in rows]
 
 
@@ -39,6 +39,9 @@ READERS = {
     "lines": read_lines,
     "csv": read_csv,
     "csv-raw": read_csv,
+    "tsv": lambda path: read_csv(path, "\t"),
+    "tsv-raw": lambda path: read_csv(path, "\t"),
+    "json": lambda path: json.loads(path.read_bytes()),
     "parquet": lambda path: parquet.read_table(path).to_pylist(),
     "pickle": read_pickles,
 }
@@ -91,6 +94,7 @@ def test_header_renames_the_columns_of_ragged_rows(format, read_two_tasks, tmp_p
 
 RESULT_FORMS = {
     "jsonl": lambda key, value: [key, value],
+    "json": lambda key, value: [key, value],
     "text": "{}\t{}".format,
     "lines": lambda key, value: value,
     "pickle": lambda key, value: (key, value),

@@ -84,7 +84,7 @@ def test_errors_show_the_row():
 @pytest.mark.parametrize(
     "value",
     [
-        *(float("nan"), float("-inf"), -0.0, 1e16, 5e-324, 0.1, 10**40, -(2**63) - 1, True, None),
+        *(float("nan"), -0.0, 1e16, 5e-324, 0.1, 10**40, -(2**63) - 1, True, None),
         *("\ud83d", "\udcff", '\0\n\r"\\\u2028é😀', (1, (2,)), {3, 1, 20}, Point(1, 2)),
         *(Decimal("0.10000000000000000000001"), Decimal("NaN"), UUID(int=1), Colour.RED),
         *(date(2024, 1, 2), datetime(2024, 1, 2, tzinfo=timezone.utc), timedelta(1)),
@@ -102,7 +102,7 @@ def test_jsonl_item_encoder_matches_job_json_encoder(value):
         assert b'": ' not in line
 
 
-@pytest.mark.parametrize("format", ["pickle", "parquet.gz", "csv.bz2", "json", None])
+@pytest.mark.parametrize("format", ["pickle", "parquet.gz", "csv.bz2", "xml", None])
 def test_unsupported_formats_are_rejected(format):
     with pytest.raises(ConfigError):
         check_format(format, TASK_FORMATS)

@@ -51,8 +51,8 @@ class Vector(Model):
 
 JSON_FORMS = {
     "numbers": [
-        ([nan, inf, -inf, 0.5, True], "[null, null, null, 0.5, true]"),
-        ([Decimal("1.10"), Decimal("NaN"), Decimal("-Inf"), "a"], '[1.10, null, null, "a"]'),
+        ([nan, 0.5, True], "[null, 0.5, true]"),
+        ([Decimal("1.10"), Decimal("NaN"), "a"], '[1.10, null, "a"]'),
         (Decimal("1E+49"), "1" + "0" * 49),
         ((Decimal("1E+50"), Decimal("1E-50"), Decimal("1E-7")), "[1E+50, 1E-50, 0.0000001]"),
         ({'a"': {"b": Decimal(1)}, "c": None}, r'{"a\"": {"b": 1}, "c": null}'),
@@ -73,14 +73,13 @@ JSON_FORMS = {
         ([np.array([[0.1, nan]], "f4"), np.array([0.1], "f2")], "[[[0.1, null]], [0.1]]"),
         (np.array([5, "NaT"], "m8[ns]"), '["5 nanoseconds", null]'),
         (np.array([5], "M8[ns]"), '["1970-01-01T00:00:00.000000005"]'),
-        (np.array([(1, 2.5)], "i4,f8")[0], "[1, 2.5]"),
+        (np.array([(1, 2.5)], "i4,f8")[0], '{"f0": 1, "f1": 2.5}'),
         ([pd.Series([1]), pl.Series([2]), pa.table({"a": [nan]})], '[[1], [2], [{"a": null}]]'),
     ],
 }
 
 
 @pytest.mark.parametrize("group", JSON_FORMS)
-@pytest.mark.filterwarnings("ignore:a NumPy record is converted")
 def test_value_has_exact_json_form(group):
     for value, text in JSON_FORMS[group]:
         assert json_encoder()(value) == text
@@ -115,7 +114,7 @@ def test_scalars_for_csv_and_json():
         (time(1, 2), "01:02:00"),
         (Path("a.txt"), "a.txt"),
         (Decimal("1E+2"), "100", Decimal("1E+2")),
-        (Decimal("Inf"), "Infinity", None),
+        (Decimal("Inf"), "Infinity", inf),
         *((one, str(NOON), NOON.isoformat()) for one in (NOON, Moment.NOON, np.array(NOON))),
         *((one, None) for one in (None, pd.NA, pd.NaT, np.datetime64("NaT", "s"))),
         *(

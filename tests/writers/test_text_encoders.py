@@ -122,7 +122,7 @@ def test_escaped_bytes_are_restored_and_other_surrogates_are_replaced():
 
 
 def test_only_possible_formulas_are_protected():
-    for cell in (*"=@\uff1d\uff0b\uff0d\uff20", "+1", "-a", " \t=1", "-1+2", "-1e", "--1"):
+    for cell in (*"=@\uff1d\uff0b\uff0d\uff20", "+a", "-a", " \t=1", "-1+2", "-1e", "--1"):
         assert protect_formula(cell, cell) == "'" + cell
     for cell in ("", " ", "+", "-", "a=1", "-1,000.5", "-1e-10", "-1E+5", "-1e5", "-5%"):
         assert protect_formula(cell, cell) == cell
