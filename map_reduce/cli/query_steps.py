@@ -245,7 +245,7 @@ class RankingOfTexts(Reducer):
             self._check(batch)
         return self._ranking(key, values)
 
-    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
+    def combine(self, key: Any, values: Sequence[Any]) -> Any:
         self._check(values)
         return self._ranking.combine(key, values)
 

@@ -34,7 +34,6 @@ _NAMES_BY_SPELLING = {
         "WithNumber WithRecordKey counted_in_total counted_pair in_total key_of row_as_pair "
         "summed_pair value_of without_key"
     ),
-    "cli.text_checks": "TextChecks",
     "client.handle": "JobHandle",
     "client.history.logs": "LogLine",
     "client.history.records": "JobRecord",

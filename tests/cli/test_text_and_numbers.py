@@ -214,6 +214,7 @@ def test_commands_print_expected_output_and_warnings(shell, arguments, expected,
         ("seats.jsonl --where 'line == \"A\"'", 'row["line"]'),
         ("lands.csv --value c --reduce count_distinct", "str("),
         ('seats.csv --map \'fields("row", value="n")\' --reduce max', "number="),
+        ('seats.csv --map \'fields("row", value="n")\' --reduce count,max', "number="),
     ],
 )
 def test_ambiguous_command_fails_even_if_bad_records_are_skipped(shell, arguments, says):
