@@ -433,6 +433,8 @@ def without_stop_iteration(error: UserCodeError) -> UserCodeError:
 # A caught error can be the item of a cached call. The names and the code of this function's inner
 # functions are then part of the cache key, so they must not change.
 def _with_both_types(kind: type[Culprit], message: str, original: BaseException) -> Culprit | None:
+    message = escape_controls(message)
+
     def text(self: BaseException) -> str:
         return message
 

@@ -28,7 +28,12 @@ def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
 
 
 def apply_detected_decimal_mark(
-    session: Session, options: argparse.Namespace, query: Query, files: Any, *, is_paid: bool = False
+    session: Session,
+    options: argparse.Namespace,
+    query: Query,
+    files: Any,
+    *,
+    is_paid: bool = False,
 ) -> Query:
     """Detect the decimal mark in a sample of the input, and return a query that uses it."""
     # The mark is part of the cache keys of paid calls, so it must not depend on further fields.

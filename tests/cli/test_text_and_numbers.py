@@ -231,3 +231,11 @@ def test_ranking_check_does_not_change_cache_keys(shell, monkeypatch, column, re
         stored = shell(command)
     assert shell(command) == stored
     assert "mapped nothing" in shell.messages
+
+
+@pytest.mark.long
+def test_error_of_a_function_has_no_escape_codes(shell, working_folder):
+    Path("codes.txt").write_text("a\x1b[2J\n")
+    message = shell("codes.txt --map 'getattr(line, line)'", status=1)
+    assert r"attribute 'a\x1b[2J'" in message
+    assert "\x1b" not in message

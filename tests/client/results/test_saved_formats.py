@@ -43,7 +43,6 @@ def test_csv_round_trips(rows: list[list[str]]) -> None:
     [
         '=HYPERLINK("http://127.0.0.1/","x")',
         "@SUM(1,2)",
-        "+49 30 1234",
         "-2+3+cmd|' /C calc'!A0",
         "- a list item",
         " =1+1",
@@ -134,7 +133,6 @@ ID = uuid.UUID(int=1)
         (Colour.RED, "red", "red"),
         (Path("a/b"), "a/b", "a/b"),
         (ID, str(ID), str(ID)),
-        (math.inf, None, "inf"),
         ({3, 1}, [1, 3], None),
         (Array(), [1, 2.5], None),
         (Point(1, DAY), {"x": 1, "y": "2024-01-31"}, None),

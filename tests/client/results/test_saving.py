@@ -114,7 +114,7 @@ def test_largest_returns_top_results_in_sorted_order(values, many):
 
 def test_largest_raises_for_incomparable_values():
     assert select_largest([("a", [1]), (2, [3])], 1) == [(2, [3])]
-    with pytest.raises(OutputError, match=r"1 and 'x' cannot be compared.*without --top"):
+    with pytest.raises(OutputError, match=r"1 and 'x' cannot be compared.*remove --top"):
         select_largest([("a", 1), ("b", "x")], 1)
 
 
