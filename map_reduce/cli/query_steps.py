@@ -14,7 +14,7 @@ from map_reduce.counters import counter, origin
 from map_reduce.errors import FunctionError
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.batching import as_list, in_batches
-from map_reduce.reducers.ready_made import _flatten
+from map_reduce.reducers.ready_made import expand_left
 
 NO_KEY = ()
 """The key of a total over all records. It is empty, so it adds no columns to the output."""
@@ -241,14 +241,14 @@ class RankingOfTexts(Reducer):
         return RankingOfTexts, (self._ranking, self._checks)
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        values = as_list(_flatten(as_list(values)))
+        values = as_list(expand_left(as_list(values)))
         for batch in in_batches(values):
             self._check(batch)
         return self._ranking(key, values)
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         # An error leaves the values uncombined, so the final call raises it again.
-        self._check([*_flatten(values)])
+        self._check([*expand_left(values)])
         return self._ranking.combine(key, values)
 
     def _check(self, values: Sequence[Any]) -> None:

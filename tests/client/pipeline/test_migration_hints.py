@@ -237,18 +237,17 @@ def sales(tmp_path):
         lambda lines, _: lines.persist().limit(2).to_arrow(),
     ],
 )
-def test_treating_csv_lines_as_table_warns_once(read, sales, tmp_path, action):
+def test_treating_csv_lines_as_table_is_rejected(read, sales, tmp_path, action):
     pytest.importorskip("pandas")
     pytest.importorskip("pyarrow")
-    with pytest.warns(MapReduceWarning, match=r"as lines.* write read\(Csv\(") as caught:
+    with pytest.raises(ConfigError, match=r"as lines.* write read\(Csv\("):
         action(read(sales), tmp_path / "out")
-    assert [warning.filename for warning in caught] == [__file__]
 
 
 def test_jsonl_file_read_as_lines_suggests_json_lines_reader(read, tmp_path):
     path = tmp_path / "rows.jsonl"
     path.write_text('{"a": 1}\n')
-    with pytest.warns(MapReduceWarning, match=r"write read\(JsonLines\("):
+    with pytest.raises(ConfigError, match=r"write read\(JsonLines\("):
         read(path).save(tmp_path / "out")
 
 
