@@ -126,9 +126,11 @@ class JobCard:
 def split_into_columns(items: Iterable[Any]) -> tuple[Sequence[str], list[Any]]:
     """Return the column names and rows that the items would have in a saved table."""
     union = ColumnUnion()
-    # A preview loses nothing if it shows a frame in one cell.
-    items = ({"value": item} if is_frame_class(type(item)) else item for item in items)
-    rows = [union.add(split_item(item)) for item in items]
+    rows = []
+    for item in items:
+        kind: type = type(item)
+        # A preview loses nothing if it shows a frame in one cell.
+        rows.append(union.add(split_item({"value": item} if is_frame_class(kind) else item)))
     named = name_columns(union.columns, PIPELINE)
     return [*named.values()], [*map(union.make_column_selector(named), rows)]
 
