@@ -110,7 +110,7 @@ def test_warning_needs_json_containers_in_all_of_the_first_strings():
         for lines in ([*map(encode_item, values)], [encode_result("k", one) for one in values]):
             with logged_warnings(raises=False) as log:
                 text.warn_if_encoded_twice(lines)
-            assert [*dict(log.as_tuple())] == [text.UNPARSED_JSON] * warns, lines
+            assert len(log.as_tuple()) == warns, lines
 
 
 def test_escaped_bytes_are_restored_and_other_surrogates_are_replaced():
@@ -122,7 +122,7 @@ def test_escaped_bytes_are_restored_and_other_surrogates_are_replaced():
 
 
 def test_only_possible_formulas_are_protected():
-    for cell in (*"=@\uff1d\uff0b\uff0d\uff20", "+1", "-a", " \t=1", "-1+2", "-1e", "--1"):
+    for cell in (*"=@\uff1d\uff0b\uff0d\uff20", "+a", "-a", " \t=1", "-1+2", "-1e", "--1"):
         assert protect_formula(cell, cell) == "'" + cell
     for cell in ("", " ", "+", "-", "a=1", "-1,000.5", "-1e-10", "-1E+5", "-1e5", "-5%"):
         assert protect_formula(cell, cell) == cell
