@@ -51,10 +51,6 @@ from map_reduce.util.attempt_local import AttemptLocal
 NAME_CHARACTERS_MAX = 100
 
 
-STRAY_QUOTES = "parts of CSV files with stray quotes"
-"""Name of the counter that CSV readers increment whenever they warn about stray quotes."""
-
-
 _counts: AttemptLocal[dict[str, int]] = AttemptLocal(
     lambda: CounterError(
         "a counter was changed in a thread that user code started, and several attempts run in "

@@ -52,8 +52,10 @@ if TYPE_CHECKING:
         decimal: str | None
         separator: str | None
         skip_lines: int | None
+        skip_last: int | None
+        pad_rows: bool
         escape: str | None
-        quotes: bool
+        quotes: bool | None
         types: _Types | None
         partitions: Mapping[str, type] | None
         missing: Sequence[str] | None
@@ -137,7 +139,7 @@ class Files(Generic[_Key, _Record]):
         values = {
             attribute.name: getattr(self, attribute.name)
             for attribute in fields(self)
-            if (attribute.repr or getattr(self, attribute.name))
+            if (attribute.repr or getattr(self, attribute.name) != attribute.default)
             and not attribute.name.startswith(("_", "storage_options"))
         }
         for name in ("types", "partitions"):
@@ -166,6 +168,14 @@ class Files(Generic[_Key, _Record]):
                 "str"
             )
         object.__setattr__(self, "partitions", tuple(partitions.items()))
+
+    def _set_skip_last(self, skip_last: int | None) -> None:
+        """Validate ``skip_last``, and store it only if it was given, like ``partitions``."""
+        if skip_last is None:
+            return
+        if type(skip_last) is not int or skip_last < 0:
+            raise ConfigError(f"skip_last must be a number of rows, got {skip_last!r}")
+        object.__setattr__(self, "skip_last", skip_last)
 
     def _partition_rows(self) -> dict[str, Any]:
         if self.partitions is None:
@@ -200,7 +210,8 @@ class Csv(Files[int, _Record]):
         missing: additional strings that mean a missing value in the typed columns, such as
             ``["N/A"]``.
         empty_rows: whether to ``"skip"`` or ``"keep"`` lines that contain only separators, such as
-            ``,,,``. With ``types``, the default keeps them as rows of missing values, and warns.
+            ``,,,``. By default, they are skipped. With ``types``, they are rows of missing
+            values, except at the end of a file.
         columns: names of the columns to read; by default all.
         partitions: the columns that are encoded in folder names such as ``year=2026``, with their
             types, as in ``{"year": int}``. They are added to each row.
@@ -208,15 +219,17 @@ class Csv(Files[int, _Record]):
             detected from the first rows.
         skip_lines: the number of lines to skip before the first row. By default, a title or
             comments above the header are skipped.
+        skip_last: the number of rows to skip at the end of each file. By default, a last row that
+            seems to be a total is an error. Pass 1 to skip it, or 0 to keep it.
+        pad_rows: whether to fill short rows with empty cells. By default, they are bad records.
         decimal: "." or ",": the decimal mark for ``types`` and ``maps.fields(…, number=…)``. By
             default, it is detected from the numbers.
         escape: the character that escapes quotes within quoted fields, such as ``"\\"`` in files
             written by Spark. By default, quotes are escaped by doubling them.
-        quotes: False to treat quotes as ordinary characters, as in many TSV files.
+        quotes: False to treat quotes as ordinary characters, as in many TSV files. By default,
+            quotes that seem to join several rows into one cell are an error. True accepts them.
 
-    Quoted fields can contain line breaks. Empty rows and repeated header rows are skipped. Cells
-    missing at the end of a row are empty. If stray quotes seem to join several rows into one cell,
-    the job warns.
+    Quoted fields can contain line breaks. Blank lines and repeated header rows are skipped.
     """
 
     header: bool | tuple[str, ...] = True
@@ -230,6 +243,9 @@ class Csv(Files[int, _Record]):
     missing: tuple[str, ...] = field(default=(), repr=False)
     empty_rows: str = field(default="", repr=False)
     columns: tuple[str, ...] = field(default=(), repr=False)
+    skip_last: int | None = field(default=None, repr=False)
+    pad_rows: bool = field(default=False, repr=False)
+    _trusts_quotes: bool = field(default=False, repr=False)
 
     @overload
     def __init__(
@@ -266,8 +282,10 @@ class Csv(Files[int, _Record]):
         partitions: Mapping[str, type] | None = None,
         separator: str | None = None,
         skip_lines: int | None = None,
+        skip_last: int | None = None,
+        pad_rows: bool = False,
         escape: str | None = None,
-        quotes: bool = True,
+        quotes: bool | None = None,
         decimal: str | None = None,
         encoding: str | None = None,
         errors: str = "strict",
@@ -312,12 +330,15 @@ class Csv(Files[int, _Record]):
         object.__setattr__(self, "separator", separator)
         object.__setattr__(self, "skip_lines", skip_lines)
         object.__setattr__(self, "escape", escape)
-        object.__setattr__(self, "quotes", bool(quotes))
+        object.__setattr__(self, "quotes", quotes is None or bool(quotes))
+        self._set_skip_last(skip_last)
         cells = {
             "types": _check_types(types),
             "missing": _check_missing(missing, has_types=bool(types)),
             "empty_rows": _check_empty_rows(empty_rows, has_types=bool(types)),
             "columns": _check_columns(columns),
+            "pad_rows": bool(pad_rows),
+            "_trusts_quotes": bool(quotes),
         }
         self._set_partitions(partitions)
         if partitions and (header is False or (columns and {*cells["columns"]} <= {*partitions})):
@@ -328,7 +349,7 @@ class Csv(Files[int, _Record]):
         # Set only the options that were given, because instance attributes are part of the cache
         # key of any code that uses this object.
         for name in filter(cells.get, cells):
-            if header is False:
+            if header is False and name in ("types", "missing", "columns"):
                 raise ConfigError(
                     f"{name}= needs column names; pass them instead of header=False, as in "
                     "header=['city', 'amount']"
@@ -349,6 +370,12 @@ class Csv(Files[int, _Record]):
             "has_given_names": bool(names),
             "decimal": self.decimal or "",
         }
+        given = {
+            "skip_lines": "skip_lines" not in self._guessed,
+            "quotes": self._trusts_quotes,
+            "pad_rows": self.pad_rows,
+        }
+        form |= {"skip_last": self.skip_last, "confirmed": tuple(filter(given.get, given))}
         form |= self._partition_rows()
         return {"kind": "csv", "quoted": self.quotes, **form, **marks, **guesses}
 
@@ -380,12 +407,7 @@ def _check_types(types: Any) -> tuple[tuple[str, Any], ...] | str:
 def _check_empty_rows(empty_rows: Any, *, has_types: bool) -> str:
     if empty_rows not in (None, "skip", "keep"):
         raise ConfigError(f"empty_rows must be 'skip' or 'keep', got {empty_rows!r}")
-    if empty_rows == "keep" and not has_types:
-        raise ConfigError(
-            "only columns with a type have missing values; to keep empty rows, also pass "
-            "types='infer' or --types infer"
-        )
-    return empty_rows if empty_rows and has_types else ""
+    return empty_rows if empty_rows == "keep" or (empty_rows and has_types) else ""
 
 
 def _check_missing(missing: Any, *, has_types: bool) -> tuple[str, ...]:
@@ -511,11 +533,12 @@ class Excel(Files[int, dict[str, Any]]):
 
     Args:
         paths, storage_options: as for :class:`Files`.
-        sheet: the sheet's name, or its position counted from 0. Defaults to the first visible sheet
-            with a table.
+        sheet: the sheet's name, or its position counted from 0. It is required if several visible
+            sheets have data.
         header: names for the columns, if the sheet has no header row.
         skip_lines: the number of rows to skip before the header. By default, title rows are
             detected.
+        skip_last: as for :class:`Csv`. The total row of an Excel table is skipped unless this is 0.
 
     This requires openpyxl (``pip install openpyxl``). Cells keep their types, empty cells are
     ``None``, and formulas give their saved values.
@@ -524,6 +547,7 @@ class Excel(Files[int, dict[str, Any]]):
     sheet: str | int | None = None
     header: tuple[str, ...] = ()
     skip_lines: int | None = None
+    skip_last: int | None = field(default=None, repr=False)
 
     def __init__(
         self,
@@ -531,6 +555,7 @@ class Excel(Files[int, dict[str, Any]]):
         sheet: str | int | None = None,
         header: Sequence[str] | None = None,
         skip_lines: int | None = None,
+        skip_last: int | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(*paths, storage_options=storage_options)  # type: ignore[misc]
@@ -549,13 +574,16 @@ class Excel(Files[int, dict[str, Any]]):
             raise ConfigError(f"skip_lines must be a number of rows, got {skip_lines!r}")
         object.__setattr__(self, "sheet", sheet)
         object.__setattr__(self, "header", names)
+        self._set_skip_last(skip_last)
         object.__setattr__(self, "skip_lines", skip_lines)
 
     def _rows(self) -> dict[str, Any]:
         # Sheet names cannot contain a slash, so a leading slash marks a sheet index.
         part = f"/{self.sheet}" if isinstance(self.sheet, int) else self.sheet or ""
         skip = -1 if self.skip_lines is None else self.skip_lines
-        return {"kind": "workbook", "part": part, "columns": self.header, "skip": skip}
+        form = {"columns": self.header, "skip": skip, "skip_last": self.skip_last}
+        confirmed = () if self.skip_lines is None else ("skip_lines",)
+        return {"kind": "workbook", "part": part, "confirmed": confirmed, **form}
 
 
 @dataclass(frozen=True, init=False, repr=False)

@@ -16,6 +16,8 @@ INPUT_FLAGS = (
     "separator",
     "header",
     "skip_lines",
+    "skip_last",
+    "pad_rows",
     "escape",
     "quotes",
     "decimal",

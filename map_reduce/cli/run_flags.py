@@ -179,7 +179,7 @@ def _add_input(add: Any) -> None:
         "--empty-rows",
         action=StoreOnce,
         choices=("skip", "keep"),
-        help="with --types: skip lines that contain only separators, or keep them as empty rows",
+        help="skip CSV lines that contain only separators, or keep them as empty rows",
     )
     add(
         "--skip-lines",
@@ -189,10 +189,29 @@ def _add_input(add: Any) -> None:
         help="skip the first N lines of each CSV file",
     )
     add(
+        "--skip-last",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="skip the last N rows of each CSV file or sheet, such as a total",
+    )
+    add(
+        "--pad-rows",
+        action="store_const",
+        const=True,
+        help="fill short CSV rows with empty cells",
+    )
+    add(
         "--escape",
         action=StoreOnce,
         metavar="SIGN",
         help=r"the character that escapes quotes in CSV fields: '\'",
+    )
+    add(
+        "--quotes",
+        action="store_const",
+        const=True,
+        help="accept quoted CSV cells whose lines look like separate rows",
     )
     add(
         "--no-quotes",

@@ -142,7 +142,7 @@ class CellRules(msgspec.Struct, frozen=True, array_like=True):
         is_settled: whether the decimal marks and inferred types have been determined from a sample.
         named: if ``is_inferred``, the columns whose types the user has specified.
         unseen: the inferred columns that had no value in the sample.
-        empty_rows: "skip" or "keep". With "", empty rows are kept with a warning.
+        empty_rows: "skip" or "keep". With "", only typed rows before the last value are kept.
     """
 
     types: tuple[ColumnType, ...] = ()
@@ -189,6 +189,10 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
         partitions: the partition columns in folder names, with their types.
         decodes_unread: whether a table's ``unread`` columns are decoded anyway, to detect
             corruption.
+        skip_last: the number of rows to skip at the end of each file, or None to reject totals.
+        confirmed: the arguments with which the user has settled a doubt about a table. It is None
+            in datasets that were stored without such checks, and that must stay readable.
+        header_could_be_data: whether a CSV row that equals the header is an error, and not skipped.
     """
 
     kind: str = ""
@@ -213,6 +217,13 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     unread: tuple[str, ...] = ()
     partitions: tuple[tuple[str, str], ...] | None = None
     decodes_unread: bool = False
+    skip_last: int | None = None
+    confirmed: tuple[str, ...] | None = None
+    header_could_be_data: bool = False
+
+    def confirms(self, argument: str) -> bool:
+        """Return whether the user has passed "skip_lines", "quotes" or "pad_rows"."""
+        return self.confirmed is None or argument in self.confirmed
 
     @property
     def has_types(self) -> bool:

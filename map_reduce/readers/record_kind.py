@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from map_reduce.messages.splits import Rows, TextFormat
@@ -13,6 +13,9 @@ NumberedRecords = tuple[Sequence[int], list[Any], int]
 """A batch of records: the line number on which each record starts, the records themselves, and the
 number of the split's bytes read so far.
 """
+
+TAIL_BYTES = 1 << 16
+"""Number of bytes at the end of a file that are searched for rows that are not data."""
 
 
 class ConvertedText(ABC):
@@ -83,6 +86,20 @@ class RecordKind:
     ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         """Strip any container around the records, and return the inner text's format and chunks."""
         return lines.format, chunks
+
+    def trim_end(
+        self,
+        lines: Lines,
+        chunks: Iterable[ChunkWithProgress],
+        read_rest: Callable[[], bytes | None],
+    ) -> Iterable[ChunkWithProgress]:
+        """Return the chunks of a file or a split, without any rows after the file's last record.
+
+        Args:
+            read_rest: returns the file's bytes after the chunks, or None if there are more than
+                ``TAIL_BYTES``.
+        """
+        return chunks
 
     def whole(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress]

@@ -18,6 +18,7 @@ import msgspec
 from map_reduce.errors import InputChangedError, InputUnreadableError, blames_no_file
 from map_reduce.messages.splits import FileText, FileTexts, TextFormat
 from map_reduce.readers.kinds import detect_format, get_record_kind
+from map_reduce.readers.record_kind import TAIL_BYTES
 from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.compressed_files import (
     decompress,
@@ -30,7 +31,6 @@ from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Strea
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import LineEnds, line_ends
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
-from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
@@ -101,7 +101,11 @@ def read_text_streams(
                 yield _restrict_to_split(text, split)
         elif split.start:
             # The format was already detected when the file was split.
-            chunks = _read_chunks(source, source, size)
+            chunks = get_record_kind(split.format).trim_end(
+                Lines(split.path, split.format),
+                _read_chunks(source, source, size),
+                source.read_rest,
+            )
             yield Text(
                 split.path, split.format, split.start, split.first_line, chunks, packed=False
             )
@@ -209,18 +213,12 @@ def _extract_text_streams(
         packing = detect_compression(first, path) if kind.is_text else ""
     if not packing:
         format, start, line = detect_format(first[:DETECTION_BYTES], format, path)
-        if format.rows.title_lines and (is_member or isinstance(source, PipeStream)):
-            # The script's samples do not cover archive members or pipes, so warn here.
-            names = format.rows.title_lines + 1
-            warn(
-                f"in {path!r}, the lines above line {names} are skipped as a title. To confirm "
-                f"that, pass Csv(…, skip_lines={names - 1}) or --skip-lines {names - 1}",
-                subject="title or names",
-            )
         raw_chunks = _read_chunks(stream, source, chunk_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
         kind = get_record_kind(format)
         format, chunks = kind.unwrap_container(lines, raw_chunks)
+        read_rest = source.read_rest if isinstance(source, SplitStream) else bytes
+        chunks = get_record_kind(format).trim_end(Lines(path, format), chunks, read_rest)
         yield Text(path, format, start, line, chunks, depth > 0 or kind.is_packed)
     elif depth == NESTING_DEPTH_MAX:
         raise InputUnreadableError(
@@ -332,6 +330,7 @@ class SplitStream:
         self._path = split.path
         self._start = split.start
         self._length = split.end - split.start
+        self._rest_bytes = split.file_size - split.end
         self._position = 0
         file.seek(self._start)
 
@@ -350,6 +349,17 @@ class SplitStream:
             )
         self._position += len(data)
         return data
+
+    def read_rest(self) -> bytes | None:
+        """Return the file's bytes after the split, or None if there are more than TAIL_BYTES."""
+        if not 0 < self._rest_bytes <= TAIL_BYTES:
+            return None if self._rest_bytes else b""
+        try:
+            rest = self._file.read_at(self._start + self._length, self._rest_bytes)
+        except OSError as error:
+            raise unreadable_error(self._path, error) from error
+        self.seek(self._position)
+        return rest
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._length}[whence]

@@ -23,7 +23,8 @@ from map_reduce.util.user_warnings import logged_warnings
 
 
 def format_of(kind: str = "", encoding: str = "utf-8", **options: Any) -> TextFormat:
-    return TextFormat(encoding, rows=Rows(kind, **options))
+    checks = {"confirmed": ()} if kind in ("csv", "workbook") else {}
+    return TextFormat(encoding, rows=Rows(kind, **(checks | options)))
 
 
 def chunked(data: bytes, size: int = 1 << 20) -> list[tuple[bytes, int]]:

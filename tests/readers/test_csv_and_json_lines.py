@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expected_warnings import may_have_stray_quotes
 from hypothesis import given
 from hypothesis import strategies as st
 from reader_helpers import records, shrink
@@ -72,7 +71,6 @@ def test_rows_written_by_csv_module_are_read_back(
     table=st.lists(st.tuples(*[st.text('a\\",\n', max_size=6)] * 2), max_size=6),
     read_bytes=st.integers(1, 60),
 )
-@may_have_stray_quotes
 def test_backslash_escaped_quotes_are_decoded(
     table: list[tuple[str, str]], read_bytes: int
 ) -> None:

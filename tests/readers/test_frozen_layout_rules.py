@@ -20,8 +20,8 @@ from map_reduce.readers.csv.separator import detect_separator
 from map_reduce.readers.csv.title import find_title
 from map_reduce.readers.detection.contents import detect_format_from_text
 from map_reduce.readers.excel.sheet_rows import _SheetText
+from map_reduce.readers.first_rows import header_could_be_data
 from map_reduce.readers.kinds import detect_format
-from map_reduce.readers.repeated_headers import warn_if_header_could_be_data
 
 
 def title(text, separator):
@@ -51,13 +51,9 @@ def sheet(text):
         }
         for line in text.splitlines()
     ]
-    source = SimpleNamespace(name="s", others=[], rows=lambda: enumerate(rows))
+    source = SimpleNamespace(name="s", others=[], merged=[], totals=[], rows=lambda: enumerate(rows))
     converted = _SheetText(source, Rows(skip=-1), "f", 1)
     return converted.columns, [*map(extract_facts, converted.findings)]
-
-
-def repeated_header(names, rows):
-    warn_if_header_could_be_data(names, rows, "here", "Csv")
 
 
 RULES = {
@@ -65,7 +61,7 @@ RULES = {
     "separator": separator,
     "header": header,
     "sheet": sheet,
-    "repeated header": repeated_header,
+    "repeated header": header_could_be_data,
     "embedded rows": contains_embedded_rows,
     "format": detect_format_from_text,
 }

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expected_warnings import may_have_stray_quotes
 from reader_helpers import blocks, records_of, shrink
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
@@ -61,7 +60,6 @@ def hostile_cell(draw: random.Random, separator: str) -> str:
 
 
 @pytest.mark.parametrize("seed", range(60))
-@may_have_stray_quotes
 def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     separator = draw.choice([",", ";", "\t", "|", ", "])
@@ -87,7 +85,6 @@ def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed
 
 
 @pytest.mark.parametrize("seed", range(70))
-@may_have_stray_quotes
 @pytest.mark.long
 def test_bad_rows_do_not_depend_on_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)

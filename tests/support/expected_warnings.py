@@ -11,9 +11,8 @@ from map_reduce.errors import MapReduceWarning
 may_start_over = pytest.mark.filterwarnings("ignore:.* starts over. the cache has results")
 may_change_limits = pytest.mark.filterwarnings("ignore:.* cannot use the results of an earlier run")
 
-# These warnings depend on generated data.
+# This warning depends on generated data.
 may_skip_records = pytest.mark.filterwarnings("ignore:.* skipped, as on_bad_record allows")
-may_have_stray_quotes = pytest.mark.filterwarnings("ignore:rows of CSV may be lost. stray quotes")
 
 
 def warns_of_skipped(amount: str) -> pytest.WarningsRecorder:

@@ -165,7 +165,7 @@ def describe_input(
         _check_encoding(data.encoding, data.errors)
         rows = Rows(**data._rows(), members=data.members or "")
         converters: Converters = {}
-        if isinstance(data, Csv) and (data.types or data.columns):
+        if isinstance(data, Csv) and (data.types or data.columns or data.empty_rows):
             # Imported lazily, because few jobs need it.
             from map_reduce.client.inputs.cell_rules import describe_cells
 

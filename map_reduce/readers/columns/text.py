@@ -119,7 +119,6 @@ def _choose_csv_scanner(lines: Lines, wanted: CellSelection) -> TextScanner | No
         return None
 
     def scan(data: bytes, start: int) -> Scanned:
-        reader.keep_sample(data)
         cells, end = scan_csv(data, start, types)
         if end > start:
             reader.mark_rows_seen()

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import csv
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, count, islice
 
 import msgspec
 
-from map_reduce.errors import InputEncodingError, InputUnreadableError, shortened
-from map_reduce.messages.splits import TextFormat
+from map_reduce.errors import InputEncodingError, InputUnreadableError, ambiguous_input, shortened
+from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.csv.dialect import (
     BYTE_ORDER_MARK,
     END_SENTINEL,
@@ -28,18 +28,12 @@ from map_reduce.readers.csv.separator import (
     add_trailing_space,
     detect_separator,
 )
-from map_reduce.readers.csv.title import Title, find_title
+from map_reduce.readers.csv.title import Title, can_start_table, find_title
+from map_reduce.readers.first_rows import TableStart, check_first_rows, header_could_be_data
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines, decode_leniently
 from map_reduce.readers.unique_names import deduplicate_explicit_header, name_columns
-from map_reduce.util.user_warnings import warn
-
-AMBIGUOUS_TITLE = "title or names"
-"""The ``subject`` that identifies the warning about two rows that could each be the header."""
-
-AMBIGUOUS_PREAMBLE = "preamble or names"
-"""The warning's ``subject`` if the header is ambiguous and the lines above it resemble a table."""
 
 HEADER_LINES_MAX = 100
 
@@ -123,7 +117,8 @@ def detect_header(
         return [*islice(lines_ahead(), SAMPLE_LINES)]
 
     remaining = texts()
-    line = next(islice(remaining, rows.skip, None), "")
+    skipped = [*deque(islice(remaining, rows.skip), maxlen=1)]
+    line = next(remaining, "")
     separator = rows.separator
     # Excel can declare the separator in a line such as "sep=;".
     if line.startswith("sep=") and len(line.strip("\r\n")) == len("sep=;"):
@@ -156,7 +151,7 @@ def detect_header(
                     len(line_sizes) - 1,
                     is_truncated=len(first) >= DETECTION_BYTES,
                 )
-        _warn_if_ambiguous(title, sample, path, len(line_sizes) - 1)
+            _check_title(title, sample, rows, separator, path, len(line_sizes) - 1)
         if title.lines:
             line = next(islice(remaining, title.lines - 1, None))
             sample = sample_lines()
@@ -188,6 +183,21 @@ def detect_header(
     if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
         below = zip(count(lines), sample[lines - number :])
         _check_no_title(columns[0], below, separator, where)
+    could_be_data = rows.header_could_be_data
+    # A format that already has the names of a file's header has been checked before it was split.
+    if rows.named and rows.confirmed is not None and bool(rows.columns) == rows.has_given_names:
+        names = [*header[: len(columns)]]
+        found = _parse_rows(sample[lines - number :], lines, len(names), separator, rows.quoted)
+        above = _parse_rows(skipped, 0, len(names), separator, rows.quoted)
+        # If header= repeats the file's own names, then the user knows that such a row is not data.
+        first_row = next(iter(found.values()), None)
+        is_known = bool(rows.columns) and first_row == names and names not in above.values()
+        found = {at: row for at, row in found.items() if row != names}
+        table = TableStart(
+            names, number, [*found.values()], min(found, default=0), repr(path), rows
+        )
+        check_first_rows(table, columns)
+        could_be_data = not is_known and header_could_be_data(names, table.rows)
     detected = msgspec.structs.replace(
         rows,
         separator=separator,
@@ -196,27 +206,49 @@ def detect_header(
         guesses_title=False,
         title_lines=title_lines,
         header=() if header == columns else header,
+        header_could_be_data=could_be_data,
     )
     return msgspec.structs.replace(format, rows=detected), start + size_bytes, lines
 
 
-def _warn_if_ambiguous(title: Title, sample: Sequence[str], path: str, first: int) -> None:
-    """Warn if either of two rows could be the header.
+def _parse_rows(
+    lines: Sequence[str], first: int, width: int, separator: str, quoted: bool
+) -> dict[int, list[str]]:
+    """Return the non-empty rows that have ``width`` cells, keyed by line number from ``first``."""
+    reader = csv_reader(lines, separator, quoted=quoted)
+    rows = {}
+    number = first
+    # A malformed row is reported later, when the job reads it.
+    with suppress(csv.Error):
+        for row in reader:
+            if len(row) >= width and any(row) and not any(row[width:]):
+                rows[number] = row[:width]
+            number = first + reader.line_num
+    return rows
 
-    ``first`` is the line number at which ``sample`` starts in the file.
+
+def _check_title(
+    title: Title, sample: Sequence[str], rows: Rows, separator: str, path: str, first: int
+) -> None:
+    """Check that only one row can be the header. ``sample`` starts at line number ``first``.
+
+    Raises:
+        InputUnreadableError: either of two rows could be the header.
     """
     if title.other_lines is None:
         return
-    used, other = (
-        f"line {first + lines + 1} ({shortened(sample[lines].strip())!r})"
-        for lines in (title.lines, title.other_lines)
-    )
-    left_out = ", and the lines above it are skipped as a title" if title.lines else ""
-    warn(
-        f"the column names in {path!r} are taken from {used}{left_out}. To confirm that, pass "
-        f"Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
-        f"{other} has the names, pass skip_lines={first + title.other_lines}",
-        subject=AMBIGUOUS_PREAMBLE if title.is_preamble else AMBIGUOUS_TITLE,
+    if title.other_lines < title.lines:
+        separator = separator or detect_separator(
+            sample[title.lines :], rows, path, first + title.lines
+        )
+        if not can_start_table(sample, title, separator, rows.quoted):
+            return
+    upper, lower = sorted((title.lines, title.other_lines))
+    raise ambiguous_input(
+        f"either line {first + upper + 1} ({shortened(sample[upper].strip())!r}) or line "
+        f"{first + lower + 1} ({shortened(sample[lower].strip())!r}) of {path!r} could hold the "
+        f"column names. Pass Csv(…, skip_lines={first + upper}) or --skip-lines {first + upper} "
+        f"for the first, or skip_lines={first + lower} for the second"
     )
 
 

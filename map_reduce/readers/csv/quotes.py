@@ -135,7 +135,9 @@ def normalize_escaped_quotes(
         yield field.sub(convert, opening + data)[len(opening) :], bytes_in
 
 
-def contains_embedded_rows(row: Sequence[str], separator: str, columns: int) -> bool:
+def contains_embedded_rows(
+    row: Sequence[str], separator: str, columns: int, *, is_ragged: bool = True
+) -> bool:
     """Return whether stray quotes seem to have merged several rows into one cell.
 
     That is the case if most of the cell's lines would be valid rows if quotes were ordinary
@@ -143,6 +145,7 @@ def contains_embedded_rows(row: Sequence[str], separator: str, columns: int) -> 
 
     Args:
         columns: the number of columns in the table, or 0 if unknown.
+        is_ragged: whether the lines with the stray quotes may have too few cells.
     """
     delimiter = separator[0]
     for index, cell in enumerate(row):
@@ -150,11 +153,13 @@ def contains_embedded_rows(row: Sequence[str], separator: str, columns: int) -> 
             continue
         # With one column, every line is a valid row, so the only evidence is an inch mark.
         if columns == 1:
-            return cell[-1].isdigit()
+            return re.search(r"\b\d\d?\Z", cell[-3:]) is not None
         if not has_separators(cell, separator):
             continue
-        first, *middle, last = cell.split("\n")
+        first, *middle, last = re.split("\r?\n", cell)
         outer = [index + first.count(delimiter) + 1, last.count(delimiter) + len(row) - index]
+        if not is_ragged and outer != [columns, columns]:
+            continue
         widths = Counter(outer + [line.count(delimiter) + 1 for line in middle if line])
         for width in (columns or widths.most_common(1)[0][0], len(row)):
             fitting = sum(lines for cells, lines in widths.items() if 1 < cells <= width)
@@ -174,4 +179,4 @@ def has_separators(text: str, separator: str) -> bool:
     """
     if separator not in (",", ";"):
         return separator[0] in text
-    return text.count(separator) > text.count(f"{separator} ") + text.count(f"{separator}\n")
+    return text.count(separator) > sum(text.count(separator + space) for space in " \r\n")

@@ -21,8 +21,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.counters import STRAY_QUOTES, counter
-from map_reduce.errors import InputUnreadableError, shortened
+from map_reduce.errors import InputUnreadableError, ambiguous_input, shortened
 from map_reduce.messages.splits import ColumnType, Rows, TextFormat
 from map_reduce.readers.csv.batches import create_parser, read_csv_batches
 from map_reduce.readers.csv.dialect import (
@@ -33,14 +32,15 @@ from map_reduce.readers.csv.dialect import (
     unlimited_field_size,
 )
 from map_reduce.readers.csv.header import HEADER_LINES_MAX, detect_header
+from map_reduce.readers.csv.last_rows import without_last_rows
 from map_reduce.readers.csv.quotes import (
     QuotedFields,
     contains_embedded_rows,
     has_separators,
     normalize_escaped_quotes,
 )
+from map_reduce.readers.first_rows import repeated_header_error
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
-from map_reduce.readers.repeated_headers import warn_if_header_could_be_data
 from map_reduce.readers.text.cp1252 import WINDOWS, guess_encoding
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import quote_finder
@@ -49,11 +49,9 @@ from map_reduce.readers.text.lines import (
     Lines,
     Undecodable,
     bad_record,
-    decode_leniently,
     readable_text,
 )
 from map_reduce.util.column_names import AnySpellingRow
-from map_reduce.util.user_warnings import warn
 
 ROW_LINES_MAX = 1 << 20
 
@@ -62,10 +60,6 @@ ROW_BYTES_MAX = 64 << 20
 
 
 COLUMNS_IN_CODE_MAX = 200
-
-
-SAMPLE_BYTES = 1 << 14
-"""Amount of text that is compared with a repeated header, to decide whether it could be data."""
 
 
 _DOS_EOF = "\x1a"
@@ -111,6 +105,14 @@ class CsvRows(RecordKind):
             lines.whole(chunks), lines.format, [rows.separator or ","]
         )
         return msgspec.structs.replace(lines.format, rows=rows), doubled
+
+    def trim_end(
+        self,
+        lines: Lines,
+        chunks: Iterable[ChunkWithProgress],
+        read_rest: Callable[[], bytes | None],
+    ) -> Iterable[ChunkWithProgress]:
+        return without_last_rows(lines, chunks, read_rest)
 
     def whole(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress]
@@ -192,11 +194,11 @@ class CsvReader:
         self._reader = partial(csv_reader, separator=self._separator, quoted=rows.quoted)
         self._names = [*rows.columns] if rows.named and len(rows.columns) > 1 else None
         self._header = [*rows.header] if self._names and rows.header else None
-        self._has_warned = False
         self._has_rows = False
-        self._sample = b""
-        self._checks_repeated_header = not lines.is_sample
-        self._empty_rows = rows.cells.empty_rows if rows.cells and rows.has_types else "skip"
+        self._pads = rows.confirms("pad_rows")
+        # Only typed columns have missing values. Without types, ",,," is like a blank line.
+        empty_rows = rows.cells.empty_rows if rows.cells else ""
+        self._keeps_empty_rows = empty_rows == "keep" or (rows.has_types and not empty_rows)
         self._skipped = frozenset[str]()
         self._typed = None
         if rows.cells is not None and rows.columns:
@@ -213,7 +215,7 @@ class CsvReader:
         self, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         """Yield batches of rows, as :meth:`RecordKind.read` does."""
-        batches = self._read(self._sample_chunks(chunks), first_line)
+        batches = self._read(chunks, first_line)
         if self._typed is not None:
             batches = self._typed.convert(batches)
         if self._lines.format.rows.partitions:
@@ -227,15 +229,6 @@ class CsvReader:
             (numbers, [AnySpellingRow(row) if type(row) is dict else row for row in rows], read)
             for numbers, rows, read in batches
         )
-
-    def keep_sample(self, data: bytes) -> None:
-        """Keep the start of the stream as a sample, since rows that C code parses bypass Python."""
-        self._sample = self._sample or bytes(data[:SAMPLE_BYTES])
-
-    def _sample_chunks(self, chunks: Iterable[ChunkWithProgress]) -> Iterator[ChunkWithProgress]:
-        for chunk in chunks:
-            self.keep_sample(chunk[0])
-            yield chunk
 
     def _read(
         self, chunks: Iterable[ChunkWithProgress], first_line: int
@@ -291,7 +284,7 @@ class CsvReader:
             )
             raise InputUnreadableError(
                 f"line {first + 1} of {self._lines.path} has a quoted field that "
-                f"does not end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_HINT}; "
+                f"does not end{bound}: {shortened(str(pending[0]).rstrip())!r}. {NO_QUOTES_HINT}; "
                 'if they are written as \\", pass '
                 "escape='\\\\' or --escape '\\'"
             )
@@ -332,7 +325,8 @@ class CsvReader:
         for number, end, row in zip(numbers, ends, rows, strict=False):
             start = number - first
             damaged = [bad[at] for at in range(start, end) if at in bad] if bad else []
-            value = damaged[0] if damaged else self._finish_row(row, number, texts[start])
+            text = texts[start].removesuffix("\r")
+            value = damaged[0] if damaged else self._finish_row(row, number, text)
             if value is not None:
                 keys.append(number)
                 values.append(value)
@@ -392,8 +386,8 @@ class CsvReader:
         return [*rows, [END_SENTINEL]], [*ends[1:], len(texts) + 1]
 
     def _check_quotes(self, rows: list[Any], ends: Sequence[int], first: int) -> None:
-        """Warn about the first row that seems to contain other rows between stray quotes."""
-        if self._has_warned or self._lines.is_sample:
+        """Raise InputUnreadableError if a row seems to contain other rows between stray quotes."""
+        if self._lines.is_sample or self._lines.format.rows.confirms("quotes"):
             return
         separator = self._separator
         columns = len(self._columns)
@@ -403,18 +397,25 @@ class CsvReader:
             if not has_separators("\0".join(cells), separator):
                 return
         for row, start, end in zip(rows, chain((0,), ends), ends, strict=False):
-            if end - start > 1 and (
-                row is _TEXT_AFTER_QUOTE
-                or (type(row) is list and contains_embedded_rows(row, separator, columns))
-            ):
-                self._has_warned = True
-                _warn_of_stray_quotes(self._lines.path, first + start, first + end - 1)
-                return
+            if end - start == 1:
+                continue
+            if type(row) is list:
+                # A row of the right width is only doubtful if its lines would be valid rows too.
+                is_ragged = self._pads or len(row) != columns
+                is_joined = contains_embedded_rows(row, separator, columns, is_ragged=is_ragged)
+            else:
+                is_joined = row is _TEXT_AFTER_QUOTE
+            if is_joined:
+                raise ambiguous_input(
+                    f"quotes join lines {first + start + 1} to {first + end} of {self._lines.path} "
+                    f"into one row, but they look like separate rows. {NO_QUOTES_HINT}. If the "
+                    "lines are one row, pass quotes=True or --quotes"
+                )
 
     def _quote_error(self, text: str) -> csv.Error | None:
         """Return the error for a row's malformed quotes, which csv would silently drop, or None."""
         delimiter = re.escape(self._separator[0])
-        for variant in (text, re.sub(rf'" +(?={delimiter}|$)', '"', text)):
+        for variant in (text, re.sub(rf'" +(?={delimiter}|\r?$)', '"', text)):
             with unlimited_field_size(), suppress(csv.Error):
                 list(self._reader([variant], strict=True))
                 return None
@@ -452,53 +453,28 @@ class CsvReader:
         width = len(self._columns)
         # pandas writes "" for a missing value in a single-column table.
         is_empty_cell = width == len(row) == 1 and text.startswith('""')
-        if not (any(row) or is_empty_cell or (len(row) > 1 and self._keeps_empty_row(number))) or (
+        is_empty = not any(row)
+        if (is_empty and not (is_empty_cell or (len(row) > 1 and self._keeps_empty_rows))) or (
             len(row) == 1 < width and not row[0].strip(_DOS_EOF).strip()
         ):
             return None
+        rows = self._lines.format.rows
         if row in (self._names, self._header):
-            self._check_repeated_header(row, number)
+            if rows.header_could_be_data and not self._lines.is_sample:
+                where = f"line {number + 1} of {self._lines.path!r}"
+                raise repeated_header_error(row, where, "Csv")
             return None
-        if width and (any(row[width:]) or len(row) == 1 < width):
+        can_pad = is_empty or (self._pads and (len(row) > 1 or rows.confirmed is not None))
+        if width and (any(row[width:]) or (len(row) < width and not can_pad)):
             reason = (
                 f"has a different number of columns than the {width} expected "
                 f"({shortened(', '.join(self._columns))}). {self._column_count_hint(row, number)}"
             )
+            if len(row) < width:
+                reason += ". To fill short rows with empty cells, pass pad_rows=True or --pad-rows"
             return bad_record(self._lines, number, text, reason)
         self._has_rows = True
         return self._finish([(row + [""] * width)[: width or None]])[0]
-
-    def _check_repeated_header(self, row: list[str], number: int) -> None:
-        """Warn if the first row that is skipped as a repeated header could be data."""
-        # Line 0 is the file's own header, whose names the user has also passed as header=.
-        if not (number and self._checks_repeated_header):
-            return
-        self._checks_repeated_header = False
-        text = decode_leniently(self._sample, self._lines.format).replace(BYTE_ORDER_MARK, "")
-        sample: list[list[str]] = []
-        # A malformed row is reported when it is read. The last line is omitted, because it could be
-        # a truncated header.
-        with suppress(csv.Error):
-            sample.extend(self._reader(re.split("[\r\n]+", text)[:-1]))
-        where = f"line {number + 1} of {self._lines.path!r}"
-        warn_if_header_could_be_data(row, sample, where, "Csv")
-
-    def _keeps_empty_row(self, number: int) -> bool:
-        """Return whether a line of only separators, such as ``,,,``, counts as a row.
-
-        It could be a row of NULLs from a database, or padding that a spreadsheet wrote below a
-        table. Only the user knows which.
-        """
-        if not self._empty_rows and not self._lines.is_sample:
-            self._empty_rows = "keep"
-            warn(
-                f"line {number + 1} of {self._lines.path!r} has only separators, and is read as a "
-                "row of missing values. To skip such lines, which spreadsheets leave below tables, "
-                "pass Csv(…, empty_rows='skip') or --empty-rows skip. If they are rows, pass "
-                "'keep'",
-                subject="rows of bare separators",
-            )
-        return self._empty_rows != "skip"
 
     def _column_count_hint(self, row: list[str], number: int) -> str:
         """Return a hint for the error about a row with the wrong number of columns."""
@@ -506,13 +482,15 @@ class CsvReader:
             return f"Quotes join it with the next lines. {NO_QUOTES_HINT}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"
+            if is_short := len(row) < len(self._columns):
+                cause = "The file may be truncated, or a cell has a line break without quotes"
             hint = "It may be a comment" if len(row) == 1 else cause
             if not self._lines.keep_bad:
                 hint += (
                     ": correct the file, or skip such lines with "
                     'Options(on_bad_record="skip:10") or --on-bad-record skip:10'
                 )
-            if len(row) == 1 or number > HEADER_LINES_MAX:
+            if is_short or number > HEADER_LINES_MAX:
                 return hint
             return f"{hint}. If the table begins here, pass Csv(…, skip_lines={number})"
         if self._lines.format.rows.has_given_names:
@@ -532,15 +510,6 @@ class CsvReader:
             f"skip_lines={number}) or --skip-lines {number}. If {self._separator!r} is not the "
             "separator, pass the right one"
         )
-
-
-def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
-    counter(STRAY_QUOTES).add()
-    warn(
-        f"rows of CSV may be lost: stray quotes join lines {first_line + 1} to {last_line + 1} of "
-        f"{path} into one row, but they look like separate rows. {NO_QUOTES_HINT}",
-        subject="stray quotes",
-    )
 
 
 @lru_cache(maxsize=16)

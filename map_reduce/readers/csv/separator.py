@@ -1,8 +1,7 @@
 """Detects the separator of a CSV file from a sample of its first rows.
 
 The sample is parsed with each common separator. The correct one produces rows with one cell per
-column. If several do, the most frequent separator in the first line is used, with a warning. If
-that is inconclusive too, the user has to specify the separator.
+column. If several do, the user has to specify the separator.
 """
 
 from __future__ import annotations
@@ -15,10 +14,9 @@ from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from map_reduce.errors import InputUnreadableError, shortened
+from map_reduce.errors import ambiguous_input, shortened
 from map_reduce.messages.splits import Rows
 from map_reduce.readers.csv.dialect import csv_reader
-from map_reduce.util.user_warnings import warn
 
 SEPARATORS = ",;\t|"
 
@@ -76,7 +74,7 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
     """Return the separator used in ``sample``, which starts at line ``number`` of the file.
 
     Raises:
-        InputUnreadableError: several separators fit, and the first line does not break the tie.
+        InputUnreadableError: several separators fit.
     """
     signs = [sign for sign in SEPARATORS if sign in sample[0]]
     is_plain_header = _has_header(rows) and '"' not in sample[0] and re.search(r"\w", sample[0])
@@ -91,23 +89,22 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
             return best.sign
         rival = usual
     other = rival if usual is best else best
-    problem = (
+    if usual is not None and usual in (best, rival) and _is_only_reading(usual, other, rows):
+        return usual.sign
+    raise ambiguous_input(
         f"the columns from line {number + 1} of {path!r} onward may be separated by {best.sign!r} "
-        f"or {rival.sign!r}: {shortened(sample[0].strip())!r}"
+        f"or {rival.sign!r}: {shortened(sample[0].strip())!r}; pass the right one, as in "
+        f"Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"
     )
-    hint = f"as in Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"
-    if (
-        usual is None
-        or usual not in (best, rival)
-        or (len(usual.first_row) == 1 and (len(rows.columns) > 1 or other.fit >= FIT_RATIO_MIN))
-        or (other.has_decimal_commas and len(other.first_row) > 1 and not _has_header(rows))
-    ):
-        raise InputUnreadableError(f"{problem}; pass the right one, {hint}")
-    warn(
-        f"{problem}. {usual.sign!r} is used; to confirm or change that, pass a separator, {hint}",
-        subject="two separators",
-    )
-    return usual.sign
+
+
+def _is_only_reading(usual: _Candidate, other: _Candidate, rows: Rows) -> bool:
+    """Return whether the first line's separator gives regular rows, and the other one does not."""
+    if other.has_decimal_commas and len(other.first_row) > 1 and not _has_header(rows):
+        return False
+    if len(usual.first_row) == 1:
+        return len(rows.columns) <= 1 and other.fit < FIT_RATIO_MIN
+    return usual.fit == 1 > other.fit or not other.fit
 
 
 def _choose_best_separator(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | None]:

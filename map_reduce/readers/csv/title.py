@@ -4,7 +4,8 @@ The first row is the header, unless all of the following hold:
 
 - A later row could be the header: it contains words that do not recur in their columns.
 - The rows above that row are not the start of a table that gains columns later. If they look like a
-  table, they must be a heading, or a separate block of settings or totals, and the user is warned.
+  table, they must be a heading, or a separate block of settings or totals. The user has to
+  confirm such a block.
 - Each row above is either too short to be the header, or is a remark that is set apart from a table
   with names above numeric columns.
 """
@@ -113,6 +114,20 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
     return title if any(title) else min(found, default=title)
 
 
+def can_start_table(sample: Sequence[str], title: Title, separator: str, quoted: bool) -> bool:
+    """Return whether the lines of a doubtful title also make sense as the start of a table.
+
+    They do if they form a table of their own, or if the first has a name for every column.
+    """
+    rows = _parse(sample[: title.lines + ROWS_COMPARED], separator, quoted)
+    wide = [row for row in rows if row.line < title.lines and len(row.cells) > 1]
+    if title.is_preamble and len(wide) > 1:
+        return True
+    return _is_majority(
+        len(row.cells) <= len(rows[0].cells) <= row.width for row in rows if row.line >= title.lines
+    )
+
+
 def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Title:
     """Decide whether a sheet's header is the row at ``index`` or its first row.
 
@@ -138,7 +153,7 @@ def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> T
 def find_header_below_notes(sample: Sequence[tuple[int, list[str]]], index: int) -> int | None:
     """Return the number of a sheet's likely header row, if the row at ``index`` seems to be a note.
 
-    ``sample`` is as for :func:`detect_sheet_title`. The result is only used in a warning.
+    ``sample`` is as for :func:`detect_sheet_title`.
     """
     rows = _make_sheet_rows(sample[index:])
     for row in rows:

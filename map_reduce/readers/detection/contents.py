@@ -132,6 +132,6 @@ class DetectedRows(RecordKind):
         rows = replace(format.rows, kind=kind)
         if kind == "csv":
             is_default = (format.encoding, format.errors, start) == ("utf-8", "strict", 0)
-            rows = replace(rows, guesses_title=True, guesses_encoding=is_default)
+            rows = replace(rows, guesses_title=True, guesses_encoding=is_default, confirmed=())
         format = replace(format, rows=rows)
         return self._create_kind(rows).detect_layout(first, format, start, path)

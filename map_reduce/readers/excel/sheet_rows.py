@@ -8,21 +8,27 @@ from __future__ import annotations
 
 import datetime
 import json
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.errors import InputUnreadableError
+from map_reduce.errors import ambiguous_input
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.csv.title import ROWS_COMPARED, detect_sheet_title, find_header_below_notes
+from map_reduce.readers.excel.cell_ranges import fill_merged_cells, without_totals
 from map_reduce.readers.excel.workbooks import Sheet
+from map_reduce.readers.first_rows import (
+    TableStart,
+    check_first_rows,
+    header_could_be_data,
+    repeated_header_error,
+)
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
-from map_reduce.readers.repeated_headers import warn_if_header_could_be_data
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
+from map_reduce.readers.total_rows import check_no_total_row
 from map_reduce.readers.unique_names import column_letter, name_columns
 from map_reduce.util.column_names import AnySpellingRow
-from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.readers.excel.workbook_cells import NumberedRow
@@ -108,7 +114,6 @@ class _SheetText(ConvertedText):
         self._sheet = sheet
         self._where = f"the sheet {sheet.name!r} in {path!r}"
         self._has_given_names = bool(wanted.columns)
-        self._has_warned = False
         filled = (
             (number, row)
             for number, row in sheet.rows()
@@ -119,37 +124,72 @@ class _SheetText(ConvertedText):
             others = ", ".join(map(repr, sheet.others))
             self.findings.append(f"the sheet {sheet.name!r}, not {others} (sheet=)")
         self._names: dict[int, Any] = {}
+        number = 0
         self.columns: dict[int, str] = {}
         if sample and wanted.columns:
             first_column = min(min(_filled_columns(row)) for _, row in sample)
             self.columns = dict(enumerate(wanted.columns, first_column))
+            if self._to_cells(sample[0][1]) == [*wanted.columns] and not self._follows_same_row(
+                sample[0]
+            ):
+                (number, self._names), *sample = sample
         elif sample:
             titles = _count_title_rows(sample) if wanted.skip < 0 else 0
             if wanted.skip < 0:
-                _warn_if_header_is_note(sample, titles, self._where)
-            if titles:
-                _check_title(sample, titles, self._where)
+                _check_header(sample, titles, self._where)
             (number, self._names), *sample = sample[titles:]
             self.columns = _name_columns(self._names, sample)
             if titles:
                 self.findings.append(f"a header in row {number + 1}, below a title (skip_lines=)")
-        self._sample = sample
-        self._rows = chain(sample, filled)
+        rows = {at: self._to_cells(row) for at, row in sample if row != self._names}
+        names = wanted.columns or self._to_cells(self._names)
+        self._table = TableStart(
+            names, number, [*rows.values()], min(rows, default=0), self._where, wanted
+        )
+        check_first_rows(self._table, [*self.columns.values()])
+        self._rows = self._trim_end(chain(sample, filled), wanted.skip_last)
+        if sheet.merged and self.columns:
+            self._rows = fill_merged_cells(self._rows, sheet.merged, min(self.columns))
+
+    def _to_cells(self, row: dict[int, Any]) -> list[str]:
+        return [str(row[at]) if _is_filled(row.get(at)) else "" for at in self.columns]
+
+    def _follows_same_row(self, first: NumberedRow) -> bool:
+        """Return whether an equal row is among those that ``skip_lines`` skips."""
+        above = takewhile(lambda other: other[0] < first[0], self._sheet.rows())
+        return any(row == first[1] for _, row in above)
+
+    def _trim_end(
+        self, rows: Iterator[NumberedRow], skip_last: int | None
+    ) -> Iterator[NumberedRow]:
+        """Yield the data rows. Raises InputUnreadableError for a total that is not declared."""
+        if skip_last:
+            rows = _without_last(rows, skip_last)
+        if skip_last != 0 and self._sheet.totals:
+            rows = without_totals(rows, self._sheet.totals)
+        last: deque[dict[int, Any]] = deque(maxlen=SAMPLE_ROWS)
+        for number, row in rows:
+            last.append(row)
+            yield number, row
+        if skip_last is None and not self._sheet.totals:
+            check_no_total_row([*map(self._to_cells, last)], self._where, "Excel")
 
     def __iter__(self) -> Iterator[ChunkWithProgress]:
         encode = json.JSONEncoder(default=_encode_time, separators=(",", ":")).encode
         bytes_max = max(ALWAYS_WRITTEN_BYTES, LINES_RATIO_MAX * self._size_bytes)
         chunk = bytearray()
         written = total_bytes = 0
-        has_checked_header = False
+        could_be_data = not self._has_given_names and header_could_be_data(
+            [*self._table.names], self._table.rows
+        )
         for number, row in self._rows:
             if row == self._names:
-                if not has_checked_header:
-                    has_checked_header = True
-                    self._check_repeated_header(number)
+                if could_be_data:
+                    where = f"row {number + 1} of {self._where}"
+                    raise repeated_header_error(self._table.names, where, "Excel")
                 continue
             if not (self._has_given_names or row.keys() <= self.columns.keys()):
-                self._warn_about_skipped_columns(number, row)
+                self._check_unnamed_columns(number, row)
             line = encode([*map(row.get, self.columns)])
             chunk += b"\n" * (number - written) + f"{line}\n".encode()
             written = number + 1
@@ -164,22 +204,23 @@ class _SheetText(ConvertedText):
         if chunk:
             yield bytes(chunk), self._size_bytes
 
-    def _check_repeated_header(self, number: int) -> None:
-        header, *sample = (
-            cells for _, cells in _to_strings([(number, self._names), *self._sample])
-        )
-        warn_if_header_could_be_data(header, sample, f"row {number + 1} of {self._where}", "Excel")
-
-    def _warn_about_skipped_columns(self, number: int, row: dict[int, Any]) -> None:
-        if not self._has_warned and (others := _filled_columns(row) - self.columns.keys()):
-            self._has_warned = True
-            cell = f"{column_letter(min(others))}{number + 1}"
-            warn(
-                f"cells of {self._where} are skipped, such as {cell}: their column has no name, "
-                f"and is empty in the first {SAMPLE_ROWS} rows. To read them, name the column in "
-                "the sheet, or pass Excel(…, header=[…], skip_lines=…)",
-                subject="cells beside the table",
+    def _check_unnamed_columns(self, number: int, row: dict[int, Any]) -> None:
+        if others := _filled_columns(row) - self.columns.keys():
+            raise ambiguous_input(
+                f"cell {column_letter(min(others))}{number + 1} of {self._where} would be skipped: "
+                f"its column has no name, and is empty in the first {SAMPLE_ROWS} rows. Name the "
+                "column in the sheet, or pass Excel(…, header=[…], "
+                f"skip_lines={self._table.number}) with a name for each column to read, from "
+                f"{column_letter(min(self.columns))} on"
             )
+
+
+def _without_last(rows: Iterable[NumberedRow], count: int) -> Iterator[NumberedRow]:
+    held: deque[NumberedRow] = deque()
+    for row in rows:
+        held.append(row)
+        if len(held) > count:
+            yield held.popleft()
 
 
 def _is_filled(cell: Any) -> bool:
@@ -233,39 +274,23 @@ def _to_strings(rows: list[NumberedRow]) -> list[tuple[int, list[str]]]:
     ]
 
 
-def _warn_if_header_is_note(sample: list[NumberedRow], titles: int, where: str) -> None:
-    """Warn if the row after the ``titles`` title rows seems to be a note above the real header."""
-    likely = find_header_below_notes(_to_strings(sample[: titles + NOTE_ROWS_MAX]), titles)
-    if likely is not None:
-        used = sample[titles][0]
-        warn(
-            f"the column names in {where} are taken from row {used + 1}, which seems to be a note "
-            f"above the table. If row {likely + 1} has the names, pass "
-            f"Excel(…, skip_lines={likely}) or --skip-lines {likely}. To confirm row {used + 1}, "
-            f"pass skip_lines={used}",
-            subject="title or names",
-        )
+def _check_header(sample: list[NumberedRow], titles: int, where: str) -> None:
+    """Check that the row after the ``titles`` title rows is the only one that can be the header.
 
-
-def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
-    """Check that the first ``titles`` rows of a sheet are really a title.
-
-    Raise an error if they could be part of the table, and warn in less clear cases.
+    Raises:
+        InputUnreadableError: the title could be part of the table, or that row seems to be a note.
     """
-    rows = sample[: titles + 1 + ROWS_COMPARED]
-    title = detect_sheet_title(_to_strings(rows), titles)
-    first, last = rows[0][0], rows[titles][0]
-    if title.lines == first:
-        raise InputUnreadableError(
-            f"either row {first + 1} or row {last + 1} of {where} could hold the column names. "
-            f"Pass Excel(…, skip_lines={first}) for the first, or skip_lines={last} for the second"
-        )
-    if title.other_lines is not None:
-        warn(
-            f"the column names in {where} are taken from row {last + 1}, and the rows above it "
-            f"are skipped as a title. To confirm that, pass Excel(…, skip_lines={last}) or "
-            f"--skip-lines {last}. If row {first + 1} has the names, pass skip_lines={first}",
-            subject="title or names",
+    used = sample[titles][0]
+    other = find_header_below_notes(_to_strings(sample[: titles + NOTE_ROWS_MAX]), titles)
+    if other is None and titles:
+        title = detect_sheet_title(_to_strings(sample[: titles + 1 + ROWS_COMPARED]), titles)
+        other = None if title.other_lines is None else sample[0][0]
+    if other is not None:
+        upper, lower = sorted((used, other))
+        raise ambiguous_input(
+            f"either row {upper + 1} or row {lower + 1} of {where} could hold the column names. "
+            f"Pass Excel(…, skip_lines={upper}) or --skip-lines {upper} for the first, or "
+            f"skip_lines={lower} for the second"
         )
 
 

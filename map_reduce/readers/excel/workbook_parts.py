@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import io
 import posixpath
+import re
 import zipfile
 from collections.abc import Iterator
+from typing import IO
 from xml.parsers import expat
 
 from map_reduce.errors import InputUnreadableError
@@ -37,6 +39,8 @@ DEPTH_MAX = 100
 
 _CHUNK_BYTES = 1 << 13
 """Read size for XML. Larger chunks are slower, because all their elements are alive together."""
+
+_SEARCH_BYTES = 1 << 16
 
 Element = tuple[str, str, dict[str, str], str]
 """An XML element as ``(parent name, name, attributes, text)``, without namespace prefixes."""
@@ -89,15 +93,9 @@ class WorkbookParts:
 
     def elements(self, name: str) -> Iterator[Element]:
         """Yield the XML elements of a part, children before their parents."""
-        part = self._parts[name.lower()]
-        self._check_size(part.file_size, part.compress_size)
-        # zipfile decompresses the other methods without limiting the output size.
-        if part.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
-            raise ValueError(f"{name} is not compressed with deflate")
-        self._check_tags(part)
         parser, completed = _create_parser()
         bytes_in_element = 0
-        with self._archive.open(part) as file:
+        with self._open(name) as file:
             # The parser rescans an unfinished tag with each chunk, so long tags get larger chunks.
             while chunk := file.read(_CHUNK_BYTES + bytes_in_element // 32):
                 parser.Parse(chunk, False)  # noqa: FBT003
@@ -110,6 +108,26 @@ class WorkbookParts:
                 completed.clear()
         parser.Parse(b"", True)  # noqa: FBT003
         yield from completed
+
+    def find_all(self, name: str, pattern: re.Pattern[bytes]) -> set[bytes]:
+        """Return the matches of a pattern within the tags of a part, without parsing the XML."""
+        found: set[bytes] = set()
+        rest = b""
+        with self._open(name) as file:
+            while chunk := file.read(_SEARCH_BYTES):
+                text = rest + chunk
+                found.update(pattern.findall(text))
+                rest = text[max(text.rfind(b"<"), len(text) - _SEARCH_BYTES, 0) :]
+        return found
+
+    def _open(self, name: str) -> IO[bytes]:
+        part = self._parts[name.lower()]
+        self._check_size(part.file_size, part.compress_size)
+        # zipfile decompresses the other methods without limiting the output size.
+        if part.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
+            raise ValueError(f"{name} is not compressed with deflate")
+        self._check_tags(part)
+        return self._archive.open(part)
 
     def _check_tags(self, part: zipfile.ZipInfo) -> None:
         """Reject a part with too many tags. Counting tags is 100 times faster than parsing them."""

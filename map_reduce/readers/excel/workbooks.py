@@ -7,7 +7,14 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from map_reduce.errors import InputUnreadableError, MapReduceError, did_you_mean, shortened
+from map_reduce.errors import (
+    InputUnreadableError,
+    MapReduceError,
+    ambiguous_input,
+    did_you_mean,
+    shortened,
+)
+from map_reduce.readers.excel.cell_ranges import find_merged_cells, find_total_rows
 from map_reduce.readers.excel.workbook_parts import WorkbookParts
 from map_reduce.util import hints
 
@@ -19,22 +26,26 @@ _OLD_OFFICE_MAGIC = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"
 _COVER_ROWS_MAX = 5
 """Maximum number of single-cell rows for a sheet to be treated as a cover page."""
 
+_NOTE_ROWS_MAX = 50
+"""Maximum number of single-cell rows for a further sheet to be treated as notes."""
+
 
 class Sheet:
     """One sheet of an in-memory workbook.
 
     Args:
-        wanted: the sheet's name, "/" followed by its index, or "" for the first visible sheet that
-            contains a table.
+        wanted: the sheet's name, "/" followed by its index, or "" for the only visible sheet that
+            has data.
 
     Attributes:
         name: the sheet's name.
         others: the names of the other visible sheets.
         parts: the XML files in the workbook.
+        merged, totals: the merged ranges, and the total rows of tables.
 
     Raises:
-        InputUnreadableError: the file is not a workbook, exceeds a limit or has no such sheet, or
-            openpyxl is not installed.
+        InputUnreadableError: the file is not a workbook, exceeds a limit, has no such sheet or
+            several with data, or openpyxl is not installed.
     """
 
     def __init__(self, data: bytes, path: str, wanted: str) -> None:
@@ -58,6 +69,15 @@ class Sheet:
                 self._part = [*names][_find_sheet([*names.values()], wanted, path)]
             else:
                 self._part = _choose_sheet(self._cells, visible)
+                if others := _find_other_tables(self._cells, visible, self._part):
+                    listed = ", ".join(repr(names[part]) for part in (self._part, *others))
+                    raise ambiguous_input(
+                        f"{path!r} has several sheets with data: {listed}. Choose one with "
+                        f"Excel(…, sheet={names[self._part]!r}) or --sheet. To read several, read "
+                        "each with its own Excel(…), and combine them with concat"
+                    )
+            self.merged = find_merged_cells(self.parts, self._part)
+            self.totals = find_total_rows(self.parts, self._part)
         self.name = names[self._part]
         self.others = [names[part] for part in visible if part != self._part]
 
@@ -120,3 +140,16 @@ def _choose_sheet(cells: WorkbookCells, sheets: list[str]) -> str:
         if widths:
             with_cells.append(sheet)
     return (with_cells or sheets)[0]
+
+
+def _find_other_tables(cells: WorkbookCells, sheets: list[str], chosen: str) -> list[str]:
+    """Return the sheets besides ``chosen`` that have data, and not only a cover page or notes."""
+    others = []
+    for sheet in sheets:
+        if sheet == chosen:
+            continue
+        rows = [row for _, row in islice(cells.rows(sheet), _NOTE_ROWS_MAX + 1)]
+        is_table = len(rows) > _NOTE_ROWS_MAX or sum(len(row) > 1 for row in rows) > 1
+        if is_table or (len(rows) > 1 and rows[0] == next(cells.rows(chosen))[1]):
+            others.append(sheet)
+    return others

@@ -50,8 +50,8 @@ class Lines:
         start: the offset of the first byte to read, after any decompression.
         packed: whether the text was decompressed, for messages.
         keep_bad: return :class:`Undecodable` for lines that cannot be decoded, instead of raising.
-        is_sample: whether this is only a sample. The job reads the lines again, and issues any
-            warnings then.
+        is_sample: whether this is only a sample. The job reads the lines again, and reports any
+            problems then.
 
     Attributes:
         is_plain: whether the text is strict UTF-8 with ``\n`` as its line terminator.
@@ -83,6 +83,8 @@ class Lines:
         self._packed = packed
         uses_lf = format.line_end == "\n"
         self.is_plain = uses_lf and self.ends.encoding == "utf-8" and format.errors == "strict"
+        # The csv module needs the \r of a line ending, which can be part of a quoted cell.
+        self._keeps_returns = uses_lf and format.rows.kind == "csv"
         self._decoder = None
         if self.ends.is_stateful:
             self._decoder = codecs.getincrementaldecoder(format.encoding)(format.errors)
@@ -133,7 +135,7 @@ class Lines:
         return lines
 
     def _split(self, data: bytes) -> list[str]:
-        if self.is_plain:
+        if self.is_plain and not self._keeps_returns:
             return lines_of(data)
         if self._decoder:
             is_terminated = data.endswith(self.ends.mark)
@@ -145,9 +147,9 @@ class Lines:
             if error := find_encoding_conflict(data, self.format):
                 raise error
         text = data.decode(self.format.encoding, self.format.errors)
-        if self.format.line_end == "\n":
+        if self.format.line_end == "\n" and not self._keeps_returns:
             return split_lines(text)
-        if self.format.line_end != "\r":
+        if self.format.line_end not in ("\r", "\n"):
             text = text.replace("\r\n", "\n")
         lines = text.split(self.format.line_end)
         return lines if lines[-1] else lines[:-1]

@@ -26,7 +26,7 @@ from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
 from map_reduce.errors import InputError
 from map_reduce.maps import Fields
 from map_reduce.messages import BlockText, TextFormat
-from map_reduce.readers.record_kind import ConvertedText
+from map_reduce.readers.record_kind import TAIL_BYTES, ConvertedText
 from map_reduce.readers.split_reader import (
     peek_pipe_streams,
     read_downloaded_streams,
@@ -208,10 +208,13 @@ def _sample_file(
     after = own[-1].start + len(own[-1].data)
     # Sampling at further positions requires a local file that is neither compressed nor converted.
     is_converted = first.packed or first.format.rows.kind == "items"
-    if whole and positions and not (is_converted or path in files.stored) and after < whole.end:
+    size = whole.end if whole else 0
+    if first.format.rows.skip_last:
+        # The skipped rows, such as a total, must not affect the types.
+        size -= TAIL_BYTES
+    if whole and positions and not (is_converted or path in files.stored) and after < size:
         offsets = (
-            whole.end * step // positions - POSITION_SAMPLE_BYTES
-            for step in range(1, positions + 1)
+            size * step // positions - POSITION_SAMPLE_BYTES for step in range(1, positions + 1)
         )
         with open_file(path) as file:
             # The sampled ranges must not overlap, so that no cell is counted twice.
@@ -222,7 +225,7 @@ def _sample_file(
                 # read is one unit longer, so that the last range still reaches the end of the file.
                 start = earliest // CODE_UNIT_BYTES * CODE_UNIT_BYTES
                 data = file.read_at(
-                    start, min(POSITION_SAMPLE_BYTES + CODE_UNIT_BYTES, whole.end - start)
+                    start, min(POSITION_SAMPLE_BYTES + CODE_UNIT_BYTES, size - start)
                 )
                 # Keep only whole lines that are not in the sample yet.
                 end = len(data) if start + len(data) == whole.end else ends.last(data)

@@ -66,7 +66,7 @@ def get_format_key_fields(format: TextFormat) -> tuple[object, ...]:
     :func:`with_converters` adds the converters' code instead.
     """
     # The unread columns are omitted, because they are part of the feed's key.
-    *rows, cells, _, partitions, _ = astuple(format.rows)
+    *rows, cells, _, partitions, _, skip_last, confirmed, _ = astuple(format.rows)
     if cells is not None:
         types = tuple(
             replace(one, form="", function=0) if one.function else one for one in cells.types
@@ -74,10 +74,12 @@ def get_format_key_fields(format: TextFormat) -> tuple[object, ...]:
         # The omitted field is only used for a warning.
         *rules, named, _, empty_rows = astuple(replace(cells, types=types))
         rows.append([*rules, named] if named else rules)
-        if empty_rows == "skip":
+        if empty_rows:
             rows.append({"empty_rows": empty_rows})
     if partitions:
         rows.append({"partitions": partitions})
+    if skip_last is not None or confirmed:
+        rows.append({"skip_last": skip_last, "confirmed": confirmed})
     return (*astuple(format)[:-1], rows)
 
 

@@ -24,6 +24,7 @@ from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat
 from map_reduce.messages.cache import ContentStamp
 from map_reduce.messages.splits import without_columns
 from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.record_kind import TAIL_BYTES
 from map_reduce.readers.storage.checksums import hash_bytes
 from map_reduce.readers.tables.partition_columns import (
     find_raw_partition_values,
@@ -139,6 +140,13 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
         )
         folders = _list_folders(text.path, text.format)
         digest = digest_values("file", data, *reading, *folders)
+        if (
+            text.format.rows.kind == "csv"
+            and text.start
+            and text.file_size - text.end <= TAIL_BYTES
+        ):
+            # The reader treats the last rows of a file differently, and looks ahead to find them.
+            digest = digest_values(digest, *scan.digests[scan.parts.index(text) :])
         stamp = None
         if scan.stamp is not None:
             start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
