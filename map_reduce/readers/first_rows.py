@@ -133,8 +133,8 @@ def repeated_header_error(header: Sequence[str], where: str, reader: str) -> Inp
     return ambiguous_input(
         f"{where} equals the header, but could be data. To keep such rows, give the columns other "
         f"names: pass {reader}(…, header=[…], skip_lines=N) or --header NAMES --skip-lines N, "
-        "where N is the number of lines above the data. To skip such rows, pass the file's own names, "
-        f"header={shortened(repr([*header]), 300)}, and skip only the lines above them"
+        "where N is the number of lines above the data. To skip such rows, pass the file's "
+        f"own names, header={shortened(repr([*header]), 300)}, and skip only the lines above them"
     )
 
 
@@ -146,18 +146,20 @@ def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
     numbers = [*filter(_is_number_or_date, names)]
     if not numbers:
         return False
-    if names == [*map(str, range(len(names)))] or (
-        len(numbers) >= NUMBERED_COLUMNS_MIN
-        and numbers in ([*map(str, range(start, start + len(numbers)))] for start in (0, 1))
-        and not _is_number_or_date(names[0])
-    ):
+    if names == [*map(str, range(len(names)))]:
         return False
-    alike = [
-        not _is_year(name) and _digit_pattern(name) in map(_digit_pattern, cells)
+    sequences = ([*map(str, range(start, start + len(numbers)))] for start in (0, 1))
+    if NUMBERED_COLUMNS_MIN <= len(numbers) < len(names) and numbers in sequences:
+        return False
+    numeric = [
+        (name, cells)
         for name, *cells in zip(names, *rows, strict=True)
         if any(cells) and all(map(_is_number_or_date, filter(None, cells)))
     ]
-    return bool(alike) and all(alike)
+    return any(name for name, _ in numeric) and all(
+        not _is_year(name) and _digit_pattern(name) in map(_digit_pattern, cells)
+        for name, cells in numeric
+    )
 
 
 def _find_numeric_columns(rows: list[list[str]]) -> list[bool]:
@@ -176,7 +178,7 @@ def _has_names(first: list[str], others: list[list[str]]) -> bool:
 
 def _has_units(first: list[str], others: list[list[str]]) -> bool:
     """Return whether ``first`` looks like a row of units, with words only in numeric columns."""
-    if not others or not all(map(_is_unit, filter(None, first))):
+    if len(others) < 2 or not all(map(_is_unit, filter(None, first))):
         return False
     cells = [*zip(first, _find_numeric_columns(others), strict=True)]
     if any(cell.strip(" -") for cell, is_numeric in cells if not is_numeric):

@@ -126,7 +126,6 @@ KEYWORD_HINTS = {
         'write Csv("data.csv", types="infer", missing=["N/A"])'
     ),
     ("Csv Excel", "skiprows"): "write skip_lines=1",
-    ("Csv Excel", "skipfooter"): "write skip_last=1",
     ("Csv", "escapechar"): r'write escape="\\"',
     ("Csv Parquet", "usecols"): 'write columns=["city"]',
     ("server.read Excel JsonLines JsonArray", "columns usecols"): (

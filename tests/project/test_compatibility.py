@@ -65,12 +65,16 @@ OTHER_VARIABLES = [
 ]
 """Environment variables that are not settings of nodes."""
 
-NEW_NAMES: set[str] = set()
+NEW_NAMES: set[str] = {
+    f"map_reduce.{module}{name}"
+    for module in ("", "job.")
+    for name in ("Csv.pad_rows", "Csv.skip_last", "Excel.skip_last")
+}
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """
-    attributes_of blames_no_file did_you_mean give_attributes is_missing_package made shortened
-    shown slots_of with_article with_type_of without_stop_iteration
+    ambiguous_input attributes_of blames_no_file did_you_mean give_attributes is_missing_package
+    made shortened shown slots_of with_article with_type_of without_stop_iteration
 """
 INTERNAL_NAMES = {
     *(f"map_reduce.errors.{name}" for name in ERROR_HELPERS.split()),

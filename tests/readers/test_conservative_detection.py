@@ -72,14 +72,14 @@ def test_rows_with_too_few_columns_are_not_mistaken_for_title(save, above):
         "item,kg\nnut,1\nbolt,2\n\n",
         "tag,n\n#nut,1\n#bolt,2\n#pin,3\n\n",
         "event,level\nerror: no nut,high\nerror: no bolt,low\n\n",
-        "item\nnut\nbolt\n",
-        "item name\nlong nut\nshort nut\nold bolt\n",
     ],
 )
-def test_skipped_title_causes_warning_if_it_looks_like_data(save, above):
+def test_title_that_looks_like_a_table_must_be_confirmed(save, tmp_path, above):
     lines = above.count("\n")
-    with pytest.warns(MapReduceWarning, match=rf"skipped.*skip_lines={lines}.*skip_lines=0"):
-        found = rows(save(above + "nail,east,soon\n" + "pin,west,5\n" * 30))
+    path = save(above + "nail,east,soon\n" + "pin,west,5\n" * 30)
+    with pytest.raises(InputUnreadableError, match=rf"skip_lines=0.*skip_lines={lines}"):
+        rows(path)
+    found = [row for _, row in records(Csv(path, skip_lines=lines), tmp_path)]
     assert found == [{"nail": "pin", "east": "west", "soon": "5"}] * 30
 
 
@@ -104,33 +104,38 @@ def test_corrupt_row_does_not_change_detected_separator_or_header(save):
     [
         ("item, kg\nnut,soon\nbolt,1\n", {"item": "nut", "kg": "soon"}, 0),
         ("Stock, May\n\nitem,kg\nbolt,1\n", {"item": "bolt", "kg": "1"}, 2),
-        ("Shop,north\nDay,1.5.\n\nitem,kg,n\nnut,1,2\n", {"item": "nut", "kg": "1", "n": "2"}, 3),
-        ("Shop,north\n\nitem,kg,n\nnut,1,2\n", {"item": "nut", "kg": "1", "n": "2"}, 2),
-        ("Stock, May\nitem,kg,n\nnut,1,2\n", {"item": "nut", "kg": "1", "n": "2"}, 1),
-        ("Stock\nitem, kg\nnut, 1\n", {"item": "nut", "kg": "1"}, 1),
-        ("Log\n" + "error: full\n" * 5 + "item,kg\nnut,1\n", {"item": "nut", "kg": "1"}, 6),
-        ("Our stock\nitem,shop\nbolt,east\n", {"item": "bolt", "shop": "east"}, 1),
     ],
 )
-def test_two_candidate_header_rows_cause_warning(save, tmp_path, text, first, advice):
-    with pytest.warns(MapReduceWarning, match=rf"confirm that, pass Csv\(…, skip_lines={advice}"):
-        assert rows(save(text))[0] == first
+def test_two_candidate_header_rows_raise(save, tmp_path, text, first, advice):
+    with pytest.raises(InputUnreadableError, match=rf"either line .*skip_lines={advice}"):
+        rows(save(text))
     assert records(Csv(save(text), skip_lines=advice), tmp_path)[0][1] == first
 
 
-@pytest.mark.parametrize("title", ["# a\n# b, c\n", "From:,May\nTo:,June\n", "Stock\nin May\n\n"])
-def test_multiline_title_is_skipped(save, title):
+@pytest.mark.parametrize(
+    "title",
+    [
+        "# a\n# b, c\n",
+        "From:,May\nTo:,June\n",
+        "Stock\nin May\n\n",
+        "Shop,north\n\n",
+        "Shop,north\nDay,1.5.\n\n",
+        "Stock, May\n",
+        "Log\n" + "error: full\n" * 5,
+        "Our stock\n",
+    ],
+)
+def test_title_that_cannot_be_the_header_is_skipped(save, title):
     assert rows(save(f"{title}item,shop,kg\nnut,east,1\n")) == [
         {"item": "nut", "shop": "east", "kg": "1"}
     ]
 
 
-def test_title_in_archive_member_causes_warning(tmp_path):
+def test_title_in_archive_member_is_skipped(tmp_path):
     with zipfile.ZipFile(tmp_path / "a.zip", "w") as archive:
         archive.writestr("a.csv", "item,kg\nnut,1\n")
         archive.writestr("b.csv", "Stock\n\nitem,kg\nnut,2\n")
-    with pytest.warns(MapReduceWarning, match=r"b\.csv.* above line 3 .* title"):
-        assert sequential(Csv(tmp_path / "a.zip"), WEIGHTS, reducers.sum) == {"nut": 3}
+    assert sequential(Csv(tmp_path / "a.zip"), WEIGHTS, reducers.sum) == {"nut": 3}
 
 
 def table(separator, *cells, other="1"):

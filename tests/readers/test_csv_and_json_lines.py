@@ -50,19 +50,20 @@ def test_rows_written_by_csv_module_are_read_back(
     writer = csv.writer(text, delimiter=separator)
     writer.writerows([["x", "y", "z"], *table])
     lines = text.getvalue().split("\n")
-    expected = [[cell.replace("\r\n", "\n") for cell in row] for row in table if any(row)]
+    expected = [[*row] for row in table if any(row)]
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         shrink(patch, split_bytes, read_bytes)
         path = Path(name, "a")
         path.write_bytes(text.getvalue().encode(encoding))
-        found = records(Csv(path, encoding=encoding), path.parent)
+        found = records(Csv(path, encoding=encoding, quotes=True), path.parent)
         assert [list(row.values()) for _, row in found] == expected
         assert all(list(row) == ["x", "y", "z"] for _, row in found)
         # A row's number is the number of its first line.
         for number, row in found:
             first = row["x"].partition("\n")[0].replace('"', '""')
             assert lines[number].removeprefix('"').startswith(first)
-        rows = records(Csv(path, encoding=encoding, header=False, separator=separator), path.parent)
+        lists = Csv(path, encoding=encoding, header=False, separator=separator, quotes=True)
+        rows = records(lists, path.parent)
         assert [row for _, row in rows] == [["x", "y", "z"], *expected]
 
 
@@ -154,7 +155,7 @@ ANN = {"name": "ann", "city": "Rome"}
         ("ann,Rome\n", {"header": ["name", "city"]}, [(0, ANN)]),
         ("ann,Rome\n", {"header": False}, [(0, ["ann", "Rome"])]),
         ("a;b,c\n1;2\n", {"separator": ";"}, [(1, {"a": "1", "b,c": "2"})]),
-        ("a,b,c\n1,2\n", {}, [(1, {"a": "1", "b": "2", "c": ""})]),
+        ("a,b,c\n1,2\n", {"pad_rows": True}, [(1, {"a": "1", "b": "2", "c": ""})]),
         ('a,b\n5" pipe,6" pipe\n7" pipe,\n', {}, [(1, {"a": '5" pipe', "b": '6" pipe'}),
                                                    (2, {"a": '7" pipe', "b": ""})]),
         ("name,city\n", {}, []),

@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import csv
-import warnings
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from map_reduce import Csv, ServerInterface, reducers
-from map_reduce.errors import InputUnreadableError, MapReduceWarning
+from map_reduce import Csv, Options, ServerInterface, reducers
+from map_reduce.errors import InputUnreadableError
 from map_reduce.testing import sequential
-
-pytestmark = pytest.mark.filterwarnings(
-    "error:rows of CSV may be lost", "error:the columns from line"
-)
 
 
 def rows_of(folder: Path, text: str, **how: Any) -> list[Any]:
@@ -35,8 +30,9 @@ def rows_of(folder: Path, text: str, **how: Any) -> list[Any]:
         ("id,a|b|c\n1,2\n3,4\n", {}, ["1", "2"]),
         ("id;name;lat,lon\n1;x;3,4\n", {}, ["1", "x", "3,4"]),
         ('a,"b;c;d"\n1,"2;3;4"\n', {}, ["1", "2;3;4"]),
-        ("a,b,c;d\n1,2\n3,4\n", {}, ["1", "2", ""]),
+        ("a,b,c;d\n1,2\n3,4\n", {"pad_rows": True}, ["1", "2", ""]),
         ("x,y,z;1\nu;2\nv;3\nw;4\n", {"header": False}, ["x,y,z", "1"]),
+        ("red\nred|blue\ngreen|blue\nred|green\n", {"header": False}, ["red"]),
         ("1,a\n" + "2,b;c\n" * 20, {"header": False}, ["1", "a"]),
         ("1,5;2,5\n3,5;4,5\n", {"header": ["a", "b"]}, ["1,5", "2,5"]),
     ],
@@ -70,23 +66,21 @@ def test_ambiguous_separator_is_rejected(tmp_path: Path, text: str, how: Any) ->
         ("id,low|high,n\n1,3|4,2\n5,6|7,8\n", True),
         ("1,Ann,x|y\n2,Bob,z|w\n", False),
         ('1,"TV 32""",x|y\n2,Radio,z|w\n', False),
-        ("red\nred|blue\ngreen|blue\nred|green\n", False),
     ],
 )
-def test_comma_is_chosen_with_warning_if_another_separator_also_fits(
-    tmp_path: Path, text: str, header: bool, sign: str
-) -> None:
+def test_two_separators_that_fit_raise(tmp_path: Path, text: str, header: bool, sign: str) -> None:
     text = text.replace("|", sign)
-    with pytest.warns(UserWarning, match="',' is used.*separator="):
-        found = rows_of(tmp_path, text, header=header)
+    with pytest.raises(InputUnreadableError, match=r"may be separated by .*separator="):
+        rows_of(tmp_path, text, header=header)
+    found = rows_of(tmp_path, text, header=header, separator=",")
     assert found == [*(csv.DictReader if header else csv.reader)(text.splitlines())]
-    assert found == rows_of(tmp_path, text, header=header, separator=",")
 
 
-def test_ragged_rows_use_comma_separator_with_warning(tmp_path: Path) -> None:
+def test_ragged_rows_that_fit_another_separator_raise(tmp_path: Path) -> None:
     text = "Ann,a|b,tea,jam\nBob,c|d\nCy,e|f,tea\n"
-    with pytest.warns(UserWarning, match="',' is used"):
-        assert rows_of(tmp_path, text, header=False) == [*csv.reader(text.splitlines())]
+    with pytest.raises(InputUnreadableError, match="separator="):
+        rows_of(tmp_path, text, header=False)
+    assert rows_of(tmp_path, text, header=False, separator=",") == [*csv.reader(text.splitlines())]
 
 
 @pytest.mark.parametrize(
@@ -147,17 +141,23 @@ def test_rows_between_stray_quotes_are_reported(
 ) -> None:
     text = "\n".join(["n,title,shop", "0,a,x", *lines, "9,z,x"]).replace(",", separator)
     place = f"lines 3 to {len(lines) + 2} of .*quotes=False"
-    with pytest.warns(UserWarning, match=place):
-        assert len(rows_of(tmp_path, text, header=header)) == 3 + (not header)
-    # This module's warning filter turns the warning into an error.
-    with pytest.raises(MapReduceWarning, match=place):
+    with pytest.raises(InputUnreadableError, match=place):
         rows_of(tmp_path, text, header=header)
-    assert len(rows_of(tmp_path, text, quotes=False)) == len(lines) + 2
+    assert len(rows_of(tmp_path, text, header=header, quotes=True, pad_rows=True)) == 3 + (
+        not header
+    )
+    assert len(rows_of(tmp_path, text, quotes=False, pad_rows=True)) == len(lines) + 2
 
 
 @pytest.mark.parametrize("dialect", ["excel", "excel-tab"])
-def test_multiline_cells_cause_no_stray_quote_warning(tmp_path: Path, dialect: str) -> None:
-    cells = ["1 High Street\nYork, UK", '{\n"a": 1,\n"b": 2,\n"c": 3\n}', "a,b\nc,d", "a\tb\nc\td"]
+def test_multiline_cells_are_not_taken_for_stray_quotes(tmp_path: Path, dialect: str) -> None:
+    cells = [
+        "1 High Street\nYork, UK",
+        '{\n"a": 1,\n"b": 2,\n"c": 3\n}',
+        "a,b\nc,d",
+        "x\n1,000 men\ny",
+        "a\tb\nc\td",
+    ]
     path = tmp_path / "written"
     with path.open("w", newline="") as file:
         csv.writer(file, dialect).writerows([("n", "text"), *enumerate(cells)])
@@ -166,22 +166,16 @@ def test_multiline_cells_cause_no_stray_quote_warning(tmp_path: Path, dialect: s
 
 def test_row_broken_by_stray_quotes_suggests_disabling_quoting(tmp_path: Path) -> None:
     for last in ('3,7"', '3,"c, d"'):
-        with (
-            pytest.warns(UserWarning, match="lines 2 to 4"),
-            pytest.raises(InputUnreadableError, match="quotes=False"),
-        ):
+        with pytest.raises(InputUnreadableError, match=r"lines 2 to 4.*quotes=False"):
             rows_of(tmp_path, f'n,title\n"1,Help\n2,b\n{last}\n')
 
 
 @pytest.mark.long
-def test_a_job_warns_once_of_stray_quotes_deep_in_a_large_file(tmp_path: Path) -> None:
+def test_a_job_cannot_skip_stray_quotes_deep_in_a_large_file(tmp_path: Path) -> None:
     path = tmp_path / "a.tsv"
     filler = f"1\t{'x' * 100}\n" * 12_000
     path.write_text(f'n\ttitle\n{filler}2\t"Help\n3\tb\n4\tDisc 7"\n{filler}')
-    with warnings.catch_warnings(record=True) as caught, ServerInterface(quiet=True) as server:
-        warnings.simplefilter("always")
-        job = server.startup(Csv(path), lambda number, row: [(row["n"], 1)], reducers.sum)
-        job.wait(60)
-        assert job.result() == {"1": 24_000, "2": 1}
-    [warning] = [one for one in caught if "quotes" in str(one.message)]
-    assert warning.filename == __file__
+    with ServerInterface(quiet=True) as server:
+        rows = server.read(Csv(path), options=Options(on_bad_record="skip"))
+        with pytest.raises(InputUnreadableError, match="lines 12002 to 12004"):
+            rows.count()

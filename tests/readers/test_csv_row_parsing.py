@@ -15,11 +15,9 @@ from direct_reading import (
     parse,
     parse_values,
     raises,
-    warns_once,
 )
 
 from map_reduce.errors import InputEncodingError
-from map_reduce.messages.splits import CellRules, ColumnType
 from map_reduce.readers.csv import batches, header
 from map_reduce.readers.csv import rows as csv_rows
 from map_reduce.readers.csv.quotes import QuotedFields
@@ -69,7 +67,7 @@ def test_irregular_rows_are_padded_trimmed_or_skipped(parser):
     for text, options, expected in [
         (
             "a,b,c\n1,2\n1,2,3,,\n",
-            {},
+            {"confirmed": ("pad_rows",)},
             [{"a": "1", "b": "2", "c": ""}, {"a": "1", "b": "2", "c": "3"}],
         ),
         ('a\n""\n\na\n \n', {}, [{"a": ""}, {"a": "a"}, {"a": " "}]),
@@ -204,19 +202,17 @@ def test_escapes_are_decoded_only_in_quoted_fields():
             parse(text, csv_format(encoding, escape=escape))
 
 
-def test_suspicious_rows_warn_once_except_in_samples(parser):
-    typed = csv_format(cells=CellRules((ColumnType("a", "int"),)))
-    for text, format, warning in [
+def test_suspicious_rows_raise_except_in_samples(parser):
+    for text, format, message in [
         ("a,b\n0,0\n" + '1,"x\n2,y\n3,z"\n' * 2, CSV, "join lines 3 to 5"),
         ('a\n"x\n32"\n', CSV, "join lines 2 to 3"),
         ('a,b\n1,"x\ny"z\n', CSV, "join lines 2 to 3"),
-        ("0,1\n2,3\n0,1\n0,1\n", CSV, "such as line 3"),
-        ("a,b\na,x\ny,z\ny,z\na,b\n", CSV, "such as line 5"),
-        ("a,b\n1,2\n,\n,\n", typed, "line 3 of 'f' has only separators"),
+        ("0,1\n2,3\n0,1\n0,1\n", CSV, "line 3 of 'f' equals"),
+        ("a,b\na,x\ny,z\ny,z\na,b\n", CSV, "line 5 of 'f' equals"),
     ]:
-        with warns_once(warning):
-            records = parse(text, format, 8, keep_bad=True)
-        assert parse(text, format, is_sample=True, keep_bad=True) == records
+        with raises(message):
+            parse(text, format, 8, keep_bad=True)
+        assert parse(text, format, is_sample=True, keep_bad=True)
 
 
 def test_batches_report_progress_within_chunks(parser):
@@ -295,6 +291,6 @@ def test_undecodable_last_line_can_close_a_quoted_field():
 
 
 def test_stray_quotes_are_located_within_a_batch_and_punctuation_is_ignored():
-    with warns_once("join lines 4 to 6"):
+    with raises("join lines 4 to 6"):
         parse('a,b\n\n0,0\n1,"x\n2,y\n3,z"\n', CSV)
     assert len(parse('a,b\n1,"x\ny,\nz,\nw"\n', CSV)) == 1

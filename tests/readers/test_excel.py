@@ -15,8 +15,7 @@ from reader_helpers import records
 from map_reduce import Csv, Excel
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import read_file_blocks
-from map_reduce.client.inputs.inference.table_warnings import warn_of_non_data_rows
-from map_reduce.errors import InputUnreadableError, MapReduceWarning, is_missing_package
+from map_reduce.errors import InputUnreadableError, is_missing_package
 from map_reduce.readers.excel import sheet_rows, workbook_cells, workbook_parts
 
 NAMES, ROME, OSLO = ["city", "amount", "note"], ["Rome", 10, "x"], ["Oslo", 7.5]
@@ -115,7 +114,9 @@ def test_sheet_is_selected_by_default_name_or_index(path):
         March=[NAMES, ROME],
         April=[NAMES, OSLO],
     )
-    assert read(path) == ROWS[:1]
+    with pytest.raises(InputUnreadableError, match=r"data: 'March', 'April'.*sheet='March'"):
+        read(path)
+    assert read(path, sheet="March") == ROWS[:1]
     assert read(path, sheet="april") == read(path, sheet=4) == ROWS[1:]
     assert read(path, sheet="Empty") == []
     for sheet in ("May", 5):
@@ -137,10 +138,10 @@ def test_non_workbook_files_raise_explanatory_error(path, content, message):
         read(path)
 
 
-def test_totals_row_causes_warning(path):
-    save(path, Sales=[NAMES, ROME, OSLO, ["Total", 17.5]])
-    with pytest.warns(UserWarning, match="seems to be the total"):
-        warn_of_non_data_rows(describe_input(Excel(path)))
+def test_cover_pages_notes_and_hidden_sheets_are_skipped(path):
+    notes = [[f"Note {number}"] for number in range(10)]
+    save(path, Cover=[["Sales"]], Hidden=[NAMES, OSLO], March=[NAMES, ROME], Notes=notes)
+    assert read(path) == ROWS[:1]
 
 
 def test_wrong_reader_and_missing_openpyxl_errors_have_hints(path, monkeypatch):
@@ -241,10 +242,12 @@ def test_dates_with_1904_epoch_are_read_correctly(path):
     assert read(path, header=["day"]) == [{"day": dt.date(2024, 2, 29)}]
 
 
-def test_cells_outside_the_table_cause_warning(path):
+def test_cells_outside_the_table_raise(path):
     save(path, Sales=[NAMES, *[ROME] * 200, [*ROME, "late"]])
-    with pytest.warns(MapReduceWarning, match="skipped, such as D202"):
-        assert read(path) == ROWS[:1] * 201
+    with pytest.raises(InputUnreadableError, match=r"cell D202 .*skip_lines=1"):
+        read(path)
+    assert read(path, header=NAMES, skip_lines=1) == ROWS[:1] * 201
+    assert read(path, header=[*NAMES, "more"], skip_lines=1)[-1]["more"] == "late"
 
 
 @pytest.fixture

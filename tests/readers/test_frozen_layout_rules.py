@@ -51,7 +51,9 @@ def sheet(text):
         }
         for line in text.splitlines()
     ]
-    source = SimpleNamespace(name="s", others=[], merged=[], totals=[], rows=lambda: enumerate(rows))
+    source = SimpleNamespace(
+        name="s", others=[], merged=[], totals=[], rows=lambda: enumerate(rows)
+    )
     converted = _SheetText(source, Rows(skip=-1), "f", 1)
     return converted.columns, [*map(extract_facts, converted.findings)]
 

@@ -78,7 +78,9 @@ def test_byte_order_mark_overrides_encoding_for_every_record_kind():
         assert parse(data, format_of("bytes"), 3) == [(0, data)]
         assert parse(data, format_of("grouped")) == [(0, "1\n2")]
         assert parse(data, format_of("separated", separator="2"))[0] == (0, "1" + end[-1])
-        assert parse(data, format_of("csv", guesses_encoding=True)) == [(1, {"1": "2"})]
+        assert parse(data, format_of("csv", guesses_encoding=True, confirmed=None)) == [
+            (1, {"1": "2"})
+        ]
 
 
 def test_wide_encoding_without_mark_is_recognized():

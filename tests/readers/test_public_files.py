@@ -28,8 +28,7 @@ def test_csv_spectrum_cases_give_expected_rows(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     for name, text, rows in cases("csv_spectrum.jsonl"):
         path.write_bytes(text.encode())
-        expected = [{key: cell.replace("\r\n", "\n") for key, cell in row.items()} for row in rows]
-        assert [row for _, row in records(Csv(path), tmp_path)] == expected, name
+        assert [row for _, row in records(Csv(path), tmp_path)] == rows, name
 
 
 @pytest.mark.long

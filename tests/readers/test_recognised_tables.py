@@ -51,16 +51,19 @@ def sums(data, function=AMOUNTS):
         ("Sales, March 2024\n\n", True),
         ("Sales, March 2024\n", True),
         ("Sales,\n,\n", False),
-        ("\n# made by a program, version 2, today\n# second remark\n", True),
+        ("\n# made by a program, version 2, today\n# second remark\n", False),
         ("sep=,\nSales\n", False),
-        ('"Sales\nof March"\nExported:,2024-03-01\n\n', True),
+        ('"Sales\nof March"\nExported:,2024-03-01\n\n', False),
         ("Sales; all cities\n\n", False),
     ],
 )
 def test_title_lines_are_skipped_but_counted_in_line_numbers(save, tmp_path, title, is_ambiguous):
-    warns = pytest.warns(MapReduceWarning, match="skipped as a title")
-    with warns if is_ambiguous else nullcontext():
-        found = records(Csv(save(title + TABLE)), tmp_path)
+    path = save(title + TABLE)
+    skipped = title.count("\n") if is_ambiguous else None
+    if is_ambiguous:
+        with pytest.raises(InputUnreadableError, match=f"skip_lines={skipped} for the second"):
+            records(Csv(path), tmp_path)
+    found = records(Csv(path, skip_lines=skipped), tmp_path)
     assert found[0] == (title.count("\n") + 1, {"city": "Rome", "amount": "10"})
     assert len(found) == 3
 

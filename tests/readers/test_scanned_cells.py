@@ -6,7 +6,7 @@ from decimal import Decimal
 from functools import partial
 
 import pyarrow as pa
-from direct_reading import NO_WARNINGS, chunked, format_of, numbered, raises, warns_once
+from direct_reading import NO_WARNINGS, chunked, format_of, numbered, raises
 
 from map_reduce import maps
 from map_reduce.errors import InputEncodingError
@@ -149,7 +149,7 @@ def test_scanned_rows_count_for_progress_and_messages():
         read(data + b"1\xff,2\n")
     with raises("line 8", "needs quotes"):
         read(data + b"1,2,3\n")
-    with warns_once("could be data"):
+    with raises("could be data"):
         read(b"k,v\nk,a\nb,c\nb,c\nk,v\n")
 
 

@@ -70,6 +70,7 @@ def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed
     if separator == ", ":
         table = [[cell.replace(' "a', 'b "a', cell[:1] == " ") for cell in row] for row in table]
     text = "".join(separator.join(row) + "\n" for row in [["x", "y", "z"], *table])
+    text = text.replace("\n", draw.choice(["\n", "\r\n"]))
     reader = csv.reader(
         io.StringIO(text), delimiter=separator[0], skipinitialspace=separator == ", "
     )
@@ -79,9 +80,9 @@ def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed
         for (start, _), (_, row) in pairwise(ends)
         if any(row)
     ]
-    data = text.replace("\n", draw.choice(["\n", "\r\n"])).encode(encoding)
+    data = text.encode(encoding)
     path = tmp_path / "a.csv"
-    check_cuts(draw, path, data, Csv(path, encoding=encoding), expected)
+    check_cuts(draw, path, data, Csv(path, encoding=encoding, quotes=True), expected)
 
 
 @pytest.mark.parametrize("seed", range(70))
@@ -92,7 +93,7 @@ def test_bad_rows_do_not_depend_on_split_boundaries(tmp_path: Path, seed: int) -
     data = b"x,y\n" + b"".join(draw.choices(pieces, k=150)) + b'\nend"\n1,2\n'
     path = tmp_path / "a.csv"
     path.write_bytes(data)
-    files = Csv(path, separator=",")
+    files = Csv(path, separator=",", quotes=True, skip_lines=0)
     expected = read(files, keep_bad=True)
     assert expected[-1][1] == {"x": "1", "y": "2"}
     assert any(type(row) is Undecodable for _, row in expected)

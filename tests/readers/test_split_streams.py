@@ -17,7 +17,6 @@ from direct_reading import (
     raises,
     read_split,
     read_stream,
-    warns_once,
     write_split,
 )
 from msgspec.structs import replace
@@ -123,17 +122,6 @@ def test_corrupt_member_does_not_hide_later_members(tmp_path):
     with raises("damaged zip", "members="):
         read_stream(corrupt)
     assert [*map(read_stream, texts)] == [[(0, "second")]]
-
-
-def test_title_warning_is_issued_only_for_members_and_pipes(tmp_path):
-    data = b"# note\n\na,b\n1,2\n"
-    format = format_of("csv", guesses_title=True)
-    split = write_split(tmp_path / "f", data, format)
-    assert read_split(split) == [(3, {"a": "1", "b": "2"})]
-    with warns_once("above line 3", "skip_lines=2", "--skip-lines 2"):
-        list(split_reader.read_pipe_streams(split.path, format, 9))
-    with warns_once("a.csv", "above line 3"):
-        read_split(write_split(tmp_path / "z", make_zip({"a.csv": data}), format))
 
 
 def test_peeked_pipe_is_replayed_once(tmp_path, monkeypatch):

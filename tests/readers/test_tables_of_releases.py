@@ -258,7 +258,7 @@ def test_tables_read_correctly_by_old_releases_are_still_read_correctly(readings
     lost = [
         table.description
         for table, outcomes in readings
-        if not is_right_in(table, outcomes, None)
+        if not is_right_in(table, outcomes, None) and "could hold the" not in outcomes[None].error
         if is_right_in(table, outcomes, "0.4.0", "0.5.0")
         or (is_right_in(table, outcomes, "0.2.0", "0.3.0") and not has_two_readings(table))
     ]
@@ -275,17 +275,11 @@ def test_tables_rejected_by_old_releases_do_not_give_wrong_results(readings):
     assert wrong == []
 
 
-def test_table_misread_by_0_4_0_is_now_read_with_one_warning(readings):
-    restored = [
-        (table, outcomes[None].warnings)
-        for table, outcomes in readings
-        if is_right_in(table, outcomes, None) and not is_right_in(table, outcomes, "0.4.0")
-    ]
-    assert restored
-    for table, warnings in restored:
-        [(name, value)] = table.argument.items()
-        assert len(warnings) == 1, table.description
-        assert re.search(rf"confirm that, pass [^.]*{name}={value!r}", warnings[0])
+def test_only_a_table_above_the_header_needs_confirmation(readings):
+    doubtful = [table for table, outcomes in readings if "could hold the" in outcomes[None].error]
+    assert doubtful
+    for table in doubtful:
+        assert re.match(r".*(settings|summary|blocks|first columns).* above", table.description)
 
 
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
@@ -293,7 +287,7 @@ def test_hint_gives_working_argument_if_format_is_no_longer_detected(readings):
     lost = [
         (table, outcomes[None])
         for table, outcomes in readings
-        if is_right_in(table, outcomes, "0.2.0", "0.3.0") and not is_right_in(table, outcomes, None)
+        if is_right_in(table, outcomes, *outcomes) and not is_right_in(table, outcomes, None)
     ]
     assert lost
     for table, outcome in lost:

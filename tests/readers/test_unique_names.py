@@ -7,9 +7,7 @@ from hypothesis import strategies as st
 from reader_helpers import records
 
 from map_reduce import Csv, Excel, ServerInterface, maps, reducers
-from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.inference.table_warnings import warn_of_non_data_rows
-from map_reduce.errors import InputUnreadableError, MapReduceWarning
+from map_reduce.errors import InputUnreadableError
 from map_reduce.readers.unique_names import column_letter, name_columns
 
 
@@ -72,10 +70,10 @@ def test_column_letters_follow_spreadsheet_convention():
     ("first_lines", "message"),
     [("7,7,7,7,7\n", "seem to be data: '7, 7,"), ("In,,Out,,All\na,b,c,d,e\n", "group names")],
 )
-def test_suspicious_header_row_causes_warning(tmp_path, first_lines, message):
+def test_suspicious_header_row_raises(tmp_path, first_lines, message):
     (path := tmp_path / "a.csv").write_text(first_lines + "1,2,3,4,5\n" * 4)
-    with pytest.warns(MapReduceWarning, match=message):
-        warn_of_non_data_rows(describe_input(Csv(path, skip_lines=0)))
+    with pytest.raises(InputUnreadableError, match=message):
+        records(Csv(path), tmp_path)
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ import zipfile
 from datetime import date, datetime, time, timedelta
 
 import pytest
-from direct_reading import NO_WARNINGS, chunked, format_of, make_zip, parse, raises, warns_once
+from direct_reading import NO_WARNINGS, chunked, format_of, make_zip, parse, raises
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.readers.excel import sheet_rows, workbook_cells, workbook_parts
@@ -137,7 +137,7 @@ def test_first_visible_table_is_the_default_sheet():
     for sheets, name, others in [
         ({"chart": table, "hidden": table, "a": cover, "b": table}, "b", ["a"]),
         ({"a": grid(*"abcdef"), "b": table}, "a", ["b"]),
-        ({"a": "", "b": cover, "c": cover}, "b", ["a", "c"]),
+        ({"a": "", "b": cover, "c": grid(*"fghij")}, "b", ["a", "c"]),
         ({"hidden": ""}, "hidden", []),
         ({"a_x0020_": "", "b": ""}, "a ", ["b"]),
     ]:
@@ -178,12 +178,12 @@ def test_rows_keep_their_sheet_numbers_across_chunks(monkeypatch):
     assert read(b"") == read(workbook(s=""), columns=("a",)) == []
 
 
-def test_skipped_cells_and_ambiguous_repeated_headers_warn_once(monkeypatch):
+def test_skipped_cells_and_ambiguous_repeated_headers_raise(monkeypatch):
     monkeypatch.setattr(sheet_rows, "SAMPLE_ROWS", 2)
-    with warns_once("such as C4"):
-        assert len(read(workbook(s=grid("a,b", "1,2", "1,2, ", "1,2,3,4", "1,2,3")))) == 4
-    with warns_once("such as row 3"):
-        assert len(read(workbook(s=grid("0,1", "2,3", "0,1", "0,1")))) == 1
+    with raises("cell C4"):
+        read(workbook(s=grid("a,b", "1,2", "1,2, ", "1,2,3,4", "1,2,3")))
+    with raises("row 3", "equals the header"):
+        read(workbook(s=grid("0,1", "2,3", "0,1", "0,1")))
 
 
 def test_each_limit_accepts_its_boundary_and_rejects_more(monkeypatch):

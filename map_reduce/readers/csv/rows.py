@@ -480,9 +480,15 @@ class CsvReader:
         """Return a hint for the error about a row with the wrong number of columns."""
         if contains_embedded_rows(row, self._separator, len(self._columns)):
             return f"Quotes join it with the next lines. {NO_QUOTES_HINT}"
-        if self._has_rows or number > HEADER_LINES_MAX:
+        is_short = len(row) < len(self._columns)
+        has_given_names = self._lines.format.rows.has_given_names
+        if (
+            self._has_rows
+            or number > HEADER_LINES_MAX
+            or (is_short and len(row) > 1 and not has_given_names)
+        ):
             cause = f"A column that contains {self._separator!r} needs quotes"
-            if is_short := len(row) < len(self._columns):
+            if is_short:
                 cause = "The file may be truncated, or a cell has a line break without quotes"
             hint = "It may be a comment" if len(row) == 1 else cause
             if not self._lines.keep_bad:
@@ -493,7 +499,7 @@ class CsvReader:
             if is_short or number > HEADER_LINES_MAX:
                 return hint
             return f"{hint}. If the table begins here, pass Csv(…, skip_lines={number})"
-        if self._lines.format.rows.has_given_names:
+        if has_given_names:
             return (
                 f"It has {len(row)}. header= and --header name the columns of the input, not of "
                 "the results: omit the option if the file has a header row, or else name all "

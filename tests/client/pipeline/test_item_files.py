@@ -175,7 +175,7 @@ def test_csv_cells_are_preserved_when_header_is_extended(save, text):
     paths = save("csv-raw", [{"a": text}], [{"a": text, "b": "1"}])
     with open(paths[0], newline="", encoding="utf-8") as file:
         assert [*csv.reader(file)] == [["a", "b"], [text, ""]]
-    assert read("csv-raw", paths[1:]) == [{"a": text.replace("\r\n", "\n"), "b": "1"}]
+    assert read("csv-raw", paths[1:]) == [{"a": text, "b": "1"}]
 
 
 def test_csv_output_has_expected_quoting_and_formula_escaping(save):

@@ -8,7 +8,7 @@ import pytest
 
 from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Parquet, reducers
 from map_reduce.cli.input_flags import files_from_flags
-from map_reduce.errors import ConfigError, InputUnreadableError, MapError, MapReduceWarning
+from map_reduce.errors import ConfigError, InputUnreadableError, MapReduceWarning
 from map_reduce.testing.input_records import read_records
 
 FOLDERS = ("paid=true/day=2026-01-02", "paid=false/day=__HIVE_DEFAULT_PARTITION__")
@@ -200,14 +200,10 @@ def test_column_that_is_empty_in_inference_sample_warns(read, tmp_path):
 
 
 @pytest.mark.long
-def test_empty_rows_are_kept_with_a_warning_that_says_how_to_skip_them(read, tmp_path):
-    (path := tmp_path / "a.csv").write_text("a,b\n1,2\n,\n,\n")
-    count, [text] = told(read(Csv(path, types={"a": int})).count)
-    assert (count, "line 3 of" in text, "empty_rows='skip'" in text) == (3, True, True)
-    with pytest.raises(MapError, match="empty_rows='skip'"):
-        read(Csv(path, types={"a": int})).filter(lambda row: row["a"] > 0).count()
+def test_empty_rows_argument_is_part_of_the_cache_key(read, tmp_path):
+    (path := tmp_path / "a.csv").write_text("a,b\n,\n1,2\n,\n")
     options = Options(cache=Cache(version=str(tmp_path)))
-    for empty_rows, count in (("keep", 3), ("skip", 1), ("keep", 3)):
+    for empty_rows, count in (("keep", 3), ("skip", 1), (None, 2), ("keep", 3)):
         rows = read(Csv(path, types={"a": int}, empty_rows=empty_rows), options=options)
         assert told(rows.count) == (count, [])
 

@@ -427,8 +427,6 @@ def test_typed_csv_row_of_empty_cells_becomes_none_values(read, tmp_path):
 
 def test_pruning_does_not_make_csv_rows_look_blank_or_like_headers(read, tmp_path):
     (tmp_path / "a.csv").write_text("id,text\n1,a\n,b\n,\nid,text\nid,é\n", encoding="utf-8")
-    rows = read(Csv(tmp_path / "a.csv"))
-    with pytest.warns(MapReduceWarning, match="rows that equal the header"):
-        assert rows.map(lambda row: row["id"]).collect() == ["1", "", "id"]
-    with pytest.warns(MapReduceWarning, match="rows that equal the header"):
-        assert sorted(rows.count_by("id").collect()) == [("", 1), ("1", 1), ("id", 1)]
+    rows = read(Csv(tmp_path / "a.csv", header=["id", "text"]))
+    assert rows.map(lambda row: row["id"]).collect() == ["1", "", "id"]
+    assert sorted(rows.count_by("id").collect()) == [("", 1), ("1", 1), ("id", 1)]

@@ -48,7 +48,7 @@ def test_bad_csv_row_is_reported_or_skipped(server: ServerInterface, tmp_path: P
     path.write_text("city,amount\nRome,1\nOslo,none\nOslo,2,3\nRome,4\n")
     with pytest.raises(MapError, match=r"line 3 of .*sales.csv"):
         server.startup(
-            Csv(path, header=["city", "amount", "x"], skip_lines=1), amount, max
+            Csv(path, header=["city", "amount", "x"], skip_lines=1, pad_rows=True), amount, max
         ).result()
     job = server.startup(Csv(path), amount, reducers.sum, options=Options(on_bad_record="skip:2"))
     with warns_of_skipped("2 bad records"):

@@ -57,7 +57,6 @@ def by_number(server, data, **how):
     return job.result()
 
 
-@pytest.mark.filterwarnings("ignore:rows of CSV may be lost")
 class TestCuts:
     @pytest.mark.parametrize("seed", range(2))
     def test_rows_match_csv_module(self, shared_server, counted_here, tmp_path, seed):

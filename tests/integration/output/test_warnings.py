@@ -8,6 +8,7 @@ import pytest
 from map_reduce import Csv, Options, reducers
 from map_reduce.client.reporting.notebook import JobCard
 from map_reduce.errors import MapReduceWarning
+from map_reduce.util.user_warnings import warn
 
 pytestmark = pytest.mark.long
 
@@ -139,12 +140,13 @@ def test_bad_records_stay_available_when_warning_is_raised_as_error(server):
 @pytest.mark.parametrize("cache", [False, True])
 def test_same_warning_from_many_tasks_is_raised_once(server, tmp_path, cache):
     for number in range(5):
-        (tmp_path / f"{number}.csv").write_text(f'n,title\n{number},"Help\n2,b\n3,Disc 7"\n')
+        (tmp_path / f"{number}.csv").write_text(f"n\n{number}\n")
     rows = server.read(Csv(tmp_path / "*.csv"), options=Options(cache=cache))
+    rows = rows.map(lambda row: warn(f"row {row['n']} is odd", subject="odd rows"))
     for _ in range(1 + cache):
         job = rows.start()
         text = only_warning(job.result)
-        assert "stray quotes" in text
+        assert "is odd" in text
         assert server.record(job.id).warnings == (text,)
 
 

@@ -140,12 +140,9 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
         )
         folders = _list_folders(text.path, text.format)
         digest = digest_values("file", data, *reading, *folders)
-        if (
-            text.format.rows.kind == "csv"
-            and text.start
-            and text.file_size - text.end <= TAIL_BYTES
-        ):
-            # The reader treats the last rows of a file differently, and looks ahead to find them.
+        can_omit_rows = text.format.rows.skip_last or text.format.rows.has_types
+        if can_omit_rows and len(scan.parts) > 1 and text.file_size - text.end <= TAIL_BYTES:
+            # Which of this part's rows are omitted depends on the rest of the file.
             digest = digest_values(digest, *scan.digests[scan.parts.index(text) :])
         stamp = None
         if scan.stamp is not None:
