@@ -107,6 +107,12 @@ def check_first_rows(table: TableStart, columns: Sequence[str]) -> None:
         )
 
 
+def names_may_recur(header: list[str], text: str) -> bool:
+    """Return False if unparsed rows rule out :func:`header_could_be_data`, as they usually do."""
+    words = [name for name in header if not _is_number_or_date(name)]
+    return not words or any(name in text for name in words)
+
+
 def header_could_be_data(header: list[str], rows: list[list[str]]) -> bool:
     """Return whether a later row that equals the header could be data.
 

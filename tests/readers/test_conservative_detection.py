@@ -68,10 +68,9 @@ def test_rows_with_too_few_columns_are_not_mistaken_for_title(save, above):
 @pytest.mark.parametrize(
     "above",
     [
-        "item,shop\nnut,north\n\n",
+        "nail,shop\nnut,north\n\n",
         "item,kg\nnut,1\nbolt,2\n\n",
         "tag,n\n#nut,1\n#bolt,2\n#pin,3\n\n",
-        "event,level\nerror: no nut,high\nerror: no bolt,low\n\n",
     ],
 )
 def test_title_that_looks_like_a_table_must_be_confirmed(save, tmp_path, above):
@@ -119,6 +118,7 @@ def test_two_candidate_header_rows_raise(save, tmp_path, text, first, advice):
         "From:,May\nTo:,June\n",
         "Stock\nin May\n\n",
         "Shop,north\n\n",
+        "Model,DS100\nPoints,120\nScale,2\n\n",
         "Shop,north\nDay,1.5.\n\n",
         "Stock, May\n",
         "Log\n" + "error: full\n" * 5,

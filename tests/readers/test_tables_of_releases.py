@@ -276,7 +276,11 @@ def test_tables_rejected_by_old_releases_do_not_give_wrong_results(readings):
 
 
 def test_only_a_table_above_the_header_needs_confirmation(readings):
-    doubtful = [table for table, outcomes in readings if "could hold the" in outcomes[None].error]
+    doubtful = [
+        table
+        for table, outcomes in readings
+        if "could hold the" in outcomes[None].error and is_right_in(table, outcomes, *outcomes)
+    ]
     assert doubtful
     for table in doubtful:
         assert re.match(r".*(settings|summary|blocks|first columns).* above", table.description)

@@ -7,6 +7,7 @@ import re
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain, count, islice
 
 import msgspec
@@ -29,7 +30,13 @@ from map_reduce.readers.csv.separator import (
     detect_separator,
 )
 from map_reduce.readers.csv.title import Title, can_start_table, find_title
-from map_reduce.readers.first_rows import TableStart, check_first_rows, header_could_be_data
+from map_reduce.readers.first_rows import (
+    ROWS_COMPARED,
+    TableStart,
+    check_first_rows,
+    header_could_be_data,
+    names_may_recur,
+)
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines, decode_leniently
@@ -187,17 +194,25 @@ def detect_header(
     # A format that already has the names of a file's header has been checked before it was split.
     if rows.named and rows.confirmed is not None and bool(rows.columns) == rows.has_given_names:
         names = [*header[: len(columns)]]
-        found = _parse_rows(sample[lines - number :], lines, len(names), separator, rows.quoted)
-        above = _parse_rows(skipped, 0, len(names), separator, rows.quoted)
-        # If header= repeats the file's own names, then the user knows that such a row is not data.
-        first_row = next(iter(found.values()), None)
-        is_known = bool(rows.columns) and first_row == names and names not in above.values()
-        found = {at: row for at, row in found.items() if row != names}
+        data = sample[lines - number :]
+        parse = partial(_parse_rows, width=len(names), separator=separator, quoted=rows.quoted)
+        first_rows = dict(islice(parse(data, lines), ROWS_COMPARED + 2))
+        found = {at: row for at, row in first_rows.items() if row != names}
         table = TableStart(
             names, number, [*found.values()], min(found, default=0), repr(path), rows
         )
         check_first_rows(table, columns)
-        could_be_data = not is_known and header_could_be_data(names, table.rows)
+        # If header= repeats the file's own names, then the user knows that such a row is not data.
+        is_known = (
+            rows.has_given_names
+            and [*first_rows.values()][:1] == [names]
+            and names not in dict(parse(skipped, 0)).values()
+        )
+        could_be_data = (
+            not is_known
+            and names_may_recur(names, "".join(data))
+            and header_could_be_data(names, [row for _, row in parse(data, lines)])
+        )
     detected = msgspec.structs.replace(
         rows,
         separator=separator,
@@ -213,18 +228,16 @@ def detect_header(
 
 def _parse_rows(
     lines: Sequence[str], first: int, width: int, separator: str, quoted: bool
-) -> dict[int, list[str]]:
-    """Return the non-empty rows that have ``width`` cells, keyed by line number from ``first``."""
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the non-empty rows that have ``width`` cells, with line numbers from ``first``."""
     reader = csv_reader(lines, separator, quoted=quoted)
-    rows = {}
     number = first
     # A malformed row is reported later, when the job reads it.
     with suppress(csv.Error):
         for row in reader:
             if len(row) >= width and any(row) and not any(row[width:]):
-                rows[number] = row[:width]
+                yield number, row[:width]
             number = first + reader.line_num
-    return rows
 
 
 def _check_title(

@@ -5,7 +5,7 @@ The first row is the header, unless all of the following hold:
 - A later row could be the header: it contains words that do not recur in their columns.
 - The rows above that row are not the start of a table that gains columns later. If they look like a
   table, they must be a heading, or a separate block of settings or totals. The user has to
-  confirm such a block.
+  confirm a block that has its own header.
 - Each row above is either too short to be the header, or is a remark that is set apart from a table
   with names above numeric columns.
 """
@@ -117,12 +117,19 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
 def can_start_table(sample: Sequence[str], title: Title, separator: str, quoted: bool) -> bool:
     """Return whether the lines of a doubtful title also make sense as the start of a table.
 
-    They do if they form a table of their own, or if the first has a name for every column.
+    They do if the first has a name for every column, or if they form a table with its own header.
+    Settings such as ``Model,DS100`` do not.
     """
     rows = _parse(sample[: title.lines + ROWS_COMPARED], separator, quoted)
     wide = [row for row in rows if row.line < title.lines and len(row.cells) > 1]
     if title.is_preamble and len(wide) > 1:
-        return True
+        first, *others = wide
+        names = next(row.cells for row in rows if row.line >= title.lines)
+        has_names = not re.search(r"\d", "".join(first.cells)) and all(
+            row.has_number for row in others
+        )
+        if has_names or {*first.cells} & {*names} - {""}:
+            return True
     return _is_majority(
         len(row.cells) <= len(rows[0].cells) <= row.width for row in rows if row.line >= title.lines
     )
