@@ -332,7 +332,7 @@ class Csv(Files[int, _Record]):
         object.__setattr__(self, "escape", escape)
         object.__setattr__(self, "quotes", quotes is None or bool(quotes))
         self._set_skip_last(skip_last)
-        cells = {
+        cells: dict[str, Any] = {
             "types": _check_types(types),
             "missing": _check_missing(missing, has_types=bool(types)),
             "empty_rows": _check_empty_rows(empty_rows, has_types=bool(types)),

@@ -118,21 +118,25 @@ def can_start_table(sample: Sequence[str], title: Title, separator: str, quoted:
     """Return whether the lines of a doubtful title also make sense as the start of a table.
 
     They do if the first has a name for every column, or if they form a table with its own header.
-    Settings such as ``Model,DS100`` do not.
     """
     rows = _parse(sample[: title.lines + ROWS_COMPARED], separator, quoted)
     wide = [row for row in rows if row.line < title.lines and len(row.cells) > 1]
-    if title.is_preamble and len(wide) > 1:
-        first, *others = wide
-        names = next(row.cells for row in rows if row.line >= title.lines)
-        has_names = not re.search(r"\d", "".join(first.cells)) and all(
-            row.has_number for row in others
-        )
-        if has_names or {*first.cells} & {*names} - {""}:
-            return True
+    names = next(row for row in rows if row.line >= title.lines)
+    if title.is_preamble and _has_own_header(wide, names):
+        return True
     return _is_majority(
         len(row.cells) <= len(rows[0].cells) <= row.width for row in rows if row.line >= title.lines
     )
+
+
+def _has_own_header(block: list[_Row], names: _Row) -> bool:
+    """Return whether the rows above a header are a table, and not settings like ``Model,DS100``."""
+    if len(block) < 2:
+        return False
+    first, *others = block
+    is_words = not re.search(r"\d", "".join(first.cells))
+    shares_names = any(cell and cell in names.cells for cell in first.cells)
+    return shares_names or (is_words and all(row.has_number for row in others))
 
 
 def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Title:
@@ -153,7 +157,8 @@ def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> T
     if not _has_table(wide, filled, names.follows_gap):
         return Title(names.line)
     if not names.has_number and _is_preamble(above, names, below):
-        return Title(names.line, first)
+        is_table = _has_own_header(wide, filled) or len(wide[0].cells) >= len(filled.cells)
+        return Title(names.line, first if is_table else None)
     return Title(first, names.line)
 
 
