@@ -62,7 +62,10 @@ class TestCuts:
     def test_rows_match_csv_module(self, shared_server, counted_here, tmp_path, seed):
         text, expected = nasty_table(seed)
         (tmp_path / "a.csv").write_text(text)
-        assert by_number(shared_server, Csv(tmp_path / "a.csv"), sort=seed == 0) == expected
+        assert (
+            by_number(shared_server, Csv(tmp_path / "a.csv", quotes=True), sort=seed == 0)
+            == expected
+        )
         assert not counted_here
 
     def test_remote_file_is_counted_by_nodes(self, counted_here, monkeypatch):
@@ -74,7 +77,7 @@ class TestCuts:
             ServerInterface(quiet=True) as server,
         ):
             web.files["a.csv"] = text.encode()
-            assert by_number(server, Csv(web.address("a.csv"))) == expected
+            assert by_number(server, Csv(web.address("a.csv"), quotes=True)) == expected
         assert not counted_here
 
     @pytest.mark.parametrize("method", ["start_count", "await_count"])
@@ -87,7 +90,7 @@ class TestCuts:
         monkeypatch.setattr(FunctionCheck, method, fail)
         text, expected = nasty_table(4)
         (tmp_path / "a.csv").write_text(text)
-        assert by_number(shared_server, Csv(tmp_path / "a.csv")) == expected
+        assert by_number(shared_server, Csv(tmp_path / "a.csv", quotes=True)) == expected
         assert counted_here
 
 
