@@ -170,7 +170,6 @@ class InputSplitter:
             return reservoir.with_reservoir(source)
         if not isinstance(source, FileInput):
             return source
-        _check_table_rows(source)
         if source.format.rows.kind in KINDS_WITH_PARTS:
             from map_reduce.client.inputs.inference import selection_notices
 
@@ -212,7 +211,6 @@ class InputSplitter:
         If the splits are stable, the result includes their content descriptions.
         """
         if isinstance(source, FileInput):
-            _check_table_rows(source)
             return self._store_files(source, lasting=True)
         contents: list[SplitContent | None] = []
         chunks = self._chunks(source, contents)
@@ -425,14 +423,6 @@ class InputSplitter:
             elif not seen.all_seen:
                 return seen
         return worst
-
-
-def _check_table_rows(files: FileInput) -> None:
-    # Plain lines have no record kind, and need no check.
-    if files.format.rows.kind:
-        from map_reduce.client.inputs.inference import table_warnings
-
-        table_warnings.warn_of_non_data_rows(files)
 
 
 def _unread_splits(unread: Sequence[UnreadFile]) -> tuple[UnreadFiles, ...]:

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from map_reduce.client.cache.item_runs import JobSeries
 from map_reduce.client.inputs.files import text_splits
-from map_reduce.client.inputs.inference import table_warnings
 from map_reduce.client.inputs.inference.notices import describe_detected_settings, report_findings
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import (
@@ -419,8 +418,6 @@ def _read_chunks(data: AnyInput, batch_size: int) -> Iterator[text_splits.TextBl
     if isinstance(data, ItemInput):
         yield from item_chunks(replace(data, length=None, multiple=batch_size), slots=1)
     elif isinstance(data, FileInput):
-        if data.format.rows.kind:
-            table_warnings.warn_of_non_data_rows(data)
         for block in text_splits.read_file_blocks(data, slots=1, block_bytes=CHUNK_BYTES):
             yield UnreadFiles((block,)) if isinstance(block, UnreadFile) else block
     else:

@@ -4,7 +4,8 @@ The first row is the header, unless all of the following hold:
 
 - A later row could be the header: it contains words that do not recur in their columns.
 - The rows above that row are not the start of a table that gains columns later. If they look like a
-  table, they must be a heading, or a separate block of settings or totals, and the user is warned.
+  table, they must be a heading, or a separate block of settings or totals. The user has to
+  confirm a block that has its own header.
 - Each row above is either too short to be the header, or is a remark that is set apart from a table
   with names above numeric columns.
 """
@@ -113,6 +114,31 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
     return title if any(title) else min(found, default=title)
 
 
+def can_start_table(sample: Sequence[str], title: Title, separator: str, quoted: bool) -> bool:
+    """Return whether the lines of a doubtful title also make sense as the start of a table.
+
+    They do if the first has a name for every column, or if they form a table with its own header.
+    """
+    rows = _parse(sample[: title.lines + ROWS_COMPARED], separator, quoted)
+    wide = [row for row in rows if row.line < title.lines and len(row.cells) > 1]
+    names = next(row for row in rows if row.line >= title.lines)
+    if title.is_preamble and _has_own_header(wide, names):
+        return True
+    return _is_majority(
+        len(row.cells) <= len(rows[0].cells) <= row.width for row in rows if row.line >= title.lines
+    )
+
+
+def _has_own_header(block: list[_Row], names: _Row) -> bool:
+    """Return whether the rows above a header are a table, and not settings like ``Model,DS100``."""
+    if len(block) < 2:
+        return False
+    first, *others = block
+    is_words = not re.search(r"\d", "".join(first.cells))
+    shares_names = any(cell and cell in names.cells for cell in first.cells)
+    return shares_names or (is_words and all(row.has_number for row in others))
+
+
 def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Title:
     """Decide whether a sheet's header is the row at ``index`` or its first row.
 
@@ -131,14 +157,15 @@ def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> T
     if not _has_table(wide, filled, names.follows_gap):
         return Title(names.line)
     if not names.has_number and _is_preamble(above, names, below):
-        return Title(names.line, first)
+        is_table = _has_own_header(wide, filled) or len(wide[0].cells) >= len(filled.cells)
+        return Title(names.line, first if is_table else None)
     return Title(first, names.line)
 
 
 def find_header_below_notes(sample: Sequence[tuple[int, list[str]]], index: int) -> int | None:
     """Return the number of a sheet's likely header row, if the row at ``index`` seems to be a note.
 
-    ``sample`` is as for :func:`detect_sheet_title`. The result is only used in a warning.
+    ``sample`` is as for :func:`detect_sheet_title`.
     """
     rows = _make_sheet_rows(sample[index:])
     for row in rows:

@@ -3,7 +3,7 @@
 This package runs in the script. Start with :func:`with_columns`, which turns bare paths into a
 table (``tables.py``). :func:`recognise_inputs` samples the files for properties that no task can
 determine from its own split (``samples.py``, ``decimal_marks.py``, ``column_types.py``).
-``notices.py``, ``selection_notices.py`` and ``table_warnings.py`` report the outcome. The rules
+``notices.py`` and ``selection_notices.py`` report the outcome. The rules
 that detect a file's format are in ``readers/detection/``.
 
 **Table detection is frozen** (decision 0021), because each heuristic that reads one more file

@@ -24,6 +24,7 @@ from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat
 from map_reduce.messages.cache import ContentStamp
 from map_reduce.messages.splits import without_columns
 from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.record_kind import TAIL_BYTES
 from map_reduce.readers.storage.checksums import hash_bytes
 from map_reduce.readers.tables.partition_columns import (
     find_raw_partition_values,
@@ -135,6 +136,10 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
         )
         folders = _list_folders(text.path, text.format)
         digest = digest_values("file", data, *reading, *folders)
+        can_omit_rows = text.format.rows.skip_last or text.format.rows.has_types
+        if can_omit_rows and len(scan.parts) > 1 and text.file_size - text.end <= TAIL_BYTES:
+            # Which of this part's rows are omitted depends on the rest of the file.
+            digest = digest_values(digest, *scan.digests[scan.parts.index(text) :])
         stamp = None
         if scan.stamp is not None:
             start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
