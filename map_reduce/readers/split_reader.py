@@ -103,10 +103,10 @@ def read_text_streams(
         elif split.start:
             # The format was already detected when the file was split.
             lines = Lines(split.path, split.format, split.start)
-            chunks = _read_chunks(source, source, size)
-            chunks = limit_lines(lines, chunks, split.first_line, source.make_line_counter(lines))
+            raw = _read_chunks(source, source, size)
+            raw = limit_lines(lines, raw, split.first_line, source.make_line_counter(lines))
             kind = get_record_kind(split.format)
-            chunks = kind.trim_end(Lines(split.path, split.format), chunks, source.read_rest)
+            chunks = kind.trim_end(Lines(split.path, split.format), raw, source.read_rest)
             yield Text(
                 split.path, split.format, split.start, split.first_line, chunks, packed=False
             )

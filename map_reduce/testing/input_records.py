@@ -12,7 +12,6 @@ from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.describe import describe_input, list_inputs, pin_inputs
 from map_reduce.client.inputs.files.text_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.inference import recognise_inputs
-from map_reduce.client.inputs.inference.table_warnings import warn_of_non_data_rows
 from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput, SourceInput
@@ -106,7 +105,6 @@ def _read_source(source: SourceInput, keep: bool) -> Iterator[InputRecord]:
 
 
 def _read_files(files: FileInput) -> Iterator[InputRecord]:
-    warn_of_non_data_rows(files)
     if not files.pipes:
         for split in plan_file_splits(files, slots=1).splits:
             yield from _read_split(split, None)

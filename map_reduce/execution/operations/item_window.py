@@ -238,8 +238,9 @@ class ItemWindow:
     def _is_read(self, part: Any, before: Content, after: Content) -> bool:
         """Return whether the steps can read the changed content of an object."""
         row = without_place(self._owners.get(id(part)))
-        is_dict = type(row) is dict
-        if not (is_dict or has_plain_attributes(type(row))):
+        kind: Any = type(row)
+        is_dict = kind is dict
+        if not (is_dict or has_plain_attributes(kind)):
             return True
         fields = row if is_dict else dict(ChainMap(*attributes_and_slots(row)))
         columns = self._consumer.find_columns(is_dict)

@@ -28,7 +28,8 @@ from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
 from map_reduce.execution.cache.by_item.recording import Recording
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
 from map_reduce.execution.calls.outcomes import pickle_result
-from map_reduce.execution.files.file_log import OPEN_LOGS, EarlierReads, FileLog, paused
+from map_reduce.execution.files.earlier_reads import EarlierReads
+from map_reduce.execution.files.file_log import OPEN_LOGS, FileLog, paused
 from map_reduce.execution.files.named_paths import list_paths
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.state_watch import StateWatch
