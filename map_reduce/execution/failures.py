@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.errors import (
+    BadKeyError,
     BadRecordsError,
     CombineError,
     CounterError,
@@ -69,6 +70,7 @@ from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.plan.labels import StepLabel
+from map_reduce.util.key_kinds import AmbiguousKeysError
 from map_reduce.util.user_warnings import get_collected_warnings
 
 WHERE_CHARACTERS_MAX = 300
@@ -154,6 +156,9 @@ class UserCodeFailure(Exception):
         location: RecordLocation | None = None,
         unpicklable: bool = False,
     ) -> None:
+        if isinstance(original, AmbiguousKeysError):
+            # The error is about a whole column, so no record or key is to blame.
+            kind, where, headline, original, location = BadKeyError, "", str(original), None, None
         super().__init__(kind, where, headline, original)
         # Errors are wrapped as soon as they are caught, so this precedes the next call.
         restore_folder(original)

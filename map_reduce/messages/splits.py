@@ -142,6 +142,7 @@ class CellRules(msgspec.Struct, frozen=True, array_like=True):
         is_settled: whether the decimal marks and inferred types have been determined from a sample.
         named: if ``is_inferred``, the columns whose types the user has specified.
         unseen: the inferred columns that had no value in the sample.
+        currencies: the name of each numeric column that has a currency in the sample, with it.
         empty_rows: "skip" or "keep". With "", empty rows are kept with a warning.
     """
 
@@ -153,6 +154,7 @@ class CellRules(msgspec.Struct, frozen=True, array_like=True):
     named: tuple[str, ...] = ()
     unseen: tuple[str, ...] = ()
     empty_rows: str = ""
+    currencies: tuple[tuple[str, str], ...] = ()
 
     def infers(self, name: str) -> bool:
         """Return whether a column's type is inferred rather than specified by the user."""

@@ -27,6 +27,9 @@ from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
 """Specifies an item's key: a function, a column, several columns, or None for the item itself."""
 
+RankedColumns = tuple[tuple[int, str | int | None], ...]
+"""The columns of a sort key that are checked for numerals, as (index in the key, name) pairs."""
+
 JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
 
 FrameFormat = Literal["pandas", "arrow", "polars"]
@@ -484,6 +487,14 @@ class StorePairs(StageOutput, frozen=True):
     """Stores (key, item) pairs for a join or a sort, and a sample of their keys."""
 
 
+class StoreSortKeys(StorePairs, frozen=True):
+    """A :class:`StorePairs` that also records the witnesses of a sort (``text_ranking.py``)."""
+
+    ranked: RankedColumns
+    count: int | None = None
+    """The number of sorted items that are needed, or None for all."""
+
+
 class StoreRows(StorePairs, frozen=True):
     """A :class:`StorePairs` that also records the rows' column names (``side_columns.py``)."""
 
@@ -515,6 +526,7 @@ class StoreBest(StageOutput, frozen=True):
 
     count: int
     reverse: bool
+    ranked: RankedColumns = ()
 
 
 class _TableOutput(StageOutput, frozen=True, kw_only=True):

@@ -57,8 +57,8 @@ class SkippingFiguresReducer(FiguresReducer):
         numeric_inputs: the ``position`` and ``skips_none`` of the aggregates that need numbers.
     """
 
-    def __init__(self, figures: tuple[Figure, ...]) -> None:
-        super().__init__((*figures, _ROW_COUNT))
+    def __init__(self, figures: tuple[Figure, ...], checks: Sequence[Any] = ()) -> None:
+        super().__init__((*figures, _ROW_COUNT), checks)
         # The hidden count alone does not make combining worthwhile.
         self.combines = self.merges_parts or any(figure.combines for figure in figures)
         numeric = tuple(
@@ -70,7 +70,7 @@ class SkippingFiguresReducer(FiguresReducer):
         self.numeric_inputs = {(figure.position or 0, figure.skips_none) for figure in numeric}
 
     def __reduce__(self) -> Any:
-        return SkippingFiguresReducer, (self.figures[:-1],)
+        return SkippingFiguresReducer, (self.figures[:-1], *self._pickle_checks())
 
     def __call__(self, key: object, values: Any) -> dict[str, Any]:
         results = super().__call__(key, values)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Any, TypeVar, overload
 
@@ -34,6 +34,8 @@ UNKNOWN_VALUE = r"(?i)[-.?*\s]*|\\N|#?n\W?an?\W?|null|none|missing|unknown"
 MARK_NAMES = {".": "decimal points", ",": "decimal commas"}
 
 _CURRENCY_WORDS = "EUR|USD|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|CZK|kr|zł|Kč"
+
+_CURRENCY_SIGNS = {"EUR": "€", "USD": "$", "US$": "$", "GBP": "£", "JPY": "¥", "INR": "₹"}
 
 
 class DecimalMarkError(ValueError):
@@ -117,6 +119,15 @@ def parse_with_each_decimal_mark(
                 # The number is too large.
                 return {}
     return values
+
+
+def find_currencies(texts: Iterable[str]) -> Iterator[str]:
+    """Yield the currency of each amount that has one, in one spelling for each currency."""
+    for text in texts:
+        if text.strip("0123456789.,-") and (parts := _outer_pattern().fullmatch(text.strip(" ()"))):
+            word = parts["before"] or parts["after"]
+            if word and _is_currency(word):
+                yield _CURRENCY_SIGNS.get(word, word)
 
 
 def _is_currency(word: str) -> bool:

@@ -11,6 +11,7 @@ from shuffle_fakes import collected_warnings, probe_for
 from map_reduce.counters import origin
 from map_reduce.errors import UserCodeError
 from map_reduce.execution.current_step import find_running_label
+from map_reduce.execution.joins.key_checks import ProbedKeys
 from map_reduce.execution.operations import chunk_size, fusion, lazy_rows, result_reader
 from map_reduce.execution.operations.record_steps import ItemSkipper
 from map_reduce.execution.pipeline.batch_boundaries import rebatch_by_content
@@ -20,6 +21,7 @@ from map_reduce.execution.step_failures import StepFailure
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.plan import plan
 from map_reduce.plan.labels import StepLabel
+from map_reduce.util.key_kinds import KeyTraits
 
 ONE, TWO, THREE = (StepLabel(number, f"step {number}") for number in (1, 2, 13))
 END = fusion.AS_PAIRS
@@ -28,6 +30,10 @@ STEPS = (fusion.transform, fusion.select, fusion.expand)
 
 def counts_of(chain):
     return [one.items_out for one in chain.counts]
+
+
+def new_key_checker():
+    return ProbedKeys("n", KeyTraits("n"), is_left=True, is_whole_table=True)
 
 
 def test_steps_count_their_results_over_several_streams():
@@ -248,15 +254,13 @@ def test_lazy_rows_give_the_same_join_results_and_counts(lazy):
         (None, False, 1),
         (None, True, 4),
     ]:
-        lookup = fusion.Lookup(("n",), {2: "x"}, keeps, unmatched, int)
+        lookup = fusion.Lookup(("n",), {2: "x"}, keeps, unmatched, new_key_checker())
         plain = [*lazy([1, 2, 3, 4])]
         for filters in (False, True):
-            streams = [lazy([1, 2, 3, 4]) for _ in range(3)]
-            assert run(lookup, filters, *streams[:2]) == run(lookup, filters, plain, plain)
+            streams = [lazy([1, 2, 3, 4]) for _ in range(2)]
+            assert run(lookup, filters, *streams) == run(lookup, filters, plain, plain)
             assert streams[0].decoded == decoded
             assert decoded > 1 or streams[1].decoded == 1
-            checking = lookup._replace(count_unchecked=lambda: 1)
-            assert run(checking, filters, streams[2]) == run(checking, filters, plain)
 
 
 def test_bad_item_after_an_expanding_step_is_skipped_with_its_counters():
@@ -324,7 +328,7 @@ def test_none_from_a_writing_batch_function_warns_unless_only_counted():
 
 
 def test_rows_that_a_join_skips_are_counted_for_the_steps_before_it(lazy):
-    lookup = fusion.Lookup(("n",), {2: "x"}, True, False, int)
+    lookup = fusion.Lookup(("n",), {2: "x"}, True, False, new_key_checker())
     chain = fusion.drop_columns(dict, TWO, fusion.probe(probe_for(lookup), lookup, THREE, END))
     chain = fusion.select(lambda row: row["n"] > 0, ONE, chain)
     for _ in range(2):

@@ -234,7 +234,6 @@ def test_bounds_follow_the_weights_and_keep_ties_together(tmp_path):
     path = store_pairs(
         tmp_path / "s", [(sorting.PositionedKey(key), weight) for key, weight in sample]
     )
-    assert sorting.sampled_keys(path) == [3, 1, 4, 2, 1, 5]
     [bound] = sorting.find_bounds(path, 2)
     ordered = [*map(sorting.PositionedKey, [2, 3, 3, 4], [9, -5, 7, 1])]
     assert RangePartitioner([bound]).cuts(ordered) == [0, 1, 4]

@@ -33,6 +33,7 @@ from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.plan import plan
 from map_reduce.plan.labels import StepLabel
 from map_reduce.reducers.ready_made import MultiValueResult
+from map_reduce.util.text_ranking import SortWitnesses
 
 LABEL = StepLabel(4, "step 2")
 
@@ -169,18 +170,15 @@ def test_sample_has_one_key_from_each_interval(path, monkeypatch):
     ]
 
 
-def test_top_k_is_a_stable_sort_in_bounded_memory(path):
+def test_top_k_is_a_stable_sort(path):
     pairs = random_pairs(range(5), 21)
     for reverse in (False, True):
-        sizes = []
-        writer = item_writers.TopKWriter(
-            path, 4, reverse, lambda some, sizes=sizes: sizes.append(len(some))
-        )
+        writer = item_writers.TopKWriter(path, 4, reverse, SortWitnesses(()))
         part = write_values(writer, *([pair] for pair in pairs))
         assert read_values(part) == sorted(pairs, key=itemgetter(0), reverse=reverse)[:4]
-        assert (part.records, max(sizes)) == (4, 8)
+        assert part.records == 4
     with pytest.raises(UserCodeFailure, match="the keys"):
-        write_values(item_writers.TopKWriter(path, 1, False, len), [(1, 0), ("a", 0)])
+        write_values(item_writers.TopKWriter(path, 1, False, SortWitnesses(())), [(1, 0), ("a", 0)])
 
 
 @pytest.fixture

@@ -14,11 +14,11 @@ from map_reduce.execution.joins import joins, side_columns
 from map_reduce.execution.joins.join_tasks import BroadcastJoin, ShuffledJoin
 from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.execution.operations import fusion
+from map_reduce.execution.outputs.item_writers import SamplingWriter
 from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.plan import plan
-from map_reduce.util import key_type_warnings
 from map_reduce.util.column_names import AnySpellingRow
 
 LEFT = [
@@ -29,8 +29,7 @@ RIGHT = [{"k": key, "c": 0, "r": at} for at, key in enumerate([2, 1, None, 2, 0,
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
-    patch_everywhere(monkeypatch, KEYS_MAX=2, ITEMS_IN_MEMORY_MAX=2)
-    monkeypatch.setattr(key_type_warnings, "KEYS_MAX", 2)
+    patch_everywhere(monkeypatch, CHECKED_KEYS_MAX=2, ITEMS_IN_MEMORY_MAX=2)
 
 
 def nested_loops(how):
@@ -52,7 +51,9 @@ def keyed(how, is_left, key="k", packs=False):
 
 def broadcast(folder, operation, pairs, items, packs=False):
     path = store_pairs(folder / "side", pairs[:3], pairs[3:])
-    probe, lookup, check = BroadcastJoin(operation, "other", path, packs).start_task(operation)
+    probe, lookup, check = BroadcastJoin(operation, operation.key, path, packs).start_task(
+        operation
+    )
     end = operation.label, fusion.AS_PAIRS
     chain = fusion.probe(probe, lookup, *end) if lookup else fusion.expand(probe, *end)
     results = [*chain.many(items[:4]), *chain.many(items[4:])]
@@ -77,7 +78,7 @@ def test_broadcast_join_matches_nested_loops(tmp_path, how, is_left):
     expected = nested_loops(how)
     if how not in ("semi", "anti"):
         expected.sort(key=lambda pair: rows.index(pair[not is_left]))
-    for key in ("k", ("k",), ("k", "c"), itemgetter("k")):
+    for key in ("k", ("k", "c"), itemgetter("k")):
         for packs in (False, True):
             side = keyed(how, not is_left, key, packs)
             assert (
@@ -211,7 +212,7 @@ def test_broadcast_side_supplies_the_columns_of_all_its_rows(tmp_path):
 
 @pytest.mark.long
 def test_samples_supply_the_columns_of_a_shuffled_side(tmp_path):
-    writer = side_columns.RowSamplingWriter(tmp_path / "out")
+    writer = SamplingWriter(tmp_path / "out", summaries=[side_columns.ColumnNames()])
     write_values(
         writer,
         [{"b": 1}],

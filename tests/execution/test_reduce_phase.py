@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from execution_runs import patch_everywhere
-from shuffle_fakes import FakeGauge, collected_warnings, flat_lists, read_pairs
+from shuffle_fakes import FakeGauge, flat_lists, read_pairs
 
 from map_reduce import reducers
 from map_reduce.counters import PerTask, PlainSum, TaskFunction
@@ -24,7 +24,7 @@ from map_reduce.execution.tracking import partition_window
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.work import Rest
 from map_reduce.plan.labels import StepLabel
-from map_reduce.util.key_type_warnings import GroupKeys
+from map_reduce.util.key_kinds import KeyTraits
 
 
 def segment(groups, mark=bytes):
@@ -150,13 +150,11 @@ def test_traced_attempt_reports_each_key_and_then_clears_the_trace(start):
     assert [note[0] for note in notes] == ["reduce", "reduce", ""]
 
 
-def test_mixed_key_types_cause_a_warning_on_each_path(start):
+def test_mixed_key_types_cause_an_error_on_each_path(start):
     for reduce, keys in [(add_up, [1, "1"]), (reducers.sum, [1, "1"]), (reducers.sum, [1, "1", 2])]:
-        phase = start(reduce, reduce, group_keys=GroupKeys("id", "step 1"))
-        phase.add([segment({key: [1] for key in keys})])
-        with collected_warnings() as texts:
-            phase.end()
-        assert "some keys are text" in texts[0]
+        phase = start(reduce, reduce, group_keys=KeyTraits("id"))
+        with pytest.raises(UserCodeFailure, match="numbers as text"):
+            phase.add([segment({key: [1] for key in keys})])
 
 
 def test_results_are_formatted_or_flattened(start):

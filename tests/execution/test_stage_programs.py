@@ -381,35 +381,12 @@ def test_sort_is_stable_in_both_directions(path, wrap, reverse):
     assert (reducing.sorts, reducing.flattens) == (True, True)
 
 
-def test_warning_about_sorted_numerals_names_the_users_column(path):
-    pairs = [("9", 1), ("10", 1)]
-    keyed = stage(REPR, plan.KeyItems(PlacedKey("price", None), "sort"))
-    best = replace(keyed, output=plan.StoreBest(1, True, label=ONE))
-    for earlier, label in [
-        ([keyed], ONE),
-        ([stage(REPR), keyed], ONE),
-        ([best, stage(REPR)], ONE),
-        ([keyed], plan.UNLABELLED),
-    ]:
-        with collected_warnings() as texts:
-            build(
-                *earlier,
-                stage(output=plan.SortGroups(len(earlier), False, label=label)),
-                samples={len(earlier): store_pairs(path, pairs)},
-            )
-        assert ['"price"' in text for text in texts] == ([True] if label == ONE else [])
-    with collected_warnings() as texts:
-        assert read_values(write_values(build(best).open_writer(path, False), pairs)) == [("9", 1)]
-    assert '"price"' in texts[0]
-
-
 def test_grouping_steps_check_their_keys():
     planned = stage(
         plan.FilterItems(bool), plan.KeyItems("id", "group"), output=plan.CollectGroups(label=ONE)
     )
-    with collected_warnings() as texts:
-        assert len(run_map(build(planned), [{"id": 1}, {"id": "1"}] * 200)) == 400
-    assert '"id"' in texts[0]
+    with pytest.raises(UserCodeFailure, match="the key 'id' has numbers as text"):
+        run_map(build(planned), [{"id": 1}, {"id": "1"}] * 200)
     assert build(planned, input=None).group_keys is not None
     for output in (SUM, plan.SortGroups(1, False, label=ONE)):
         assert build(stage(output=output), input=None).group_keys is None

@@ -175,10 +175,8 @@ def test_ambiguous_decimal_mark_error_suggests_decimal_argument(text, mark):
 @pytest.mark.long
 def test_decimal_mark_detection_uses_whole_file_and_other_columns(save):
     text = "city;amount\nRome;1.200\n" + "Oslo;1\n" * 9000 + "Rome;0,5\n"
-    with pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma"):
-        assert sums(Csv(save(text))) == {"Rome": 1200.5, "Oslo": 9000}
-    with pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma"):
-        assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\n"))) == {"Rome": 1200}
+    assert sums(Csv(save(text + "Oslo;0,5\n"))) == {"Rome": 1200.5, "Oslo": 9000.5}
+    assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\nRome;1;0,07\n"))) == {"Rome": 1201}
     assert sums(Csv(save("city,amount\nRome,1.200\n"))) == {"Rome": 1.2}
 
 
@@ -221,17 +219,12 @@ def test_job_reports_detected_format_once_and_counts_empty_cells(server, save, c
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("repeats", [1, 40_000])
+@pytest.mark.parametrize("repeats", [2, 40_000])
 def test_decimal_mark_is_detected_in_pipe_without_losing_rows(server, tmp_path, repeats):
     os.mkfifo(pipe := tmp_path / "pipe")
     text = "city;amount\n" + "Rome;0,5\nRome;1.200\n" * repeats
     threading.Thread(target=pipe.write_text, args=(text,), daemon=True).start()
-    with (
-        pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma")
-        if repeats == 1
-        else nullcontext()
-    ):
-        assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
+    assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
 
 
 def test_ambiguous_decimal_mark_in_dataset_raises_map_error(server, save):

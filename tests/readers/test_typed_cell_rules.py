@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
-from direct_reading import NO_WARNINGS, format_of, parse, parse_values, raises, warns_once
+from direct_reading import NO_WARNINGS, format_of, parse, parse_values, raises
 
 from map_reduce.errors import FunctionError
 from map_reduce.messages.splits import CellRules, ColumnType, Rows
@@ -214,11 +214,12 @@ def test_named_columns_must_exist_once():
         parse("a,c\n", typed(INT_A, ColumnType("A", "int")))
 
 
-def test_column_without_sampled_values_warns_once():
-    with warns_once("column 'b'", "no file in the sample"):
-        assert parse_values("b\n1\n", typed(INT_A, is_inferred=True)) == [{"b": "1"}]
+def test_column_without_sampled_values_needs_a_type_unless_it_is_text():
+    with raises("column 'b'", "no value in the sample"):
+        parse_values("b\n1\n", typed(INT_A, is_inferred=True))
+    assert parse_values("b\nx\n", typed(INT_A, is_inferred=True)) == [{"b": "x"}]
     format = typed(INT_A, ColumnType("b", "str"), is_inferred=True, unseen=("b",), missing=("?",))
-    with warns_once("has '1,5'", "'B': float"):
+    with raises("has '1,5'", "'B': float"):
         parse("a;B\n1;?\n1;NA\n1;1,5\n1;2\n", format, 1)
     assert parse_values("a;b\n1;x\n", format) == [{"a": 1, "b": "x"}]
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from map_reduce import maps
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.errors import ConfigError
 from map_reduce.files import Csv, Files, JsonLines
 from map_reduce.plan import plan
 from map_reduce.util.user_warnings import warn
@@ -46,16 +47,15 @@ def warn_if_table_is_read_as_lines(last: steps.Step) -> None:
         )
 
 
-def warn_if_csv_lines_are_counted(last: steps.Step) -> None:
-    """Warn if the items are the lines of a CSV file, which are more than its rows."""
+def reject_count_of_csv_lines(last: steps.Step) -> None:
+    """Raise ConfigError if the items are the lines of a CSV file, which are more than its rows."""
     for source in _list_unchanged_sources(last):
         # Detection lists and samples the files, so skip it for logs and other text files.
         is_named_like_csv = re.search(r"\.[ct]sv\b", source.name, re.IGNORECASE)
         if is_named_like_csv and isinstance(_detect_table(source), Csv):
-            warn(
-                f"{source.name} is read as lines of text, so the count includes any header. "
-                "To count its rows, write read(Csv(…)). To count the lines without this warning, "
-                "write read(Files(…))"
+            raise ConfigError(
+                f"{source.name} is read as lines of text, so the count would include any header. "
+                "To count its rows, write read(Csv(…)). To count its lines, write read(Files(…))"
             )
 
 

@@ -30,13 +30,19 @@ from map_reduce.client.pipeline.arguments import (
     name_call,
 )
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, OpenSource, as_rows
+from map_reduce.client.pipeline.text_columns import TextColumns, find_ranked_columns
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.execution.pipeline import rows, spreading
 from map_reduce.execution.pipeline.rows import ValueSource
 from map_reduce.plan import plan
 from map_reduce.reducers.dicts import check_reducer
-from map_reduce.reducers.figures import NO_ROW, AggregateIncludingNone, Figure, FiguresReducer
-from map_reduce.util.user_warnings import warn
+from map_reduce.reducers.figures import (
+    NO_ROW,
+    AggregateIncludingNone,
+    CellChecks,
+    Figure,
+    FiguresReducer,
+)
 
 _EXAMPLE = 'total=("amount", reducers.sum)'
 
@@ -162,20 +168,37 @@ def aggregate(
     sources: list[ValueSource] = []
     aggregates = tuple(_check_aggregate(name, spec, sources) for name, spec in given.items())
     if isinstance(last, steps.GroupStep) and key == ():
-        _warn_about_aggregate_after_group_by(last, sources)
+        _reject_aggregate_after_group_by(last, sources)
 
     name = name_call("aggregate", key_names or None)
     place = find_user_line()
     last = as_rows(last, (*_as_tuple(key), *sources, ANY_COLUMN), open_source)
+    reducer = FiguresReducer(aggregates, _choose_cell_checks(last, aggregates))
     last = _map(name, last, rows.KeyAndValues(key, tuple(sources)))
     if key == ():
         source = open_source([((), NO_ROW)])
         source.name = "an empty group"
         empty = steps.ReadStep(f"read({source.name})", place, (), (source,), is_part=True)
         last = steps.ConcatStep("concat()", place, (last, empty), is_part=True)
-    last = steps.ReduceStep(name, place, (last,), FiguresReducer(aggregates), None, is_part=True)
+    last = steps.ReduceStep(name, place, (last,), reducer, None, is_part=True)
     as_row = plan.MapItems(rows.GroupAsRow(key_names))
     return steps.ItemStep(f"rows of {name}", place, (last,), as_row, is_part=True)
+
+
+def _choose_cell_checks(last: steps.Step, aggregates: Sequence[Figure]) -> CellChecks:
+    """Return the checks for the aggregates whose columns can be text by mistake."""
+    named = {at: one for at, one in enumerate(aggregates) if one.column}
+    if not any(one.ranks or one.counts_empty_cells for one in named.values()):
+        return CellChecks()
+    text = TextColumns(last)
+    return CellChecks(
+        tuple(at for at, one in named.items() if one.ranks and not text.is_declared(one.column)),
+        tuple(
+            at
+            for at, one in named.items()
+            if one.counts_empty_cells and text.can_have_empty_cells(one.column)
+        ),
+    )
 
 
 def sort(
@@ -195,27 +218,28 @@ def sort(
             f"{name} needs one direction for each column, but reverse is {shown(directions)}"
         )
     last = as_rows(last, key, open_source)
+    ranked = find_ranked_columns(last, key)
     inverted = tuple(bool(direction) != reverse for direction in directions)
     if any(inverted) or (not has_columns and len(directions) > 1):
         key = rows.DirectedKey(key, inverted)
-    return steps.SortStep(name, find_user_line(), (last,), key, reverse)
+    return steps.SortStep(name, find_user_line(), (last,), key, reverse, ranked)
 
 
-def _warn_about_aggregate_after_group_by(
+def _reject_aggregate_after_group_by(
     group: steps.GroupStep, sources: Sequence[ValueSource]
 ) -> None:
-    """Warn about ``group_by(...).aggregate(...)``, which aggregates all groups into one row.
+    """Reject ``group_by(...).aggregate(...)``, which aggregates all groups into one row.
 
-    An aggregate that uses a function or an index shows that this is intended, so there is no
-    warning.
+    An aggregate that uses a function or an index shows that this is intended.
     """
     if all(isinstance(source, str) for source in sources):
         key = [*group.key] if isinstance(group.key, tuple) else group.key
         written = "function" if callable(key) else repr(key)
-        warn(
-            f"aggregate after {group.name} gives one row for all groups together. For one row for "
-            f"each group, remove group_by and write aggregate({written}, …). For the number "
-            "of groups, write count()"
+        raise ConfigError(
+            f"aggregate after {group.name} would give one row for all groups together. For one row "
+            f"for each group, remove group_by and write aggregate({written}, …). For the number "
+            "of groups, write count(). To aggregate the groups themselves, pass a function of the "
+            "(key, items) pair, as in aggregate(most=(lambda group: len(group[1]), reducers.max))"
         )
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from operator import itemgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.shuffle.packing import shrink_items, unpack_item, unpack_items
@@ -13,6 +14,8 @@ from map_reduce.messages.cache import ObjectTokens
 from map_reduce.pickling.constants import KeysAndValues
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.native import compiled
+
+_Note = TypeVar("_Note")
 
 
 class JoinTable(NamedTuple):
@@ -65,7 +68,13 @@ def read_table(
 def read_sample(path: Path) -> Iterator[tuple[Any, int]]:
     """Yield each sampled key with its weight, which is the number of pairs that it represents."""
     for keys, weights in _read_lists(path):
-        yield from zip(keys, weights, strict=True)
+        yield from filter(itemgetter(1), zip(keys, weights, strict=True))
+
+
+def read_notes(path: Path, kind: type[_Note]) -> Iterator[_Note]:
+    """Yield the notes of one class that the tasks have added to their samples."""
+    for keys, _ in _read_lists(path):
+        yield from (key for key in keys if type(key) is kind)
 
 
 def adopt_earlier_tokens(earlier: ObjectTokens, current: ObjectTokens) -> KeysAndValues:

@@ -1,37 +1,30 @@
 """Holds the state that a worker prepares once and reuses for all tasks of a join.
 
 This is the join table, the columns for ``merge=True`` (``side_columns.py``), and the checks of the
-key types (``key_type_warnings.py``).
+key types (``key_checks.py``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import chain, islice, zip_longest
+from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any
 
-from map_reduce.execution.inputs.side_inputs import read_sample, read_table
+from map_reduce.execution.inputs.side_inputs import read_table
 from map_reduce.execution.joins import joins, side_columns
+from map_reduce.execution.joins.key_checks import ProbedKeys, check_stored_keys
 from map_reduce.execution.joins.merged_rows import MergeRows
-from map_reduce.execution.operations.fusion import Lookup
+from map_reduce.execution.operations.fusion import CHECKED_KEYS_MAX, Lookup
 from map_reduce.execution.operations.keys import KeyFunction, unwrap_key
 from map_reduce.execution.shuffle.packing import unpack_item
 from map_reduce.plan import plan
-from map_reduce.util import key_type_warnings
-from map_reduce.util.key_type_warnings import has_empty_cell
-from map_reduce.util.native import compiled, kinds_of
+from map_reduce.util.key_kinds import KeyTraits, list_columns
+from map_reduce.util.native import compiled
 
 COMPACT_BYTES_MIN = 8 << 20
 """Stored size from which a broadcast table can be compact. A smaller one needs little memory."""
-
-
-def _find_empty_keys(keys: dict[Any, Any]) -> set[Any]:
-    """Return the keys that have an empty cell. Most tables have none, which is quick to check."""
-    if kinds_of(keys) == {tuple} and {""}.isdisjoint(chain.from_iterable(keys)):
-        return set()
-    return {*filter(has_empty_cell, keys)}
 
 
 def are_pairs_merged(stage: plan.PlannedStage, side: int) -> bool:
@@ -62,7 +55,6 @@ class BroadcastJoin:
         can_compact: bool = False,
         is_merged: bool = False,
     ) -> None:
-        self._key = key
         self._is_merged = is_merged
         is_compact = can_compact and path.stat().st_size >= COMPACT_BYTES_MIN
         if operation.known:
@@ -73,9 +65,12 @@ class BroadcastJoin:
             self._table = read_table(path, is_packed, is_compact)
         keys = self._table.first
         self._is_compact = is_compact and bytes in map(type, keys.values())
-        self._some_keys = [*islice(keys, 0, None, len(keys) // key_type_warnings.KEYS_MAX + 1)]
-        has_tuples = any(type(key) is tuple for key in self._some_keys)
-        self._empty_keys = _find_empty_keys(keys) if has_tuples else keys.keys() & {""}
+        self._traits = None
+        if list_columns(key):
+            self._traits = KeyTraits(key)
+            remaining = iter(keys)
+            while some := [*islice(remaining, CHECKED_KEYS_MAX)]:
+                self._traits.add(some)
         self._key_filter = None
         if compiled is not None and operation.how in ("semi", "anti"):
             # Unlike the table, the filter fits in the CPU cache.
@@ -87,18 +82,23 @@ class BroadcastJoin:
 
     def start_task(
         self, operation: plan.ProbeBroadcast
-    ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], None]]:
+    ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], object]]:
         """Prepare the join for one task.
 
         Returns the function that joins an item, the lookup if columns are the key, and a function
         to call after the last item.
         """
         extra: tuple[Any, ...] = ()
-        seen: list[Any] = []
         is_stored = isinstance(operation, plan.ProbeStored)
+        probed = None
+        if self._traits is not None and list_columns(key := unwrap_key(operation.key)):
+            # Only an inner join stores the probed side without narrowing the table to its keys.
+            is_whole = operation.how == "inner" or not is_stored
+            probed = ProbedKeys(
+                key, self._traits, is_left=operation.is_left, is_whole_table=is_whole
+            )
+        seen = None if probed is None else probed.unchecked
         get_key = joins.join_key_function(0 if is_stored else operation.key, seen)
-        if self._empty_keys:
-            get_key = self._watch_empty_keys(get_key, operation.label.text)
         if self._is_compact and not self._is_merged:
             get_key = self._decode_matches(get_key)
         if operation.known:
@@ -111,21 +111,16 @@ class BroadcastJoin:
             probe = joins.adapt_probe_to_compact_table(probe, operation.is_left)
         if isinstance(operation, plan.ProbeStored):
             probe = joins.adapt_probe_to_keyed_items(operation, probe)
-        lookup = None if is_stored or self._empty_keys else self._look_up(operation, seen)
-        return probe, lookup, partial(self._check_keys, operation, seen)
-
-    def _look_up(self, operation: plan.ProbeBroadcast, seen: list[Any]) -> Lookup | None:
-        key = operation.key
-        names = key if isinstance(key, tuple) and len(key) > 1 else (key,)
-        if {*map(type, names)} not in ({str}, {int}):
-            return None
-        return Lookup(
-            names,
+        if probed is None:
+            return probe, None, bool
+        lookup = Lookup(
+            () if is_stored else list_columns(operation.key),
             self._table.first,
             keeps={"semi": True, "anti": False}.get(operation.how),
             keeps_unmatched=operation.keeps_unmatched,
-            count_unchecked=lambda: key_type_warnings.KEYS_MAX - len(seen),
+            keys=probed,
         )
+        return probe, lookup, partial(probed.check, is_last=True)
 
     def _decode_matches(self, get_key: KeyFunction) -> KeyFunction:
         """Return a key function that also decodes the key's row in the table."""
@@ -141,28 +136,6 @@ class BroadcastJoin:
 
         return get_key_and_decode
 
-    def _watch_empty_keys(self, get_key: KeyFunction, where: str) -> KeyFunction:
-        unreported = self._empty_keys
-
-        def watched(item: Any) -> Any:
-            nonlocal unreported
-            if (key := get_key(item)) in unreported:
-                key_type_warnings.issue_warnings(
-                    key_type_warnings.describe_empty_match(key, self._key, where)
-                )
-                unreported = set()
-            return key
-
-        return watched
-
-    def _check_keys(self, operation: plan.ProbeBroadcast, seen: list[Any]) -> None:
-        order = 1 if operation.is_left else -1
-        lefts, rights = (seen, self._some_keys)[::order]
-        keys = (unwrap_key(operation.key), self._key)[::order]
-        key_type_warnings.issue_warnings(
-            key_type_warnings.check_join_keys(lefts, rights, keys, operation.label.text)
-        )
-
 
 class ShuffledJoin:
     """The per-worker state of a shuffle join, which is derived from both sides' key samples.
@@ -174,17 +147,9 @@ class ShuffledJoin:
         self, output: plan.JoinGroups, keys: Sequence[Any], samples: Mapping[int, Path]
     ) -> None:
         self._output = output
-        self._key = keys[0]
-        where = output.label.text
         paths = [samples[side] for side in output.sides]
-        lefts, rights = ([key for key, weight in read_sample(path) if weight] for path in paths)
-        self._warnings = key_type_warnings.check_join_keys(
-            key_type_warnings.spread(lefts), key_type_warnings.spread(rights), keys, where
-        )
-        # Check the samples for empty keys too. If an empty key is hot, it is replaced by cell keys,
-        # so the reduce function cannot detect it.
-        for key in islice({*filter(has_empty_cell, lefts)}.intersection(rights), 1):
-            self._warnings += key_type_warnings.describe_empty_match(key, keys[0], where)
+        if all(map(list_columns, keys)):
+            check_stored_keys(keys, paths)
         if output.known:
             self._seen = [*map(side_columns.read_sampled_columns, paths)]
 
@@ -196,7 +161,6 @@ class ShuffledJoin:
         unpackers: Any = [partial(map, unpack_item) if one else iter for one in are_packed]
         output = self._output
         how = output.how
-        key_type_warnings.issue_warnings(self._warnings)
         join_small_group = None
         if compiled is not None:
             join_small_group = compiled.make_group_joiner(
@@ -211,10 +175,6 @@ class ShuffledJoin:
             has_both_sides = values[0][0] != values[-1][0]
             if has_both_sides and joins.contains_nan(key):
                 return joins.join_unmatched_group(how, unpackers, key, values)
-            if has_both_sides and has_empty_cell(key):
-                key_type_warnings.issue_warnings(
-                    key_type_warnings.describe_empty_match(key, self._key, output.label.text)
-                )
             results = None if join_small_group is None else join_small_group(values)
             return joins.join_group(how, unpackers, key, values) if results is None else results
 

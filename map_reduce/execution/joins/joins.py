@@ -13,6 +13,7 @@ a dict, which needs no rule for that. A shuffle join must check each group (:fun
 from __future__ import annotations
 
 import math
+import sys
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -35,7 +36,6 @@ from map_reduce.plan.plan import (
     ProbeStored,
     RouteForJoin,
 )
-from map_reduce.util.key_type_warnings import KEYS_MAX
 from map_reduce.util.native import compiled
 from map_reduce.util.ordering import is_missing, is_nan
 
@@ -83,18 +83,18 @@ def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunctio
     """Return a function that computes an item's join key, or None if the item cannot match.
 
     Args:
-        seen: a list that receives the first keys, for ``key_type_warnings.py``.
+        seen: a list that receives all keys, for ``key_checks.py``.
     """
     get_key = key_function(key)
     check = partial(_check_key, isinstance(key, tuple))
-    seen_max = 0 if seen is None else KEYS_MAX
+    seen_max = 0 if seen is None else sys.maxsize
     sample = [] if seen is None else seen
     if compiled is not None:
         return compiled.make_join_key(key, get_key, check, sample, seen_max)
 
     def join_key(item: Any) -> Any:
         value = get_key(item)
-        if len(sample) < seen_max and value is not None:
+        if seen_max and value is not None:
             sample.append(value)
         if type(value) in PLAIN or (type(value) is tuple and PLAIN.issuperset(map(type, value))):
             return value

@@ -13,30 +13,19 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
-
-from map_reduce.execution.inputs.side_inputs import JoinTable, read_sample, read_table
-from map_reduce.execution.outputs.item_writers import SamplingWriter
-from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
+from map_reduce.execution.inputs.side_inputs import JoinTable, read_notes, read_table
 from map_reduce.execution.seeding.placed import Placed, without_place
-from map_reduce.execution.shuffle.serialization import dump_lists
-from map_reduce.messages.work import OutputPart
 from map_reduce.plan.labels import StepLabel
-from map_reduce.plan.places import digest_string
 from map_reduce.plan.plan import KnownColumns
 from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import warn
-from map_reduce.writers.columns import columns_from_names
 
 BlankRow = dict[Any, None]
 """A row that has None for each column of a join side."""
 
 
 class _NotedNames(NamedTuple):
-    """An extra entry in a key sample, which holds the column names of a join side.
-
-    Its weight is 0, so it is never mistaken for a hot key.
-    """
+    """A note in a key sample, which holds the column names of a join side."""
 
     names: tuple[Any, ...]
 
@@ -50,34 +39,22 @@ def _add_names(blank: BlankRow, items: list[Any]) -> None:
     blank.update(dict.fromkeys(chain.from_iterable(rows)))
 
 
-class RowSamplingWriter(SamplingWriter):
-    """A sampling writer that also adds its rows' column names to the sample."""
+class ColumnNames:
+    """A ``PairSummary`` of the column names of the stored rows."""
 
-    def __init__(self, path: Path, *, digests: bool = True, packs: bool = False) -> None:
-        super().__init__(path, digests=digests, packs=packs)
+    def __init__(self) -> None:
         self._blank: BlankRow = {}
 
-    def flush(self) -> None:
-        _add_names(self._blank, self.values)
-        super().flush()
+    def add(self, keys: list[Any], values: list[Any]) -> None:
+        _add_names(self._blank, values)
 
-    def sample(self) -> OutputPart:
-        """Return the key sample, with the column names added.
-
-        The master uses the part's ``columns`` to decide which samples it must keep.
-        """
-        part = super().sample()
-        names = sorted(map(ascii, self._blank))
-        if len(names) > PART_COLUMNS_MAX:
-            names = [digest_string(" ".join(names)).hex()]
-        noted = dump_lists([_NotedNames(tuple(self._blank))], [0])
-        return replace(part, inline=part.inline + noted, columns=columns_from_names(names))
+    def finish(self) -> tuple[Any, list[str]]:
+        return _NotedNames(tuple(self._blank)), [*map(ascii, self._blank)]
 
 
 def read_sampled_columns(sample: Path) -> BlankRow:
     """Return the column names that the tasks have recorded in their samples."""
-    noted = (key.names for key, _ in read_sample(sample) if type(key) is _NotedNames)
-    return dict.fromkeys(chain.from_iterable(noted))
+    return dict.fromkeys(name for note in read_notes(sample, _NotedNames) for name in note.names)
 
 
 def read_table_and_columns(

@@ -16,11 +16,11 @@ So the steps run at each ``yield`` of a user's generator, as in a nested loop.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from types import GeneratorType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import FunctionError
@@ -42,6 +42,9 @@ from map_reduce.util.running_task import running_task
 
 ItemFunction = Callable[[Any], Any]
 ItemPairs = Iterable[Any]
+
+CHECKED_KEYS_MAX = 1 << 12
+"""Number of join keys that are buffered, and then checked together."""
 
 
 class ItemChain(NamedTuple):
@@ -245,7 +248,7 @@ def _narrow_rows(
         needed = min(needed, rest.counts[rest.join_at].items_out)
     if not narrower.narrow(rows, needed):
         return None
-    if lookup is not None and not lookup.count_unchecked():
+    if lookup is not None:
         lookup.skip_rows(rows)
     get_row: Callable[[], Any] = rows.kept_row
     return get_row
@@ -461,41 +464,43 @@ def _expand_lazily(
         passed = 0
 
 
+class KeyChecker(Protocol):
+    """The interface of ``ProbedKeys`` (``joins/key_checks.py``)."""
+
+    unchecked: list[Any]
+
+    def check(self) -> None: ...
+
+    def can_skip(self, columns: list[Sequence[Any]]) -> bool: ...
+
+
 class Lookup(NamedTuple):
     """Describes a broadcast join on columns, so that a reader can skip the rows that it drops.
 
     Attributes:
-        names: the key's column names in a dict, or its indexes in a tuple or list.
+        names: the key's column names in a dict, or its indexes in a tuple or list. If it is empty,
+            no rows are skipped.
         first: as in ``JoinTable``.
         keeps: True keeps the items that have a match, and False keeps those that have none. It is
             None if the results are pairs.
-        count_unchecked: returns how many more keys must pass through ``join`` for its key checks.
+        keys: checks the keys that the join has seen.
     """
 
     names: tuple[Any, ...]
     first: dict[Any, Any]
     keeps: bool | None
     keeps_unmatched: bool
-    count_unchecked: Callable[[], int]
+    keys: KeyChecker
 
     def skip_rows(self, items: Iterable[Any]) -> None:
         """If the items are lazy rows, make their reader skip the rows that the join would drop."""
-        if self.keeps is not None or not self.keeps_unmatched:
-            skip_by_key(items, self.names, self.first, self.keeps is not False)
+        if self.names and (self.keeps is not None or not self.keeps_unmatched):
+            skip_by_key(items, self.names, self.first, self.keeps is not False, self.keys.can_skip)
 
 
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Like :func:`expand` with ``join``, but use ``lookup`` to skip lazy rows."""
-    quick = with_step_label(label, _join)
-    general = with_step_label(label, _expand)
-
-    def step(count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
-        if (unchecked := lookup.count_unchecked()) == 0:
-            return quick(join, lookup, count, items)
-        remaining = iter(items)
-        checked = general(join, None, count, islice(remaining, unchecked), None, None)
-        return chain(chain.from_iterable(checked), quick(join, lookup, count, remaining))
-
+    step = partial(with_step_label(label, _join), join, lookup)
     return _prepend_step(step, label, rest)._replace(lookup=lookup)
 
 
@@ -511,8 +516,10 @@ def _join(
     items: Iterable[Any],
 ) -> Iterator[Any]:
     """Like ``_expand``, but faster, because ``join`` always returns a new list."""
+    unchecked: list[Any] = []
     if lookup is not None:
         lookup.skip_rows(items)
+        unchecked = lookup.keys.unchecked
     passed = 0
     count.get_pending = lambda: passed
     counters = count.watch_counters()
@@ -526,6 +533,8 @@ def _join(
             except BaseException as error:  # noqa: BLE001  skip re-raises or records it
                 count.skip(item, error)
                 continue
+            if len(unchecked) > CHECKED_KEYS_MAX and lookup is not None:
+                lookup.keys.check()
             if not results:
                 continue
             if len(results) == 1:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import length_hint
 from types import FunctionType
 from typing import Any
@@ -46,10 +46,19 @@ def _is_lazy(items: Any) -> bool:
 
 
 def skip_by_key(
-    items: Any, names: tuple[Any, ...], table: dict[Any, Any], keeps_matches: bool
+    items: Any,
+    names: tuple[Any, ...],
+    table: dict[Any, Any],
+    keeps_matches: bool,
+    can_skip: Callable[[list[Any]], bool],
 ) -> None:
-    """If the items are lazy rows, make their reader skip rows that a join would drop."""
-    if _is_lazy(items) and (columns := dict(items.columns())).keys() >= {*names}:
+    """If the items are lazy rows, make their reader skip rows that a join would drop.
+
+    ``can_skip`` receives the key columns, and can prevent that.
+    """
+    if not (_is_lazy(items) and (columns := dict(items.columns())).keys() >= {*names}):
+        return
+    if length_hint(items) and can_skip([columns[name] for name in names]):
         items.match(tuple((name, columns[name]) for name in names), table, keeps_matches)
 
 

@@ -7,17 +7,17 @@ Except for saved files, all outputs use the format of a job's results: a sequenc
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
 from msgspec.structs import replace
 
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.outputs.result_writer import ResultWriter
+from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX, ResultWriter
 from map_reduce.execution.seeding.placed import without_place
 from map_reduce.execution.shuffle.fragments import load_fragments
 from map_reduce.execution.shuffle.packing import (
@@ -33,10 +33,14 @@ from map_reduce.execution.shuffle.serialization import (
     pickling_error,
 )
 from map_reduce.messages.work import OutputPart
+from map_reduce.plan.places import digest_string
 from map_reduce.system.files import delete_file
-from map_reduce.util.key_type_warnings import KEYS_MAX
 from map_reduce.util.native import compiled, kinds_of
 from map_reduce.util.ordering import IncomparableError, in_order
+from map_reduce.writers.columns import columns_from_names
+
+if TYPE_CHECKING:
+    from map_reduce.util.text_ranking import SortWitnesses
 
 SAMPLED_KEYS_MAX = 512
 SAMPLE_BYTES_MAX = 32 << 10
@@ -150,13 +154,36 @@ class ReversingWriter(ItemWriter):
         super().close()
 
 
+class PairSummary(Protocol):
+    """Summarizes all pairs that a task stores, for the stage that reads its sample."""
+
+    def add(self, keys: list[Any], values: list[Any]) -> None: ...
+
+    def finish(self) -> tuple[Any, list[str]]:
+        """Return a note for ``read_notes``, and names for the facts that it contains.
+
+        If a stage has too many samples, the master keeps at least one with each name.
+        """
+
+
 class SamplingWriter(PairWriter):
-    """Writes keys and values, and samples the keys at regular intervals."""
+    """Writes keys and values, and samples the keys at regular intervals.
+
+    Args:
+        summaries: each sees all pairs, and adds a note to the sample.
+    """
 
     def __init__(
-        self, path: Path, *, digests: bool = True, packs: bool = False, packs_nested: bool = False
+        self,
+        path: Path,
+        *,
+        digests: bool = True,
+        packs: bool = False,
+        packs_nested: bool = False,
+        summaries: Sequence[PairSummary] = (),
     ) -> None:
         super().__init__(path, digests=digests)
+        self._summaries = summaries
         self._packs = packs
         self._pack = pack_nested_rows if packs_nested else pack_items
         self._sampled: list[Any] = []
@@ -165,6 +192,8 @@ class SamplingWriter(PairWriter):
 
     def flush(self) -> None:
         keys = self._list_keys()
+        for summary in self._summaries:
+            summary.add(keys, self.values)
         end = self._seen + len(keys)
         while (position := self._next_position()) < end:
             self._sampled.append(keys[max(0, position - self._seen)])
@@ -196,8 +225,17 @@ class SamplingWriter(PairWriter):
             count = len(self._sampled)
             data = dump_lists(self._sampled, [self._interval] * count)
             if len(data) <= SAMPLE_BYTES_MAX:
-                return OutputPart(count, data, None)
+                break
             self._halve_sample()
+        if not self._summaries:
+            return OutputPart(count, data, None)
+        notes, facts = zip(*(summary.finish() for summary in self._summaries), strict=True)
+        names = sorted(name for own in facts for name in own)
+        if len(names) > PART_COLUMNS_MAX:
+            names = [digest_string(" ".join(names)).hex()]
+        # A weight of 0 distinguishes a note from a key.
+        data += dump_lists([*notes], [0] * len(notes))
+        return replace(OutputPart(count, data, None), columns=columns_from_names(names))
 
 
 class CountingWriter(ResultWriter):
@@ -213,7 +251,8 @@ class TopKWriter(ItemWriter):
     """Writes the first ``count`` values in stable sort order. Each value is a (key, item) pair.
 
     Args:
-        look: a callback that inspects the first pairs, before any are dropped.
+        witnesses: selects further pairs to write. They never are among the first of all tasks, but
+            they let the reader check the order of all keys.
     """
 
     def __init__(
@@ -221,13 +260,13 @@ class TopKWriter(ItemWriter):
         path: Path,
         count: int,
         reverse: bool,
-        look: Callable[[list[Any]], None],
+        witnesses: SortWitnesses,
         *,
         digests: bool = True,
     ) -> None:
         super().__init__(path, digests=digests)
-        self._inspect = look
-        self._inspected = 0
+        self._witnesses = witnesses
+        self._witness_pairs: list[Any] = []
         self._count = count
         self._reverse = reverse
 
@@ -236,9 +275,9 @@ class TopKWriter(ItemWriter):
             self._keep_top_k()
 
     def _keep_top_k(self) -> None:
-        if self._inspected < KEYS_MAX:
-            self._inspected += len(self.values)
-            self._inspect(self.values)
+        if not self._witnesses.is_settled:
+            added = self._witnesses.add([key for key, _ in self.values])
+            self._witness_pairs += (self.values[at] for at in sorted(added))
         try:
             self.values[:] = select_top_k(self.values, self._count, self._reverse)
         except IncomparableError as error:
@@ -247,6 +286,9 @@ class TopKWriter(ItemWriter):
 
     def finish(self) -> OutputPart:
         self._keep_top_k()
+        best = {*map(id, self.values)}
+        self.values += (pair for pair in self._witness_pairs if id(pair) not in best)
+        self.keys[:] = [None] * len(self.values)
         super().flush()
         return super().finish()
 

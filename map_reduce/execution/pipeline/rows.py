@@ -61,8 +61,11 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
             raise _make_non_dict_error("assign", row)
         # There is at least one column, so the loop always replaces the row with a dict.
         new: dict[str, Any] = row  # type: ignore[assignment]
+        keeps_class = type(row) is AnySpellingRow
         for name, get in self._getters:
             new = {**new, name: get(new)}
+            if keeps_class:
+                new = AnySpellingRow(new)
         return new
 
     @cached_property

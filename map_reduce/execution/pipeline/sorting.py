@@ -126,11 +126,6 @@ def make_tie_breaker(position: Callable[[], int], reverse: bool) -> Callable[[An
     return numbered
 
 
-def sampled_keys(sample: Path) -> list[Any]:
-    """Return the keys of a sample, without their wrappers."""
-    return [key.key if type(key) is PositionedKey else key for key, _ in read_sample(sample)]
-
-
 def find_bounds(sample: Path, partitions: int) -> list[Any]:
     """Return the keys that split the sampled pairs into ranges of roughly equal size.
 

@@ -146,6 +146,9 @@ def _encode_types(
         return b""
     if rows.cells.missing or any(one.function or one.form == "zoned" for one in types.values()):
         return None
+    # Only the regular reader checks a column that no sampled file has.
+    if not {*types.values()} <= {*rows.cells.types}:
+        return None
     number = types.get(rows.columns[last]) if wanted.function.is_number else None
     if number is not None and number.type not in ("int", "float", "str"):
         return None

@@ -25,6 +25,7 @@ from map_reduce.util.written_numbers import (
     EITHER,
     NULL_STRINGS,
     DecimalMarkError,
+    find_currencies,
     parse_number,
     parse_plain_number,
 )
@@ -78,6 +79,9 @@ class CellReader:
     Args:
         missing: additional strings that the user has declared as missing values.
         function: the user's converter, if the column has one instead of a type.
+
+    Attributes:
+        currencies: the currencies that have been dropped from numbers so far.
     """
 
     def __init__(
@@ -93,6 +97,7 @@ class CellReader:
         self._is_inferred = is_inferred
         self._function = function
         self._known: dict[str, Any] = {}
+        self.currencies: set[str] = set()
 
     def read(self, texts: list[str]) -> tuple[Sequence[Any], bool]:
         """Return the converted cells, and whether they might include a :class:`TypeMismatch`."""
@@ -116,6 +121,9 @@ class CellReader:
         converted = self._read_with_c_extension(unknown) or map(self.read_cell, unknown)
         new = dict(zip(unknown, converted, strict=True))
         known.update(new)
+        if self._column.type in _PLAIN_NUMBERS and not self._is_inferred:
+            amounts = (text for text in new if type(new[text]) in (int, float, Decimal))
+            self.currencies.update(find_currencies(amounts))
         values = list(map(known.__getitem__, texts))
         if has_misfits := TypeMismatch in map(type, new.values()):
             known.clear()
@@ -228,6 +236,11 @@ def format_types(columns: Iterable[ColumnType]) -> str:
 def format_override(name: str, kind: str) -> str:
     """Format a ``types=`` argument that specifies one column's type and infers the others."""
     return f"types={{{name!r}: {kind}, '*': 'infer'}}"
+
+
+def format_flag(name: str, kind: str) -> str:
+    """Format the shell's equivalent of :func:`format_override`."""
+    return f"--types {f'{name}={kind},infer'!r}"
 
 
 def _describe_converter(function: Any) -> str:

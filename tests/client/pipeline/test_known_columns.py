@@ -9,7 +9,7 @@ import pytest
 
 from map_reduce import Csv, Options, Parquet, Pipeline, ServerInterface, reducers
 from map_reduce.client.inputs.discovery import listing
-from map_reduce.errors import ConfigError, MapReduceWarning
+from map_reduce.errors import ConfigError
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -131,10 +131,10 @@ def test_invalid_drop_and_rename_arguments_raise(read, orders):
             add_step()
 
 
-def test_aggregate_after_group_by_warns_with_hint(read):
+def test_aggregate_after_group_by_is_rejected_with_hint(read):
     groups = read(ROWS).group_by("city")
-    with pytest.warns(MapReduceWarning, match=re.escape("write aggregate('city', …)")):
-        assert groups.aggregate(n=reducers.count).collect() == [{"n": 1}]
+    with pytest.raises(ConfigError, match=re.escape("write aggregate('city', …)")):
+        groups.aggregate(n=reducers.count)
     groups.aggregate(largest=(lambda group: len(group[1]), reducers.max))
 
 

@@ -9,6 +9,7 @@ import pytest
 from map_reduce import Parquet
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
+from map_reduce.errors import BadKeyError
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.util.native import compiled
 
@@ -65,10 +66,10 @@ def test_join_after_filter_returns_correct_rows_and_step_counts(read, table, how
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_filtered", [False, True])
-def test_key_type_mismatch_warns_even_if_join_skips_rows_lazily(read, table, is_filtered):
+def test_key_type_mismatch_is_an_error_even_if_join_skips_rows_lazily(read, table, is_filtered):
     rows = read(table).filter(lambda row: row["key"]) if is_filtered else read(table)
-    with pytest.warns(UserWarning, match="These never match"):
-        assert rows.join(read([{"id": "3"}]), "id", "semi").collect() == []
+    with pytest.raises(BadKeyError, match="These never match"):
+        rows.join(read([{"id": "3"}]), "id", "semi").collect()
 
 
 @pytest.mark.long

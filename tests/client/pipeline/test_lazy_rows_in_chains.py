@@ -6,11 +6,13 @@ import pytest
 
 from map_reduce.execution.inputs.side_inputs import JoinTable
 from map_reduce.execution.joins import joins
+from map_reduce.execution.joins.key_checks import ProbedKeys
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.operations.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.plan import plan
 from map_reduce.plan.labels import StepLabel
+from map_reduce.util.key_kinds import KeyTraits
 from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="needs the compiled module")
@@ -31,7 +33,8 @@ def is_early(row):
 def join_on_key(keys, keeps, keeps_unmatched=False):
     """Return the chain of a join whose broadcast side has these keys."""
     table = dict.fromkeys(keys, "match")
-    lookup = fusion.Lookup(("key",), table, keeps, keeps_unmatched, lambda: 0)
+    keys = ProbedKeys("key", KeyTraits("key"), is_left=True, is_whole_table=True)
+    lookup = fusion.Lookup(("key",), table, keeps, keeps_unmatched, keys)
     how = {True: "semi", False: "anti", None: "left" if keeps_unmatched else "inner"}[keeps]
     operation = plan.ProbeBroadcast(how, True, "key", 1)
     get_key = joins.join_key_function("key")

@@ -8,7 +8,13 @@ import pytest
 
 from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Parquet, reducers
 from map_reduce.cli.input_flags import files_from_flags
-from map_reduce.errors import ConfigError, InputUnreadableError, MapError, MapReduceWarning
+from map_reduce.errors import (
+    ConfigError,
+    InputError,
+    InputUnreadableError,
+    MapError,
+    MapReduceWarning,
+)
 from map_reduce.testing.input_records import read_records
 
 FOLDERS = ("paid=true/day=2026-01-02", "paid=false/day=__HIVE_DEFAULT_PARTITION__")
@@ -167,7 +173,7 @@ def test_explicit_types_override_inferred_types(tmp_path):
 
 
 @pytest.mark.long
-def test_warning_names_cells_that_prevent_type_inference(read, tmp_path):
+def test_error_names_cells_that_prevent_type_inference(read, tmp_path):
     columns = {
         "marker": ["1.5", "n/a"] * 30,
         "word": ["2026-01-02"] * 59 + ["soon"],
@@ -179,24 +185,26 @@ def test_warning_names_cells_that_prevent_type_inference(read, tmp_path):
     }
     lines = map(",".join, [columns, *zip(*columns.values(), strict=True)])
     (path := tmp_path / "a.csv").write_text("\n".join(lines))
-    _, [marker, word, typo] = told(read(Csv(path, types="infer")).collect)
-    assert "'marker' as text and not as float" in marker
-    assert "missing=['n/a']" in marker
-    assert "'soon'" in word
-    assert "'1O'" in typo
+    named = {}
+    for name, hint in {"marker": r"missing=\['n/a'\]", "word": "'soon'", "typo": "'1O'"}.items():
+        with pytest.raises(InputError, match=f"'{name}' is text or .*{hint}"):
+            read(Csv(path, types=named | {"*": "infer"})).collect()
+        named[name] = str
+    assert read(Csv(path, types="infer")).select("name").count() == 60
     types = {"word": str, "typo": str, "*": "infer"}
     rows, texts = told(read(Csv(path, types=types, missing=["n/a"])).collect)
     assert ([row["marker"] for row in rows[:2]], texts) == ([1.5, None], [])
 
 
 @pytest.mark.long
-def test_column_that_is_empty_in_inference_sample_warns(read, tmp_path):
+def test_column_that_is_empty_in_inference_sample_needs_a_type(read, tmp_path):
     text = "id,stars,note\n" + f"{'x' * 999},,\n" * 700 + "y,5,fine\n"
     (path := tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))
     rows = read(Csv(path, types="infer"))
     for pipeline in (rows, rows.aggregate(last=("stars", reducers.last))):
-        _, [text] = told(pipeline.collect)
-        assert "types={'stars': int, '*': 'infer'}" in text
+        with pytest.raises(InputError, match=r"types=\{'stars': int, '\*': 'infer'\}"):
+            pipeline.collect()
+    assert read(Csv(path, types={"stars": int, "*": "infer"})).collect()[-1]["stars"] == 5
 
 
 @pytest.mark.long
@@ -226,5 +234,5 @@ def test_outlier_is_reported_although_the_schema_is_inferred_first(inline_server
     path = tmp_path / "table.csv"
     path.write_text("a\n" + "1\n" * 20 + "unknown\n")
     rows = inline_server.read(Csv(path, types="infer"))
-    _, [warning] = told(lambda: rows.save(tmp_path / "out.parquet"))
-    assert "as text and not as int" in warning
+    with pytest.raises(InputError, match="is text or int"):
+        rows.save(tmp_path / "out.parquet")

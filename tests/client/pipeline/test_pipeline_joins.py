@@ -10,7 +10,6 @@ import pytest
 from map_reduce import Options
 from map_reduce.errors import ConfigError, MapError
 from map_reduce.scheduling.jobs import stages
-from map_reduce.util.key_type_warnings import KEYS_MAX
 
 KINDS = ["inner", "left", "right", "outer", "semi", "anti"]
 SMALL_MEMORY = Options(memory_mb_max=128)
@@ -65,14 +64,12 @@ def test_every_shuffled_join_type_matches_nested_loop_result(read, how):
 @pytest.mark.long
 @pytest.mark.parametrize("on", [0, -2, [0, 1], [-2, 1]])
 def test_join_by_position_works_on_tuples_lists_and_dicts(read, on):
-    # The first keys of a task are checked for mistakes, and bypass the fast path.
-    unmatched = [(9, 9)] * KEYS_MAX
     matching = [(1, 2), [1, 2], namedtuple("Edge", "a b")(1, 2), (1.0, 2), {0: 1, 1: 2, -2: 1}]
     missing = [(None, 2), [math.nan, 2]]
     rights = read([(1, 2), *missing])
 
     def join(items):
-        lefts = read([0]).flat_map(lambda _: unmatched + items)
+        lefts = read([0]).flat_map(lambda _: [(9, 9), *items])
         return lefts.join(rights, on=on, how="semi").map(repr).collect()
 
     assert join(matching + missing) == [*map(repr, matching)]

@@ -16,7 +16,6 @@ from map_reduce.errors import (
     ConfigError,
     FunctionError,
     MapError,
-    MapReduceWarning,
     ReduceError,
 )
 from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
@@ -261,8 +260,8 @@ def test_mixed_direction_sort_uses_one_shuffle_and_reports_original_keys(read):
     ordered = rows.sort(["a", "b"], reverse=[False, True])
     assert ordered.explain().count("shuffle") == 1
     assert "store the top 1 item of" in ordered.limit(1).explain()
-    with pytest.warns(MapReduceWarning, match="""'9' ranks above '100'.*"b": int"""):
-        assert [row["b"] for row in ordered.collect()] == ["9", "100"]
+    with pytest.raises(BadKeyError, match=r"""'9' ranks above '100'.*"b": int"""):
+        ordered.collect()
     with pytest.raises(BadKeyError, match=r"\('x', 1\)"):
         read([("x", 1), (5, 1)]).sort(reverse=[True, False]).collect()
 

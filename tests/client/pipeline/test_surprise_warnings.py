@@ -7,6 +7,7 @@ import pytest
 from one_folder import module_folder, working_folder  # noqa: F401  # fixtures
 
 from map_reduce import Csv, Files, Options, reducers
+from map_reduce.errors import ConfigError
 
 CONTACTS = [{"id": n % 2, "phone": f"+155501{n:02}"} for n in range(4)]
 
@@ -78,11 +79,11 @@ def test_only_changed_cells_and_names_cause_a_warning(read, row, count):
 @pytest.mark.parametrize(
     "then", [lambda counts: counts, lambda counts: counts.filter(bool).persist()]
 )
-def test_top_of_counts_warns_unless_it_has_a_key(read, then):
+def test_top_of_counts_needs_a_key(read, then):
     words = read(["a", "a", "b"])
     counts = then(words.count_by())
-    [warning] = list_warnings(lambda: counts.top(1))
-    assert "top(1, key=1)" in warning
+    with pytest.raises(ConfigError, match=r"top\(1, key=1\)"):
+        counts.top(1)
     assert counts.top(1, key=1) == [("a", 2)]
     swapped = counts.map(lambda pair: pair[::-1])
     assert list_warnings(lambda: (counts.top(1, key=0), swapped.top(1), words.top(1))) == []
@@ -105,18 +106,10 @@ def test_folder_named_like_another_format_causes_a_warning(server, how, path, fo
     assert {file.suffix for file in Path(path).iterdir()} == {".jsonl"}
 
 
-@pytest.mark.parametrize(
-    ("wrap", "name", "count", "is_warned"),
-    [
-        (str, "counted.csv", 3, True),
-        (Csv, "counted.csv", 2, False),
-        (Files, "counted.csv", 3, False),
-        (str, "counted.txt", 3, False),
-    ],
-)
-def test_count_warns_only_if_a_csv_path_is_read_as_lines(server, wrap, name, count, is_warned):
-    Path(name).write_text("id,city\n1,Rome\n2,Oslo\n")
-    counts = []
-    messages = list_warnings(lambda: counts.append(server.read(wrap(name)).count()))
-    assert counts == [count]
-    assert ["write read(Csv(…))" in message for message in messages] == [True] * is_warned
+def test_count_rejects_only_a_csv_path_that_is_read_as_lines(read):
+    for name in "counted.csv", "counted.txt":
+        Path(name).write_text("id,city\n1,Rome\n2,Oslo\n")
+    with pytest.raises(ConfigError, match=r"write read\(Csv"):
+        read("counted.csv").count()
+    inputs = Csv("counted.csv"), Files("counted.csv"), "counted.txt"
+    assert [read(data).count() for data in inputs] == [2, 3, 3]

@@ -205,11 +205,11 @@ def test_type_inference_samples_archive_members(tmp_path: Path) -> None:
     assert rows_of(Csv(path, types="infer")) == [{"n": 1}, {"n": 2.5}]
 
 
-def test_column_absent_from_sample_is_read_as_string_with_warning(tmp_path: Path) -> None:
+def test_column_absent_from_sample_needs_a_type_if_it_has_numbers(tmp_path: Path) -> None:
     for number in range(25):
         write(tmp_path, "n,late\n1,2\n" if number == 23 else "n\n1\n", f"{number:02}.csv")
-    with pytest.warns(MapReduceWarning, match="'late' .* is read as text"):
-        assert rows_of(Csv(tmp_path / "*.csv", types="infer"))[23] == {"n": 1, "late": "2"}
+    with pytest.raises(InputUnreadableError, match="'late' has no value in the sample"):
+        rows_of(Csv(tmp_path / "*.csv", types="infer"))
 
 
 @pytest.mark.long

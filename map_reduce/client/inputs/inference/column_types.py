@@ -25,11 +25,12 @@ from map_reduce.client.inputs.inference.decimal_marks import (
 from map_reduce.client.inputs.inference.notices import report_findings
 from map_reduce.client.inputs.inference.samples import FileSample, describe_mark, sample_files
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.errors import InputUnreadableError, shown
+from map_reduce.errors import InputError, InputUnreadableError, shown
 from map_reduce.messages.splits import CellRules, ColumnType, TextFormat
 from map_reduce.readers.csv.cell_types import (
     CellReader,
     TypeMismatch,
+    format_flag,
     format_override,
     format_types,
     infer_type,
@@ -38,18 +39,21 @@ from map_reduce.readers.csv.typed_rows import find_columns
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name
 from map_reduce.util.user_warnings import Warnings, logged_warnings, warn
-from map_reduce.util.written_numbers import EITHER, NULL_STRINGS, UNKNOWN, UNKNOWN_VALUE
+from map_reduce.util.written_numbers import (
+    EITHER,
+    NULL_STRINGS,
+    UNKNOWN,
+    UNKNOWN_VALUE,
+    find_currencies,
+)
 
 _NUMBERS = ("int", "float", "Decimal")
 
 OUTLIERS_MAX = 4
-"""Maximum number of distinct outliers for a warning that a numeric or date column is read as text.
-
-A column with more outliers is read as text without a warning.
-"""
+"""Maximum number of distinct outliers at which a column can still be numbers or dates."""
 
 CELLS_PER_WORD, CELLS_PER_TYPO = 5, 50
-"""Minimum ratios of cells to outliers for a warning that a column is read as text.
+"""Minimum ratios of cells to outliers at which a column can still be numbers or dates.
 
 The first limit applies to words, the second to outliers that contain digits, such as ``12a``.
 """
@@ -105,8 +109,8 @@ class _SampledCells:
         absent = NULL_STRINGS.union(missing)
         return all(text.strip() in absent for part in self._parts for text in part.texts)
 
-    def warn_of_outliers(self, given_mark: str, missing: Sequence[str]) -> None:
-        """Warn if the column is inferred as text only because of a few cells, such as ``n/a``."""
+    def check_outliers(self, given_mark: str, missing: Sequence[str]) -> None:
+        """Raise InputError if only a few cells, such as ``n/a``, would make the column text."""
         if not (odd := self._find_outliers(given_mark or EITHER, missing)):
             return
         if (kind := self.infer(given_mark, [*missing, *map(str.strip, odd)]).type) == "str":
@@ -114,13 +118,16 @@ class _SampledCells:
         sources = zip(self._samples, self._parts, strict=True)
         path = next(sample.name for sample, part in sources if odd[0] in part.texts)
         absent = sorted({*missing, *(text.strip() for text in odd)})
-        warn(
-            f"types='infer' reads the column {self._name!r} as text and not as {kind}, because "
-            f"{path!r} has {shown(odd[0])} in it. If that marks a missing value, pass Csv(…, "
-            f"missing={absent!r}). If the column is text, pass "
-            f"{format_override(self._name, 'str')}",
-            subject=f"the inferred type of {self._name!r}",
+        raise InputError(
+            f"types='infer' cannot decide whether the column {self._name!r} is text or {kind}, "
+            f"because {path!r} has {shown(odd[0])} in it. If that marks a missing value, pass "
+            f"Csv(…, missing={absent!r}) or --missing. If the column is text, pass "
+            f"{format_override(self._name, 'str')} or {format_flag(self._name, 'str')}"
         )
+
+    def find_currency(self) -> str:
+        """Return the currency of the first sampled cell that has one, or ""."""
+        return next((sign for part in self._parts for sign in find_currencies(part.texts)), "")
 
     def _find_outliers(self, mark: str, missing: Sequence[str]) -> list[str]:
         """Return the cells that do not fit the usual type, if they are rare or mean "unknown"."""
@@ -174,6 +181,7 @@ def resolve_column_types(
 
     Raises:
         InputUnreadableError: a column that the user has named is missing from a file.
+        InputError: a few outliers would turn an inferred column into text.
     """
     rules = files.format.rows.cells
     given = files.format.rows.decimal
@@ -197,7 +205,7 @@ def resolve_column_types(
             if cells.is_empty(rules.missing):
                 unseen.append(column.name)
             elif session is not None and column.name not in files.format.rows.unread:
-                cells.warn_of_outliers(given, rules.missing)
+                cells.check_outliers(given, rules.missing)
     types = tuple(column for column, _ in columns)
     if rules.is_inferred:
         findings.append(format_types(types))
@@ -205,7 +213,13 @@ def resolve_column_types(
         path = samples[0].name
         has_others = len(samples) > 1
         report_findings(session, path, dict.fromkeys(findings), has_others=has_others)
-    settled = replace(rules, types=types, is_settled=True, unseen=tuple(unseen))
+    amounts = (one for one in columns if one[0].name in named and one[0].type in _NUMBERS)
+    currencies = tuple(
+        (one.name, sign) for one, cells in amounts if (sign := cells.find_currency())
+    )
+    settled = replace(
+        rules, types=types, is_settled=True, unseen=tuple(unseen), currencies=currencies
+    )
     return files.with_rows(cells=settled)
 
 

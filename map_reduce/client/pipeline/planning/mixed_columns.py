@@ -1,4 +1,4 @@
-"""Warns if a column holds text in one input of ``concat``, and numbers or dates in another."""
+"""Rejects a column that holds text in one input of ``concat``, and numbers or dates in another."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from collections.abc import Callable
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.known_columns import find_schema
+from map_reduce.errors import ConfigError
 from map_reduce.execution.pipeline.rows import AssignColumns
-from map_reduce.util import key_type_warnings
+from map_reduce.util.key_kinds import suggest_function, suggest_type
 from map_reduce.util.schema import Schema
 
 _WRITTEN_TYPES = ("int", "float", "Decimal", "bool", "date", "datetime")
 
 
-def warn_of_mixed_columns(
+def check_concatenated_columns(
     ordered: list[steps.Step], is_column_used: Callable[[steps.Step, str], bool]
 ) -> None:
-    """Warn about the first column that has strings in one ``concat`` input and other types in
-    another.
+    """Raise ConfigError if a column has strings in one ``concat`` input, but not in another.
 
     Columns that later steps do not use, or that they reassign, are ignored.
 
@@ -39,11 +39,13 @@ def warn_of_mixed_columns(
                 and is_column_used(step, column.name)
                 and not _is_reassigned(ordered[index:], column.name)
             ):
-                where = f"{step.name} at {step.place}"
-                key_type_warnings.issue_warnings(
-                    key_type_warnings.describe_mixed_column(column.name, column.type, where)
+                raise ConfigError(
+                    f"{step.name} at {step.place}: the column {column.name!r} is text in one input "
+                    f"and {column.type} in another, and text never equals numbers or dates. Give "
+                    f"it the same type in all, with {suggest_type(column.name, 'str')}. To convert "
+                    "the cells yourself or to keep both types, assign the column after concat, as "
+                    f"in assign(**{{{column.name!r}: {suggest_function(column.name)}}})"
                 )
-                return
 
 
 def _is_reassigned(later: list[steps.Step], name: str) -> bool:

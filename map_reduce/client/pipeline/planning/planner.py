@@ -360,14 +360,17 @@ class _Planner(StageBuilder):
         """Plan a sort that precedes a limit. Each task outputs only its ``count`` best items."""
         flow = self.add(flow, step, plan.KeyItems(step.key, "top"))
         flow = self.finish_stage(
-            flow, step, plan.StoreBest(count, step.reverse), f"best of {step.name}"
+            flow, step, plan.StoreBest(count, step.reverse, step.ranked), f"best of {step.name}"
         )
-        return self.add(self._plan_sort(step, flow, 0), step, plan.MapItems(plan.drop_key))
+        return self.add(self._plan_sort(step, flow, 0, count), step, plan.MapItems(plan.drop_key))
 
-    def _plan_sort(self, step: steps.SortStep, flow: Flow, key: plan.ItemKey) -> Flow:
+    def _plan_sort(
+        self, step: steps.SortStep, flow: Flow, key: plan.ItemKey, count: int | None = None
+    ) -> Flow:
         """Plan a sort as two stages: store and sample the keys, then shuffle by key range."""
         flow = self.add(flow, step, plan.KeyItems(key, "sort"))
-        flow = self.finish_stage(flow, step, plan.StorePairs(), f"keys of {step.name}")
+        output = plan.StoreSortKeys(step.ranked, count) if step.ranked else plan.StorePairs()
+        flow = self.finish_stage(flow, step, output, f"keys of {step.name}")
         self.pack_last_stage(packs=True)
         sample = len(self.stages)
         flow = self.add(flow, step, plan.NumberTies(step.reverse))

@@ -31,7 +31,7 @@ from map_reduce.analysis.column_usage import ColumnUsageAnalysis, find_union
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.known_columns import find_schema
-from map_reduce.client.pipeline.planning.mixed_columns import warn_of_mixed_columns
+from map_reduce.client.pipeline.planning.mixed_columns import check_concatenated_columns
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.errors import shortened
@@ -119,7 +119,7 @@ def prune_columns(
     ordered = steps.topological_order(last)
     pruner = _Pruner(ordered, whole_for=whole_for, skips=skips)
     pruner.compute_required_paths({(): (action.name, _SELECT_FIRST)} if shows_items else {})
-    warn_of_mixed_columns(ordered, pruner.is_column_used)
+    check_concatenated_columns(ordered, pruner.is_column_used)
     return pruner.rewrite()
 
 

@@ -20,7 +20,7 @@ def keep_values_separate(step: steps.ReduceStep) -> plan.ReduceGroups:
         return plan.ReduceGroups(step.reduce, None)
     if not isinstance(function, FiguresReducer):
         return plan.ReduceGroups(step.reduce, step.combine)
-    skipping = SkippingFiguresReducer(function.figures)
+    skipping = SkippingFiguresReducer(function.figures, function.checks)
     if isinstance(step.reduce, SeededReduce):
         return plan.ReduceGroups(replace(step.reduce, function=skipping), None)
     return plan.ReduceGroups(skipping, None)

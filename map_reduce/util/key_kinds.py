@@ -1,0 +1,233 @@
+"""Rejects join keys and group keys that look equal to the user, but can never be equal.
+
+CSV cells are strings unless ``types=`` is given, so they never equal numbers, and empty cells match
+each other. A task reduces each key column to its *traits*, such as "numbers" or "a numeral", with
+one example of each. Traits of different tasks can be merged, and some pairs of them conflict.
+
+Only columns are checked. A key function states exactly what the user wants to compare.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from itertools import product
+from numbers import Number
+from operator import itemgetter
+from types import NoneType
+from typing import Any
+
+from map_reduce.errors import BadKeyError, shown
+from map_reduce.util.native import kinds_of
+from map_reduce.util.ordering import is_missing, is_nan
+from map_reduce.util.written_numbers import UNKNOWN_VALUE
+
+Traits = dict[str, str]
+"""The traits of one key column, each with an example as messages show it."""
+
+_TEXT, _NUMBERS, _DATES, _UUIDS, _BYTES = "text", "numbers", "dates", "UUIDs", "bytes"
+_NAIVE, _AWARE = "timestamps without a time zone", "timestamps with a time zone"
+_OTHER = "objects that can equal anything"
+_BOOLS, _FLOATS, _INEXACT = "bools", "floats", "Decimals that no float equals"
+_EMPTY, _WHOLE, _POINT_ZERO = "empty cells", "whole numbers as text", "text that ends in .0"
+_NUMERALS, _DATE_TEXT = "numbers as text", "dates as text"
+_BOOL_TEXT, _UUID_TEXT = "bools as text", "UUIDs as text"
+
+_KINDS = (_TEXT, _NUMBERS, _DATES, _NAIVE, _AWARE, _UUIDS, _BYTES)
+"""The traits whose values never equal those of another one."""
+
+_TEXT_PATTERNS = {
+    _WHOLE: r"-?\d+",
+    _POINT_ZERO: r"-?\d+\.0+",
+    _NUMERALS: r" *[-+]?\d+(?:[.,]\d+)? *",
+    _DATE_TEXT: r"\d{4}-\d\d-\d\d(?:[T ]\d.*)?",
+    _BOOL_TEXT: r"(?i:true|false)",
+    _UUID_TEXT: r"[\da-fA-F]{8}(?:-?[\da-fA-F]{4}){3}-?[\da-fA-F]{12}",
+}
+
+_LOOKALIKES = {
+    (_NUMERALS, _NUMBERS): "str",
+    (_DATE_TEXT, _DATES): "date",
+    (_DATE_TEXT, _NAIVE): "datetime",
+    (_DATE_TEXT, _AWARE): "datetime",
+    (_BOOL_TEXT, _BOOLS): "bool",
+    (_UUID_TEXT, _UUIDS): "UUID",
+    (_INEXACT, _FLOATS): "Decimal",
+}
+"""Pairs of traits whose values can be written alike, with a type that suits both."""
+
+_JOIN_CONFLICTS = {
+    **_LOOKALIKES,
+    (_WHOLE, _POINT_ZERO): "float",
+    (_DATES, _NAIVE): "datetime",
+    (_DATES, _AWARE): "date",
+    (_NAIVE, _AWARE): "datetime",
+    (_EMPTY, _EMPTY): "str",
+}
+
+
+class AmbiguousKeysError(BadKeyError, ValueError):
+    """The values of a whole column allow two results, so skipping a record would not help."""
+
+
+def list_columns(key: Any) -> tuple[str | int, ...]:
+    """Return the names or positions that a key consists of, or () if it involves a function."""
+    parts = key if isinstance(key, tuple) else (key,)
+    return parts if all(isinstance(part, str | int) for part in parts) else ()
+
+
+def suggest_type(name: object, kind: str) -> str:
+    """Return the ``Csv`` argument that gives a column a type."""
+    return f'Csv(…, types={{"{name if isinstance(name, str) else "column"}": {kind}}})'
+
+
+def suggest_function(key: Any) -> str:
+    """Return the source of a function that computes the same key as some columns."""
+    cells = ", ".join(f"row[{name!r}]" for name in list_columns(key)) or "row"
+    return f"lambda row: ({cells})" if isinstance(key, tuple) else f"lambda row: {cells}"
+
+
+class KeyTraits:
+    """Collects the traits of keys.
+
+    Args:
+        key: the key argument, which must consist of columns.
+        other: the finished traits of a join's other side. With them, strings are searched only
+            for the traits that can conflict.
+
+    Attributes:
+        columns: the traits of each column.
+    """
+
+    def __init__(self, key: Any, other: KeyTraits | None = None) -> None:
+        self.key = key
+        self.columns: list[Traits] = [{} for _ in list_columns(key)]
+        self._wanted = [{*_TEXT_PATTERNS} for _ in self.columns]
+        if other is not None:
+            self._wanted = [{*_list_conflicting(traits)} for traits in other.columns]
+
+    def add(self, keys: Sequence[Any]) -> None:
+        """Add keys. A key of several columns is a tuple, or None if it is missing."""
+        if not isinstance(self.key, tuple):
+            self.add_columns([keys])
+            return
+        rows = [*filter(None, keys)]
+        self.add_columns([*map(itemgetter(at), rows)] for at in range(len(self.columns)))
+
+    def add_columns(self, columns: Iterable[Sequence[Any]]) -> None:
+        """Add keys that are given as the cells of each column."""
+        for traits, wanted, cells in zip(self.columns, self._wanted, columns, strict=True):
+            types = kinds_of(cells)
+            for kind in types - {NoneType}:
+                own = cells if len(types) == 1 else [cell for cell in cells if type(cell) is kind]
+                if issubclass(kind, str):
+                    _add_strings(traits, own, wanted)
+                else:
+                    _add_values(traits, own)
+
+    def merge(self, columns: Sequence[Traits]) -> None:
+        """Add the traits that another task has collected."""
+        self.columns = [new | old for old, new in zip(self.columns, columns, strict=True)]
+
+
+def _list_conflicting(traits: Traits) -> Iterator[str]:
+    for pair in _JOIN_CONFLICTS:
+        yield from (one for one, other in (pair, pair[::-1]) if other in traits)
+
+
+def _add_strings(traits: Traits, cells: Sequence[str], wanted: set[str]) -> None:
+    # A placeholder such as "n/a" is not meant to match, so it says nothing about the column.
+    words = (cell for cell in cells if not re.fullmatch(UNKNOWN_VALUE, cell))
+    if _TEXT not in traits and (word := next(words, None)):
+        traits[_TEXT] = shown(word)
+    if not all(cells):
+        traits[_EMPTY] = "''"
+    missing = [name for name in _TEXT_PATTERNS if name in wanted and name not in traits]
+    # One search of all cells is several times faster than a call for each.
+    lines = "\n".join(("", *cells, "")) if missing else ""
+    while missing:
+        patterns = "|".join(f"({_TEXT_PATTERNS[name]})" for name in missing)
+        if (match := re.search(rf"\n(?:{patterns})\n", lines, re.ASCII)) is None:
+            return
+        assert match.lastindex
+        traits[missing.pop(match.lastindex - 1)] = shown(match[match.lastindex])
+
+
+def _add_values(traits: Traits, cells: Sequence[Any]) -> None:
+    """Add the traits of values that all have the same class."""
+    present = (cell for cell in cells if not (is_missing(cell) or is_nan(cell)))
+    if (first := next(present, None)) is None:
+        return
+    examples = {_classify(first): first}
+    if isinstance(first, datetime):
+        for zone, cell in {cell.tzinfo: cell for cell in cells if not is_nan(cell)}.items():
+            examples[_NAIVE if zone is None else _AWARE] = cell
+    elif isinstance(first, bool | float):
+        examples[_BOOLS if isinstance(first, bool) else _FLOATS] = first
+    elif isinstance(first, Decimal) and _INEXACT not in traits:
+        inexact = (cell for cell in cells if cell.is_finite() and cell != Decimal(float(cell)))
+        if (found := next(inexact, None)) is not None:
+            examples[_INEXACT] = found
+    for trait in examples.keys() - traits.keys():
+        traits[trait] = shown(examples[trait])
+
+
+def _classify(value: Any) -> str:
+    if isinstance(value, datetime):
+        return _NAIVE if value.tzinfo is None else _AWARE
+    for kind, trait in ((date, _DATES), (Number, _NUMBERS), (bytes, _BYTES)):
+        if isinstance(value, kind):
+            return trait
+    # Comparing the module's name avoids importing it.
+    return _UUIDS if type(value).__module__ == "uuid" else _OTHER
+
+
+def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) -> str:
+    """Return the reason why the keys of a join's sides do not fit together, or "" if they do.
+
+    Args:
+        is_complete: whether all keys have been added, so that absent traits count too.
+    """
+    for at, (ones, others) in enumerate(zip(left.columns, right.columns, strict=True)):
+        pairs = [
+            (one, other, kind)
+            for pair, kind in _JOIN_CONFLICTS.items()
+            for one, other in (pair, pair[::-1])
+            if one in ones and other in others
+        ]
+        kinds = [[kind for kind in _KINDS if kind in side] for side in (ones, others)]
+        if is_complete and {*kinds[0]}.isdisjoint(kinds[1]) and _OTHER not in ones | others:
+            pairs += [(one, other, "str") for one, other in product(*kinds)]
+        for one, other, kind in pairs:
+            names = dict.fromkeys(list_columns(side.key)[at] for side in (left, right))
+            column = " and ".join(map(repr, names))
+            types = " and ".join(suggest_type(name, kind) for name in names)
+            function = f"pass the key as a function, such as {suggest_function(left.key)}"
+            if one == _EMPTY:
+                return (
+                    f"both sides have empty cells in the key {column}, and these would match each "
+                    f"other. To read them as None, which matches nothing, pass {types}. To join "
+                    f"them, {function}"
+                )
+            return (
+                f"the key {column} has {one} on the left side, such as {ones[one]}, and {other} on "
+                f"the right side, such as {others[other]}. These never match. Give both sides the "
+                f"same type, with {types} or with assign(). To compare the keys as they are, "
+                f"{function}"
+            )
+    return ""
+
+
+def check_group_keys(keys: KeyTraits) -> None:
+    """Raise AmbiguousKeysError if a key column has both typed values and their string forms."""
+    for name, traits in zip(list_columns(keys.key), keys.columns, strict=True):
+        for (one, other), kind in _LOOKALIKES.items():
+            if one in traits and other in traits:
+                raise AmbiguousKeysError(
+                    f"the key {name!r} has {one}, such as {traits[one]}, and {other}, such as "
+                    f"{traits[other]}. These are never in the same group. Give them all the same "
+                    f"type, with {suggest_type(name, kind)} or with assign(). To keep them apart, "
+                    f"pass the key as a function, such as {suggest_function(keys.key)}"
+                )

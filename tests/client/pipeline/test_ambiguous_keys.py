@@ -1,0 +1,218 @@
+"""Keys and cells that allow two results cause an error, whose hints lead to each result."""
+
+from datetime import date, datetime, timezone
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+
+from map_reduce import Csv, Options, reducers
+from map_reduce.errors import BadKeyError, ConfigError, InputError
+from map_reduce.scheduling.jobs import stages
+from map_reduce.util.key_kinds import KeyTraits, check_group_keys, find_join_conflict
+from map_reduce.util.text_ranking import check_ranking, find_witnesses
+
+pytestmark = pytest.mark.workers
+
+DAY, NAIVE = date(2024, 1, 1), datetime(2024, 1, 1)
+AWARE = NAIVE.replace(tzinfo=timezone.utc)
+SKIPPING = Options(on_bad_record="skip")
+
+
+def column(name, values):
+    return [{name: value} for value in values]
+
+
+def traits_of(keys, key="a"):
+    traits = KeyTraits(key)
+    traits.add(keys)
+    return traits
+
+
+@pytest.fixture
+def write(tmp_path):
+    def write_lines(name, *lines):
+        (tmp_path / name).write_text("\n".join([*lines, ""]), encoding="utf-8")
+        return tmp_path / name
+
+    return write_lines
+
+
+@pytest.mark.parametrize(
+    ("lefts", "rights", "is_conflict"),
+    [
+        (["1"], [1], True),
+        ([1, "2"], [1, 2], True),
+        (["Ada"], [1], True),
+        ([DAY], [NAIVE], True),
+        (["2024-01-01"], [DAY], True),
+        ([NAIVE, AWARE], [AWARE], True),
+        ([UUID(int=1)], [str(UUID(int=1))], True),
+        ([Decimal("0.1")], [0.1], True),
+        (["1.0", "2.0"], ["1", "2"], True),
+        (["a", ""], ["", "b"], True),
+        (["a", ""], ["a", None], False),
+        ([1, 0.5], [1.5, Decimal("0.5"), True], False),
+        ([1, "A12"], [2, "A12"], False),
+        (["n/a"], [2], False),
+        ([float("nan")], ["1"], False),
+        ([object()], [1], False),
+        ([], [1], False),
+    ],
+)
+def test_join_keys_conflict_only_if_they_cannot_match(lefts, rights, is_conflict):
+    sides = traits_of(lefts), traits_of(rights)
+    assert bool(find_join_conflict(*sides, is_complete=True)) == is_conflict
+    assert bool(find_join_conflict(*sides[::-1], is_complete=True)) == is_conflict
+
+
+@pytest.mark.parametrize("keys", [[10115, "10115"], [DAY, "2024-01-01"], [True, "false"]])
+def test_group_key_must_not_mix_values_with_their_text(keys):
+    with pytest.raises(BadKeyError, match="the key 'b' has"):
+        check_group_keys(traits_of([("Rome", key) for key in keys], ("a", "b")))
+    check_group_keys(traits_of([keys[0], "total", None]))
+
+
+@pytest.mark.parametrize(
+    ("values", "hint"),
+    [
+        (["9", "100", "", None], '"a": int'),
+        (["1", "2", "N/A"], r"missing=\['N/A'\]"),
+        (["-1", "-2"], '"a": int'),
+        (["9,5", "10,25"], '"a": float'),
+        (["$9.39", "$44.25"], '"a": float'),
+        (["9,500", "12,000"], '"a": int'),
+        (["12/31/2025", "01/15/2026"], "%m/%d/%Y"),
+        (["02.01.2024", "01.02.2024"], "%d.%m.%Y"),
+        (["01/15/2025", "12/31/2025"], None),
+        (["2025-12-31", "2026-01-15"], None),
+        (["10115", "80331", "01067", ""], None),
+        (["9", "10", "A1"], None),
+        (["1.2.3", "1.10.0"], None),
+        ([9, 100], None),
+        (["$1.50", "$2.25"], None),
+        (["030 123", "9 100"], None),
+        (["10.100.100.100", "9.100.100.100"], None),
+    ],
+)
+def test_ranking_is_rejected_only_if_text_order_differs(values, hint):
+    for cells in (values, [cell for value in values for cell in find_witnesses([value])]):
+        if hint is None:
+            check_ranking(cells, "a")
+            continue
+        with pytest.raises(BadKeyError, match=hint):
+            check_ranking(cells, "a")
+
+
+@pytest.mark.parametrize("is_shuffled", [False, True])
+def test_join_sees_every_key(read, monkeypatch, is_shuffled):
+    if is_shuffled:
+        monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1)
+    mixed = read(column("k", [*range(10, 6000), "2", *range(6000, 9000)]), options=SKIPPING)
+    few = read(column("k", [2, 10]))
+    with pytest.raises(BadKeyError, match=r"(?s)'k' has numbers as text.*'2'.*join\('k'\) at"):
+        mixed.join(few, "k").count()
+    assert mixed.join(few, lambda row: row["k"]).count() == 1
+    assert mixed.assign(k=lambda row: int(row["k"])).join(few, "k").count() == 2
+
+
+@pytest.mark.parametrize("how", ["inner", "outer"])
+def test_empty_cells_on_both_sides_need_a_decision(read, write, how):
+    paths = write("a.csv", "n,k", "1,", "2,x"), write("b.csv", "m,k", "1,", "2,x")
+    left, right = (read(Csv(path)) for path in paths)
+    with pytest.raises(BadKeyError, match="empty cells in the key 'k'"):
+        left.join(right, "k", how).count()
+    assert left.join(right, lambda row: row["k"], how).count() == 2
+    typed = read(Csv(paths[0], types={"k": str}))
+    assert typed.join(right, "k", how).count() == {"inner": 1, "outer": 3}[how]
+
+
+def test_rows_that_a_parquet_reader_could_skip_are_checked(read, tmp_path):
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    keys = [*map(str, range(3000)), "1.0"]
+    parquet.write_table(pa.table({"k": keys, "n": range(len(keys))}), tmp_path / "a.parquet")
+    rows, few = read(tmp_path / "a.parquet"), read(column("k", ["1"]))
+    with pytest.raises(BadKeyError, match=r"'1\.0'"):
+        rows.join(few, "k", broadcast=True).count()
+    assert rows.filter(lambda row: row["n"] < 3000).join(few, "k", broadcast=True).count() == 1
+    assert rows.top(1, "k") == [{"k": "999", "n": 999}]
+
+
+def test_grouping_sees_every_key(read):
+    rows = read(column("k", [*range(3000), "1"]), options=SKIPPING)
+    for groups in (rows.count_by("k"), rows.group_by("k"), rows.aggregate("k", n=reducers.count)):
+        with pytest.raises(BadKeyError, match="numbers as text, such as '1'"):
+            groups.count()
+    assert rows.count_by(lambda row: row["k"]).count() == 3001
+
+
+def test_concat_rejects_a_mixed_column_only_if_it_is_used(read, write):
+    paths = write("a.csv", "zip,n", "10115,1"), write("b.csv", "zip,n", "10115,1", "01067,1")
+    both = read(Csv(paths[0], types="infer")).concat(read(Csv(paths[1], types="infer")))
+    with pytest.raises(ConfigError, match="'zip' is text in one input and int in another"):
+        both.filter(lambda row: row["zip"] == 10115).count()
+    assert both.count_by("n").collect() == [(1, 3)]
+    assert both.assign(zip=lambda row: str(row["zip"])).count_by("zip").count() == 2
+
+
+@pytest.mark.parametrize("options", [Options(), Options(seed=1), SKIPPING], ids=range(3))
+def test_sort_and_top_reject_numerals_unless_text_order_is_confirmed(read, write, options):
+    path = write("a.csv", "g,n", *(f"a,{n}" for n in [*range(1000, 3000), 9, *range(3000, 5000)]))
+    amounts = read(Csv(path), options=options)
+    for action in (
+        lambda: amounts.top(1, "n"),
+        lambda: amounts.sort("n", reverse=True).limit(1).collect(),
+        lambda: amounts.sort("n").count(),
+        lambda: amounts.sort(["g", "n"], reverse=[False, True]).collect(),
+        lambda: amounts.aggregate(most=("n", reducers.max)).collect(),
+        lambda: amounts.filter(bool).aggregate("g", most=("n", reducers.top(2))).collect(),
+    ):
+        with pytest.raises(BadKeyError, match=r"""'9' ranks above .*types=\{"n": int\}"""):
+            action()
+    assert amounts.top(1, lambda row: row["n"])[0]["n"] == "9"
+    for kind, largest in ((str, "9"), (int, 4999)):
+        typed = read(Csv(path, types={"n": kind}), options=options).rename(n="m")
+        assert typed.top(1, "m")[0]["m"] == largest
+        assert typed.aggregate(most=("m", reducers.max)).collect() == [{"most": largest}]
+
+
+def test_text_order_is_accepted_if_a_cell_is_a_word_or_the_winner_is_the_same(read):
+    codes = read(column("n", [*map(str, range(3000)), "1A"]))
+    assert codes.top(1, "n") == codes.sort("n").collect()[-1:] == [{"n": "999"}]
+    assert codes.aggregate(n=("n", reducers.max)).collect() == [{"n": "999"}]
+    same = read(column("n", ["9", "10", "95"]))
+    assert same.top(1, "n") == same.aggregate(n=("n", reducers.max)).collect() == [{"n": "95"}]
+
+
+@pytest.mark.parametrize("rows", [1, 500])
+def test_aggregates_do_not_take_empty_cells_as_values(read, write, rows):
+    path = write("a.csv", "id,day", *["1,2025-01-01"] * rows, "2,")
+    results = {reducers.count: rows, reducers.count_distinct: 1, reducers.min: "2025-01-01"}
+    for reducer, result in results.items():
+        with pytest.raises(BadKeyError, match="'day' has empty cells"):
+            read(Csv(path)).aggregate(x=("day", reducer)).collect()
+        typed = read(Csv(path, types={"day": str}))
+        assert typed.aggregate(x=("day", reducer)).collect() == [{"x": result}]
+    included = read(Csv(path)).aggregate(x=(lambda row: row["day"], reducers.count))
+    assert included.collect() == [{"x": rows + 1}]
+
+
+def test_amounts_in_different_currencies_are_not_added(read, write, tmp_path):
+    write("a.csv", "id,price", "1,$10", "2,USD 5")
+    total = {"x": ("price", reducers.sum)}
+    files = Csv(tmp_path / "*.csv", types={"price": float})
+    assert read(files).aggregate(**total).collect() == [{"x": 15}]
+    write("b.csv", "id,price", "3,€10")
+    with pytest.raises(InputError, match=r"different currencies \(\$ and €\)"):
+        read(files, options=SKIPPING).aggregate(**total).collect()
+    converted = Csv(tmp_path / "*.csv", types={"price": lambda text: float(text.strip("$€USD"))})
+    assert read(converted).aggregate(**total).collect() == [{"x": 25}]
+
+
+def test_other_spelling_of_a_column_works_after_assign(read, write, tmp_path):
+    write("a.csv", "id,Unit Price", "1,5")
+    write("b.csv", "id,unit_price", "2,7")
+    taxed = read(Csv(tmp_path / "*.csv", types="infer")).assign(
+        a="id", tax=lambda r: r["unit_price"]
+    )
+    assert taxed.map(lambda row: row["unit_price"] + row["tax"]).collect() == [10, 14]
