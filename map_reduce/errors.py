@@ -168,6 +168,8 @@ class WorkerDiedError(UserCodeError):
 class InputError(MapReduceError):
     """The input cannot be read."""
 
+    _is_unskippable = False
+
 
 class InputMissingError(InputError):
     """The file does not exist, or no file matches the pattern."""
@@ -305,12 +307,19 @@ def is_missing_package(error: InputError) -> bool:
     return isinstance(error.__cause__ or error.__context__, ImportError)
 
 
+def ambiguous_input(message: str) -> InputUnreadableError:
+    """Return the error for a file that has two readings. ``on_bad_record`` cannot skip it."""
+    error = InputUnreadableError(message)
+    error._is_unskippable = True
+    return error
+
+
 def blames_no_file(error: InputError) -> bool:
-    """Return whether the error is not caused by any particular file.
+    """Return whether the error is caused by something other than a damaged or missing file.
 
     Such an error fails the run even if unreadable files are otherwise skipped.
     """
-    return isinstance(error, CredentialsError) or is_missing_package(error)
+    return error._is_unskippable or isinstance(error, CredentialsError) or is_missing_package(error)
 
 
 def shortened(text: str, length_max: int = 60) -> str:

@@ -259,7 +259,7 @@ def _read_files(
                     next_line = numbers[-1] + 1
                     position = positions.stop
             except InputError as error:
-                if not keep_bad or _error_affects_next_split(split):
+                if not keep_bad or error._is_unskippable or _error_affects_next_split(split):
                     raise
                 if not request.is_bad_file(path, error):
                     # This attempt will fail, and another attempt will retry the file.
