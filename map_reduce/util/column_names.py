@@ -35,3 +35,15 @@ class AnySpellingRow(dict[str, Any]):
         if (found := find_name(name, self)) is None:
             raise KeyError(name)
         return self[found]
+
+
+class AssignedRow(AnySpellingRow):
+    """An :class:`AnySpellingRow` with new columns. It is pickled as a plain dict.
+
+    A step with call limits reads stored items, and their class is part of its paid results' keys.
+    """
+
+    __slots__ = ()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (), None, None, iter(self.items())

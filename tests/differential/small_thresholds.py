@@ -53,7 +53,6 @@ SMALL_THRESHOLDS: dict[str, dict[str, float]] = {
     "execution/tracking/work_stealing.py": {"REST_S_MIN": 0.001},
     "execution/tracking/partition_window.py": {"SPLIT_REDUCE_S_MIN": 0.001},
     "reducers/batching.py": {"BATCH_SIZE": 16, "BULK_ROWS_MAX": 500},
-    "reducers/figures.py": {"CHECKED_VALUES_MAX": 4},
     "readers/split_reader.py": {"CHUNK_BYTES": 3000},
     "readers/tables/rows.py": {"ROWS_MAX": 100, "BATCH_ROWS_MAX": 300},
     "readers/columns/cells.py": {"PLAIN_ROWS_MIN": 4},

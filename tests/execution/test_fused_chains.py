@@ -233,7 +233,7 @@ def test_narrowing_of_shared_rows_is_undone(lazy):
     rows = lazy([1, 2, 3])
     watched = lazy_rows.keep_lazy(rows, map(list, rows))
     narrower = lazy_rows.RowNarrower(lambda row: row["n"])
-    lazy_rows.skip_by_key(watched, ("n", "absent"), {}, True)
+    lazy_rows.skip_by_key(watched, ("n", "absent"), {}, True, bool)
     for passed, names in [(0, ["n"]), (1, ["n"]), (9, ["n", "text"])]:
         assert narrower.narrow(watched, passed) is (names == ["n"])
         assert next(iter(watched)) == names

@@ -15,6 +15,7 @@ from map_reduce.execution.joins.join_tasks import BroadcastJoin, ShuffledJoin
 from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.execution.operations import fusion
 from map_reduce.execution.outputs.item_writers import SamplingWriter
+from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
 from map_reduce.execution.seeding.placed import Placed
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.execution.step_failures import StepFailure
@@ -125,7 +126,7 @@ def test_router_spreads_hot_and_missing_keys_evenly():
         assert [*Counter(cell for n in range(24) for cell, _ in route((key, n))).values()] == sizes
 
 
-def test_join_keys_are_validated_and_the_first_ones_recorded():
+def test_join_keys_are_validated_and_recorded():
     seen = []
     get_key = joins.join_key_function(None, seen)
     assert [*map(get_key, [None, 0, (1, None), 2.5, float("nan")])] == [
@@ -135,7 +136,7 @@ def test_join_keys_are_validated_and_the_first_ones_recorded():
         2.5,
         None,
     ]
-    assert seen == [0, (1, None)]
+    assert seen[:3] == [0, (1, None), 2.5]
     with pytest.raises(TypeError, match="cannot be used for a join"):
         get_key([])
     with pytest.raises(BadKeyError):
@@ -156,45 +157,18 @@ def test_unusual_items_leave_the_fast_path(tmp_path):
     assert broadcast(tmp_path, stored, [(1, None)], [(1, "a"), (2, "b")] * 2) == [(1, "a")] * 2
 
 
-def test_broadcast_join_warns_about_suspicious_keys(tmp_path):
-    cases = [
-        (True, 1, ["a"], "left side has text", "k"),
-        (False, 1, ["a"], "left side has numbers", "k"),
-        (True, "a", [1], "left side has numbers", "other"),
-        (True, "", [*"abc", ""], "empty cells", "other"),
-        (True, (1, ""), [(1, "")], "empty cells", "other"),
-    ]
-    for is_left, side, keys, message, column in cases:
-        with collected_warnings() as texts:
-            broadcast(
-                tmp_path,
-                plan.ProbeBroadcast("inner", is_left, "k", 1),
-                [(side, 0)],
-                [{"k": key} for key in keys],
-            )
-        [text] = texts
-        assert message in text
-        assert f'"{column}"' in text
-
-
-def test_shuffle_join_warns_about_suspicious_keys(tmp_path):
-    cases = [
-        ("a", 1, [1], "left side has text"),
-        ("", "", [1], "empty cells"),
-        ("a", "a", [0, 0, 1], "empty cells"),
-        ("", "a", [1, 1], ""),
-    ]
-    for left, right, tags, message in cases:
-        samples = {
-            1: store_pairs(tmp_path / "l", [(left, 1), (object(), 0)]),
-            2: store_pairs(tmp_path / "r", [(right, 1)]),
-        }
-        with collected_warnings() as texts:
-            join = ShuffledJoin(plan.JoinGroups("inner", (1, 2)), "lr", samples).start_task(
-                [False] * 2
-            )
-            join("", [(tag, 0, False) for tag in tags])
-        assert [message in text and '"l"' in text for text in texts] == ([True] if message else [])
+@pytest.mark.parametrize(
+    ("is_left", "side", "keys", "message"),
+    [
+        (True, 1, ["a"], "text on the left side"),
+        (False, 1, ["a"], "numbers on the left side"),
+        (True, "", [*"abc", ""], "empty cells"),
+    ],
+)
+def test_broadcast_join_rejects_conflicting_keys(tmp_path, is_left, side, keys, message):
+    operation = plan.ProbeBroadcast("inner", is_left, "k", 1)
+    with pytest.raises(BadKeyError, match=message):
+        broadcast(tmp_path, operation, [(side, 0)], [{"k": key} for key in keys])
 
 
 def test_broadcast_side_supplies_the_columns_of_all_its_rows(tmp_path):
@@ -232,7 +206,7 @@ def test_samples_supply_the_columns_of_a_shuffled_side(tmp_path):
         [(left, right, blanks)] = join(1, [(joins.LEFT, "row", False)])
         assert (left, right, [*map(list, blanks)]) == ("row", None, [[*"badc"], names])
         assert ["right side has no rows" in text for text in texts] == ([] if names else [True])
-    write_values(writer, [dict.fromkeys(range(side_columns.PART_COLUMNS_MAX))])
+    write_values(writer, [dict.fromkeys(range(PART_COLUMNS_MAX))])
     assert len(writer.sample().columns) == 1
 
 

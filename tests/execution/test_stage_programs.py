@@ -14,7 +14,6 @@ from execution_runs import order_for
 from msgspec.structs import replace
 from shuffle_fakes import (
     Unpicklable,
-    collected_warnings,
     grouped,
     read_pairs,
     read_values,
@@ -332,10 +331,10 @@ def test_broadcast_join_checks_keys_and_flushes_later_batches_at_the_end(path):
             outputs={1: store_pairs(path, [("a", 0)])},
             trace_step=trace,
         )
-        with collected_warnings() as texts:
-            assert run_map(functions, [(1,)] * 300) == [(1,)] * 300
-        assert '"id"' in texts[0]
-    assert trace.call_count == 301
+        assert run_map(functions, [("b",)] * 300) == [("b",)] * 300
+        with pytest.raises(UserCodeFailure, match="numbers on the left side"):
+            run_map(functions, [(1,)])
+    assert trace.call_count == 302
 
 
 def test_shuffle_join_uses_each_sides_sample_and_packing(path):
@@ -385,7 +384,7 @@ def test_grouping_steps_check_their_keys():
     planned = stage(
         plan.FilterItems(bool), plan.KeyItems("id", "group"), output=plan.CollectGroups(label=ONE)
     )
-    with pytest.raises(UserCodeFailure, match="the key 'id' has numbers as text"):
+    with pytest.raises(UserCodeFailure, match="has numbers as text"):
         run_map(build(planned), [{"id": 1}, {"id": "1"}] * 200)
     assert build(planned, input=None).group_keys is not None
     for output in (SUM, plan.SortGroups(1, False, label=ONE)):

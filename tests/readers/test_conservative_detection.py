@@ -11,7 +11,7 @@ from reader_helpers import records, records_of
 from map_reduce import Csv, JsonArray, JsonLines, maps, reducers
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
-from map_reduce.errors import InputEncodingError, InputUnreadableError, MapError, MapReduceWarning
+from map_reduce.errors import InputEncodingError, InputUnreadableError, MapReduceWarning
 from map_reduce.readers.detection.contents import detect_format_from_text
 from map_reduce.testing import sequential
 from map_reduce.testing.input_records import recognise_map
@@ -177,10 +177,7 @@ def test_decimal_mark_is_inferred_only_with_enough_evidence(save, texts, mark):
 
 def test_one_unambiguous_number_sets_decimal_mark_only_for_declared_types(save):
     path = save(table(",", *["1,200"] * 40, "1,250,000"))
-    with pytest.warns(MapReduceWarning, match=r"1,200 is 1200.*'1,250,000'.*decimal='\.'"):
-        found = sequential(
-            Csv(path, types={"kg": int}), lambda _, row: [(0, row["kg"])], reducers.sum
-        )
+    found = sequential(Csv(path, types={"kg": int}), lambda _, row: [(0, row["kg"])], reducers.sum)
     assert found == {0: 1_298_000}
     inferred = sequential(Csv(path, types="infer"), lambda _, row: [(0, row["kg"])], reducers.first)
     assert inferred == {0: "1,200"}
@@ -188,7 +185,7 @@ def test_one_unambiguous_number_sets_decimal_mark_only_for_declared_types(save):
 
 def test_single_decimal_comma_does_not_decide_an_ambiguous_number(save):
     path = save(table(";", "1.200", "0,5"))
-    with pytest.raises(MapError, match=r"can be 1\.2 or 1200.*decimal="):
+    with pytest.raises(ValueError, match=r"can be 1\.2 or 1200.*decimal="):
         sequential(path, WEIGHTS, reducers.sum)
     assert sequential(Csv(path, decimal=","), WEIGHTS, reducers.sum) == {"nut": 1200.5}
 

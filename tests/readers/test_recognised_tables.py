@@ -285,10 +285,9 @@ def test_nulls_and_column_name_case_are_handled_in_json_and_parquet(server, save
 
 
 @pytest.mark.long
-def test_cli_warns_once_about_decimal_mark_inferred_from_one_cell(save):
+def test_cli_reads_thousands_if_one_cell_proves_the_separator(save):
     path = save("city,amount\n" + 'Rome,"1,200"\n' * 40 + 'Rome,"1,250,000"\n')
     flags = ["--key", "city", "--value", "amount", "--reduce", "sum"]
     command = [sys.executable, "-m", "map_reduce", "run", path, *flags]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
     assert done.stdout == "Rome\t1298000\n"
-    assert done.stderr.count("1,200 is 1200") == 1

@@ -20,7 +20,7 @@ from map_reduce.execution.operations.keys import (
     suggest_default,
 )
 from map_reduce.plan.plan import ItemKey, PlanFunction
-from map_reduce.util.column_names import AnySpellingRow, find_name
+from map_reduce.util.column_names import AnySpellingRow, AssignedRow, find_name
 from map_reduce.util.descending import descending
 
 ValueSource = Callable[[Any], Any] | str | int | None
@@ -61,11 +61,11 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
             raise _make_non_dict_error("assign", row)
         # There is at least one column, so the loop always replaces the row with a dict.
         new: dict[str, Any] = row  # type: ignore[assignment]
-        keeps_class = type(row) is AnySpellingRow
+        accepts_spellings = isinstance(row, AnySpellingRow)
         for name, get in self._getters:
             new = {**new, name: get(new)}
-            if keeps_class:
-                new = AnySpellingRow(new)
+            if accepts_spellings:
+                new = AssignedRow(new)
         return new
 
     @cached_property
@@ -190,7 +190,7 @@ def _row_type(method: str, row: Any) -> type[dict[str, Any]]:
     """Return the class for rows derived from ``row``. Raises TypeError if it is not a mapping."""
     if type(row) is not dict and not isinstance(row, Mapping):
         raise _make_non_dict_error(method, row)
-    return AnySpellingRow if type(row) is AnySpellingRow else dict
+    return type(row) if isinstance(row, AnySpellingRow) else dict
 
 
 def _make_non_dict_error(method: str, item: Any) -> TypeError:

@@ -216,3 +216,4 @@ def test_other_spelling_of_a_column_works_after_assign(read, write, tmp_path):
         a="id", tax=lambda r: r["unit_price"]
     )
     assert taxed.map(lambda row: row["unit_price"] + row["tax"]).collect() == [10, 14]
+    assert taxed.map(type, concurrency=1).collect() == [dict, dict]

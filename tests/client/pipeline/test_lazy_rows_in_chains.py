@@ -77,7 +77,7 @@ def test_filter_failure_reports_row_with_all_columns():
     ],
 )
 def test_skip_by_key_keeps_only_expected_rows(names, keys, keeps_matches, ids):
-    skip_by_key(rows := lazy(), names, dict.fromkeys(keys), keeps_matches)
+    skip_by_key(rows := lazy(), names, dict.fromkeys(keys), keeps_matches, bool)
     assert [*map(itemgetter("id"), rows)] == [*ids]
 
 

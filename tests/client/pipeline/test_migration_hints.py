@@ -262,10 +262,9 @@ def test_saving_rows_or_explicit_lines_does_not_warn(read, sales, letters, tmp_p
 
 
 @pytest.mark.parametrize("second", ["amount", "asc"])
-def test_passing_string_as_reverse_warns_and_sorts_descending(read, second):
-    with pytest.warns(MapReduceWarning, match=rf"sort\(\['city', '{second}'\]\).*reverse=False"):
-        rows = read([{"city": "Oslo"}, {"city": "Rome"}]).sort("city", second)
-    assert rows.collect() == [{"city": "Rome"}, {"city": "Oslo"}]
+def test_passing_string_as_reverse_is_rejected(read, second):
+    with pytest.raises(ConfigError, match=rf"sort\(\['city', '{second}'\]\).*reverse=False"):
+        read([{"city": "Oslo"}, {"city": "Rome"}]).sort("city", second)
 
 
 @pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")

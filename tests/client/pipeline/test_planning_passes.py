@@ -21,9 +21,10 @@ from map_reduce.client.pipeline.planning.known_columns import (
     union_schemas,
 )
 from map_reduce.client.pipeline.planning.limited_steps import warn_about_limited_steps
-from map_reduce.client.pipeline.planning.mixed_columns import warn_of_mixed_columns
+from map_reduce.client.pipeline.planning.mixed_columns import check_concatenated_columns
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, FUSED_MAX, plan_pipeline
 from map_reduce.client.pipeline.planning.safe_steps import STEPS_MAX, are_stored_rows_safe
+from map_reduce.errors import ConfigError
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.messages.stages import StageInput
 from map_reduce.plan import plan
@@ -109,10 +110,14 @@ def test_columns_are_known_only_where_the_steps_guarantee_them():
     assert find_columns(left.rebalance()._step) == ()
 
 
-def test_concat_warns_only_about_a_used_column_with_strings_and_numbers():
+def test_concat_rejects_only_a_used_column_with_strings_and_numbers():
     def count(pipeline, is_used=True):
         ordered = steps.topological_order(pipeline._step)
-        return len(list_warnings(warn_of_mixed_columns, ordered, lambda *_: is_used))
+        try:
+            check_concatenated_columns(ordered, lambda *_: is_used)
+        except ConfigError:
+            return 1
+        return 0
 
     text = typed(Column("a", "str"), Column("b", "str"))
     numbers = typed(Column("a", "int"))
