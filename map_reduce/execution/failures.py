@@ -70,7 +70,6 @@ from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.plan.labels import StepLabel
-from map_reduce.util.key_kinds import AmbiguousKeysError
 from map_reduce.util.user_warnings import get_collected_warnings
 
 WHERE_CHARACTERS_MAX = 300
@@ -156,8 +155,8 @@ class UserCodeFailure(Exception):
         location: RecordLocation | None = None,
         unpicklable: bool = False,
     ) -> None:
-        if isinstance(original, AmbiguousKeysError):
-            # The error is about a whole column, so no record or key is to blame.
+        if getattr(type(original), "_is_about_column", False):
+            # No record or key is to blame for an ``AmbiguousKeysError``.
             kind, where, headline, original, location = BadKeyError, "", str(original), None, None
         super().__init__(kind, where, headline, original)
         # Errors are wrapped as soon as they are caught, so this precedes the next call.

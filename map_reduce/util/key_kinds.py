@@ -71,6 +71,8 @@ _JOIN_CONFLICTS = {
 class AmbiguousKeysError(BadKeyError, ValueError):
     """The values of a whole column allow two results, so skipping a record would not help."""
 
+    _is_about_column = True
+
 
 def list_columns(key: Any) -> tuple[str | int, ...]:
     """Return the names or positions that a key consists of, or () if it involves a function."""
@@ -121,11 +123,26 @@ class KeyTraits:
         for traits, wanted, cells in zip(self.columns, self._wanted, columns, strict=True):
             types = kinds_of(cells)
             for kind in types - {NoneType}:
-                own = cells if len(types) == 1 else [cell for cell in cells if type(cell) is kind]
+                own = cells
+                if len(types) > 1:
+                    own = [cell for cell in cells if type(cell) is kind]
                 if issubclass(kind, str):
                     _add_strings(traits, own, wanted)
                 else:
                     _add_values(traits, own)
+
+    def add_group_keys(self, keys: Sequence[Any]) -> None:
+        """Add keys. Raises AmbiguousKeysError if a column has both values and their strings."""
+        self.add(keys)
+        for name, traits in zip(list_columns(self.key), self.columns, strict=True):
+            for (one, other), kind in _LOOKALIKES.items():
+                if one in traits and other in traits:
+                    raise AmbiguousKeysError(
+                        f"the key {name!r} has {one}, such as {traits[one]}, and {other}, such as "
+                        f"{traits[other]}. These are never in the same group. Give them all the "
+                        f"same type, with {suggest_type(name, kind)} or with assign(). To keep "
+                        f"them apart, pass a key function such as {suggest_function(self.key)}"
+                    )
 
     def merge(self, columns: Sequence[Traits]) -> None:
         """Add the traits that another task has collected."""
@@ -149,7 +166,7 @@ def _add_strings(traits: Traits, cells: Sequence[str], wanted: set[str]) -> None
     lines = "\n".join(("", *cells, "")) if missing else ""
     while missing:
         patterns = "|".join(f"({_TEXT_PATTERNS[name]})" for name in missing)
-        if (match := re.search(rf"\n(?:{patterns})\n", lines, re.ASCII)) is None:
+        if (match := re.search(rf"\n(?=[-+ \da-fA-FtT])(?:{patterns})\n", lines, re.ASCII)) is None:
             return
         assert match.lastindex
         traits[missing.pop(match.lastindex - 1)] = shown(match[match.lastindex])
@@ -218,16 +235,3 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
                 f"{function}"
             )
     return ""
-
-
-def check_group_keys(keys: KeyTraits) -> None:
-    """Raise AmbiguousKeysError if a key column has both typed values and their string forms."""
-    for name, traits in zip(list_columns(keys.key), keys.columns, strict=True):
-        for (one, other), kind in _LOOKALIKES.items():
-            if one in traits and other in traits:
-                raise AmbiguousKeysError(
-                    f"the key {name!r} has {one}, such as {traits[one]}, and {other}, such as "
-                    f"{traits[other]}. These are never in the same group. Give them all the same "
-                    f"type, with {suggest_type(name, kind)} or with assign(). To keep them apart, "
-                    f"pass the key as a function, such as {suggest_function(keys.key)}"
-                )

@@ -33,6 +33,7 @@ _DATE = re.compile(
 )
 """Matches dates that end with the year, or that are not padded with zeros like ISO dates."""
 
+_ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _PLACEHOLDER = re.compile(UNKNOWN_VALUE)
 _DIGITS_AS_ZERO = str.maketrans("123456789", "0" * 9)
 _WORD = "word"
@@ -47,6 +48,8 @@ def _find_shape(cell: Any) -> str | None:
     """Return a cell's shape, or None if the cell is missing."""
     if type(cell) is not str:
         return None if is_missing(cell) or is_nan(cell) else _WORD
+    if _ISO_DATE.match(cell):
+        return _WORD
     if _PLACEHOLDER.fullmatch(cell):
         return "placeholder"
     if not (readings := _read(cell)):

@@ -9,7 +9,7 @@ import pytest
 from map_reduce import Csv, Options, reducers
 from map_reduce.errors import BadKeyError, ConfigError, InputError
 from map_reduce.scheduling.jobs import stages
-from map_reduce.util.key_kinds import KeyTraits, check_group_keys, find_join_conflict
+from map_reduce.util.key_kinds import KeyTraits, find_join_conflict
 from map_reduce.util.text_ranking import check_ranking, find_witnesses
 
 pytestmark = pytest.mark.workers
@@ -69,8 +69,8 @@ def test_join_keys_conflict_only_if_they_cannot_match(lefts, rights, is_conflict
 @pytest.mark.parametrize("keys", [[10115, "10115"], [DAY, "2024-01-01"], [True, "false"]])
 def test_group_key_must_not_mix_values_with_their_text(keys):
     with pytest.raises(BadKeyError, match="the key 'b' has"):
-        check_group_keys(traits_of([("Rome", key) for key in keys], ("a", "b")))
-    check_group_keys(traits_of([keys[0], "total", None]))
+        KeyTraits(("a", "b")).add_group_keys([("Rome", key) for key in keys])
+    KeyTraits("a").add_group_keys([keys[0], "total", None])
 
 
 @pytest.mark.parametrize(
