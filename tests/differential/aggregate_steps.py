@@ -78,7 +78,6 @@ def aggregate_in_c(case: Case, table: Table) -> Table:
 def aggregate_to_plain_parts(case: Case, table: Table) -> Table:
     """Apply only reducers whose partial results are plain lists, to ints or floats."""
     column = case.choose_column(table, lambda at: table.types(at) in ({int}, {float}))
-    # With min or max, a worker merges in bulk only after it has sampled their values.
     chosen = case.choose([["sum", "mean"], ["count", "mean"], ["sum", "mean", "min", "max"]])
     aggregates = [
         Aggregate(f"({column!r}, {reducer.code})", itemgetter(column), reducer)

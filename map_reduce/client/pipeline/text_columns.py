@@ -1,4 +1,4 @@
-"""Finds the columns that the user has declared as text, which may be ranked in text order."""
+"""Finds the columns that have a declared type, so that their strings are meant as text."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class TextColumns:
             fold_name(name)
             for csv in files
             for name, kind in (() if isinstance(csv.types, str) else csv.types)
-            if kind is str
+            if not isinstance(kind, str)
         }
         self._computed = set[str]()
         self._group_key: tuple[Any, ...] = ()
@@ -43,7 +43,7 @@ class TextColumns:
                     self._names.add(fold_name(name))
 
     def is_declared(self, name: object) -> bool:
-        """Return whether ``types=``, a Parquet file or a database says that strings are text."""
+        """Return whether ``types=``, a Parquet file or a database gives a column its type."""
         if self._has_stored_types:
             return True
         if isinstance(name, str):
