@@ -215,10 +215,12 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
             if one in ones and other in others
         ]
         kinds = [[kind for kind in _KINDS if kind in side] for side in (ones, others)]
-        if is_complete and {*kinds[0]}.isdisjoint(kinds[1]) and _OTHER not in ones | others:
+        names = dict.fromkeys(list_columns(side.key)[at] for side in (left, right))
+        # The keys of plain pairs often have several kinds, of which a task can see only one.
+        needs_common_kind = is_complete and str in map(type, names) and _OTHER not in ones | others
+        if needs_common_kind and {*kinds[0]}.isdisjoint(kinds[1]):
             pairs += [(one, other, "str") for one, other in product(*kinds)]
         for one, other, kind in pairs:
-            names = dict.fromkeys(list_columns(side.key)[at] for side in (left, right))
             column = " and ".join(map(repr, names))
             types = " and ".join(suggest_type(name, kind) for name in names)
             function = f"pass the key as a function, such as {suggest_function(left.key)}"

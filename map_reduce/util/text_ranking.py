@@ -15,7 +15,6 @@ from itertools import accumulate
 from typing import Any
 
 from map_reduce.util.key_kinds import AmbiguousKeysError, suggest_function, suggest_type
-from map_reduce.util.mirror_images import unmirror_key
 from map_reduce.util.native import kinds_of
 from map_reduce.util.ordering import is_missing, is_nan
 from map_reduce.util.written_numbers import UNKNOWN_VALUE, parse_with_each_decimal_mark
@@ -201,6 +200,9 @@ class SortWitnesses:
         """Add sort keys, and return the indexes of those that are new witnesses."""
         added = set[int]()
         if tuple in kinds_of(keys):
+            # Imported lazily, because aggregates do not need it.
+            from map_reduce.util.mirror_images import unmirror_key
+
             keys = [*map(unmirror_key, keys)]
         for (at, _), known in zip(self._columns, self.cells, strict=True):
             if known and is_word(known[0]):

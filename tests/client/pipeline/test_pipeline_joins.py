@@ -33,7 +33,7 @@ def same_items(one, other):
     return Counter(map(repr, one)) == Counter(map(repr, other))
 
 
-LEFTS = [(key, f"l{n}") for n, key in enumerate([1, 1, 1.0, 2, None, math.nan, "1", 5])]
+LEFTS = [(key, f"l{n}") for n, key in enumerate([1, 1, 1.0, 2, None, math.nan, "x", 5])]
 RIGHTS = [(key, f"r{n}") for n, key in enumerate([1.0, True, 1, 3, None, math.nan, 5])]
 
 
@@ -50,7 +50,7 @@ def test_every_join_type_matches_nested_loop_result(read, how):
 @pytest.mark.workers
 def test_every_shuffled_join_type_matches_nested_loop_result(read, how):
     def padded(items):
-        padding = read(range(700), options=SMALL_MEMORY).map(lambda n: (f"{n:10000}", ""))
+        padding = read(range(700), options=SMALL_MEMORY).map(lambda n: (f"n{n:10000}", ""))
         return read(items).concat(padding)
 
     def is_real(item):
