@@ -71,8 +71,9 @@ def get_format_key_fields(format: TextFormat) -> tuple[object, ...]:
         types = tuple(
             replace(one, form="", function=0) if one.function else one for one in cells.types
         )
-        # The omitted field is only used for a warning.
-        *rules, named, _, empty_rows = astuple(replace(cells, types=types))
+        # The omitted field can only cause an error.
+        *rules, named, _, empty_rows, currencies = astuple(replace(cells, types=types))
+        rules += currencies
         rows.append([*rules, named] if named else rules)
         if empty_rows == "skip":
             rows.append({"empty_rows": empty_rows})
