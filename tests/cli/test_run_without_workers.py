@@ -27,7 +27,7 @@ def parse(arguments):
 @pytest.fixture(autouse=True)
 def files(working_folder):
     Path("a.log").write_text("/a 200 981\n/b 500 7\n/a 200 8982\n/a 500 -\n")
-    Path("de.csv").write_text("k;n\na;7,5\nb;1.200\n")
+    Path("de.csv").write_text("k;n\na;7,25\na;0,25\nb;1.200\n")
 
 
 @pytest.fixture(scope="module")
