@@ -33,7 +33,7 @@ def failed(line):
 def files(working_folder):
     Path("a.log").write_text("/a 200 981\n/b 500 7\n/a 200 8982\n/a 500 -\n")
     Path("t.csv").write_text('city,amount\n"Rome,\n""IT""",10\nOslo,20\nOslo,3\n')
-    Path("de.csv").write_text("k;n\na;7,5\nb;1.200\n")
+    Path("de.csv").write_text("k;n\na;7,25\na;0,25\nb;1.200\n")
     Path("doubt.csv").write_text("k;n\na;8\nb;1.200\n")
     Path("en.csv").write_text("K,N\nc,1\n")
     Path("n.txt").write_text("9\n10\n")
@@ -70,7 +70,7 @@ def files(working_folder):
         ('de.csv --where \'row["N"] > 8\' --map \'row.get("K"), "K" in row\'', "b\tTrue\n"),
         ("de.csv --key 'row[\"k\"]' --value n --reduce max --top 1", "b\t1200\n"),
         ('de.csv --map \'row["k"], row["n"].strip()\' --top 1', "b\t1200\n"),
-        ("de.csv en.csv --csv", 'k,n\na,"7,5"\nb,1.200\nc,1\n'),
+        ("de.csv en.csv --csv", 'k,n\na,"7,25"\na,"0,25"\nb,1.200\nc,1\n'),
         ("n.txt --reduce max,sum", "10\t19\n"),
         ("n.txt --key 'line if f[1] > 9 else None' --reduce count --sort", "\t1\n10\t1\n"),
         ("t.csv --reduce count", "3\n"),
