@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.errors import (
+    BadKeyError,
     BadRecordsError,
     CombineError,
     CounterError,
@@ -154,6 +155,9 @@ class UserCodeFailure(Exception):
         location: RecordLocation | None = None,
         unpicklable: bool = False,
     ) -> None:
+        if getattr(type(original), "_is_about_column", False):
+            # No record or key is to blame for an ``AmbiguousKeysError``.
+            kind, where, headline, original, location = BadKeyError, "", str(original), None, None
         super().__init__(kind, where, headline, original)
         # Errors are wrapped as soon as they are caught, so this precedes the next call.
         restore_folder(original)

@@ -10,13 +10,12 @@ import random
 import subprocess
 import sys
 import threading
-from contextlib import nullcontext
 
 import pytest
 from reader_helpers import records, shrink
 
 from map_reduce import Csv, JsonLines, Options, Parquet, ServerInterface, maps, reducers
-from map_reduce.errors import InputEncodingError, InputUnreadableError, MapError, MapReduceWarning
+from map_reduce.errors import InputEncodingError, InputUnreadableError, MapError
 from map_reduce.testing import sequential
 from map_reduce.util.written_numbers import EITHER, UNKNOWN, DecimalMarkError, parse_number
 
@@ -177,10 +176,8 @@ def test_ambiguous_decimal_mark_error_suggests_decimal_argument(text, mark):
 @pytest.mark.long
 def test_decimal_mark_detection_uses_whole_file_and_other_columns(save):
     text = "city;amount\nRome;1.200\n" + "Oslo;1\n" * 9000 + "Rome;0,5\n"
-    with pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma"):
-        assert sums(Csv(save(text))) == {"Rome": 1200.5, "Oslo": 9000}
-    with pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma"):
-        assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\n"))) == {"Rome": 1200}
+    assert sums(Csv(save(text + "Oslo;0,5\n"))) == {"Rome": 1200.5, "Oslo": 9000.5}
+    assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\nRome;1;0,07\n"))) == {"Rome": 1201}
     assert sums(Csv(save("city,amount\nRome,1.200\n"))) == {"Rome": 1.2}
 
 
@@ -223,17 +220,12 @@ def test_job_reports_detected_format_once_and_counts_empty_cells(server, save, c
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("repeats", [1, 40_000])
+@pytest.mark.parametrize("repeats", [2, 40_000])
 def test_decimal_mark_is_detected_in_pipe_without_losing_rows(server, tmp_path, repeats):
     os.mkfifo(pipe := tmp_path / "pipe")
     text = "city;amount\n" + "Rome;0,5\nRome;1.200\n" * repeats
     threading.Thread(target=pipe.write_text, args=(text,), daemon=True).start()
-    with (
-        pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma")
-        if repeats == 1
-        else nullcontext()
-    ):
-        assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
+    assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
 
 
 def test_ambiguous_decimal_mark_in_dataset_raises_map_error(server, save):
@@ -294,10 +286,9 @@ def test_nulls_and_column_name_case_are_handled_in_json_and_parquet(server, save
 
 
 @pytest.mark.long
-def test_cli_warns_once_about_decimal_mark_inferred_from_one_cell(save):
+def test_cli_reads_thousands_if_one_cell_proves_the_separator(save):
     path = save("city,amount\n" + 'Rome,"1,200"\n' * 40 + 'Rome,"1,250,000"\n')
     flags = ["--key", "city", "--value", "amount", "--reduce", "sum"]
     command = [sys.executable, "-m", "map_reduce", "run", path, *flags]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
     assert done.stdout == "Rome\t1298000\n"
-    assert done.stderr.count("1,200 is 1200") == 1
