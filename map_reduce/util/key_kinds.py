@@ -34,6 +34,7 @@ _BOOLS, _FLOATS, _INEXACT = "bools", "floats", "Decimals that no float equals"
 _EMPTY, _WHOLE, _POINT_ZERO = "empty cells", "whole numbers as text", "text that ends in .0"
 _NUMERALS, _DATE_TEXT = "numbers as text", "dates as text"
 _BOOL_TEXT, _UUID_TEXT = "bools as text", "UUIDs as text"
+_PADDED, _DIGITS = "codes with leading zeros", "digits"
 
 _KINDS = (_TEXT, _NUMBERS, _DATES, _NAIVE, _AWARE, _UUIDS, _BYTES)
 """The traits whose values never equal those of another one."""
@@ -161,6 +162,12 @@ def _add_strings(traits: Traits, cells: Sequence[str], wanted: set[str]) -> None
         traits[_TEXT] = shown(word)
     if not all(cells):
         traits[_EMPTY] = "''"
+    if numerals := [*filter(str.isdecimal, cells)]:
+        if len(lowest := min(numerals)) > 1 and lowest[0] == "0":
+            traits.setdefault(_PADDED, shown(lowest))
+        for width in {*map(len, numerals)}:
+            if (name := f"{width} {_DIGITS}") not in traits:
+                traits[name] = shown(max(one for one in numerals if len(one) == width))
     missing = [name for name in _TEXT_PATTERNS if name in wanted and name not in traits]
     # One search of all cells is several times faster than a call for each.
     lines = "\n".join(("", *cells, "")) if missing else ""
@@ -201,6 +208,20 @@ def _classify(value: Any) -> str:
     return _UUIDS if type(value).__module__ == "uuid" else _OTHER
 
 
+def _find_lost_zeros(padded: Traits, other: Traits) -> str | None:
+    """Return the trait of numerals that are shorter than the other side's codes, like 7 and 007.
+
+    A spreadsheet drops the leading zeros of a column. A lone 0 is a placeholder instead.
+    """
+    widths, others = (
+        [int(name.split()[0]) for name in side if name.endswith(_DIGITS) and side[name] != "'0'"]
+        for side in (padded, other)
+    )
+    is_lost = _PADDED in padded and _PADDED not in other and len(widths) == 1
+    shorter = [width for width in others if is_lost and width < widths[0]]
+    return f"{max(shorter)} {_DIGITS}" if shorter else None
+
+
 def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) -> str:
     """Return the reason why the keys of a join's sides do not fit together, or "" if they do.
 
@@ -220,6 +241,10 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
         needs_common_kind = is_complete and str in map(type, names) and _OTHER not in ones | others
         if needs_common_kind and {*kinds[0]}.isdisjoint(kinds[1]):
             pairs += [(one, other, "str") for one, other in product(*kinds)]
+        if is_complete and (shorter := _find_lost_zeros(ones, others)):
+            pairs.append((_PADDED, shorter, "int"))
+        if is_complete and (shorter := _find_lost_zeros(others, ones)):
+            pairs.append((shorter, _PADDED, "int"))
         for one, other, kind in pairs:
             column = " and ".join(map(repr, names))
             types = " and ".join(suggest_type(name, kind) for name in names)
