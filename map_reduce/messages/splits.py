@@ -175,7 +175,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
         begin: a pattern that matches the first line of each record.
         escape: the character that escapes quotes within quoted CSV fields.
         quoted: whether quotes enclose CSV fields.
-        texts: unused. Stored specifications have the field.
+        texts: in datasets that were stored without ``found_partitions``, the columns of strings.
         header: the CSV column names as written in the file, if they differ from ``columns``.
         guesses_title: whether title lines above the CSV header still have to be detected.
         title_lines: the number of title lines that were detected.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from functools import partial
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from typing import NamedTuple
 
 from map_reduce.errors import InputUnreadableError, ambiguous_input, shortened
@@ -103,8 +103,16 @@ def check_first_rows(table: TableStart, columns: Sequence[str]) -> None:
     if _has_units(first, others):
         raise ambiguous_input(
             f"{where} seems to contain units or names, not data: {shown}. To skip it, pass "
-            f"{skipping(table.number + 1)}. If it is data, pass {confirming(table.number)}"
+            f"{skipping(table.number + 1)}. If it is data, pass {confirming(table.number)}. "
+            f"{advise_separate_inputs(reader)}"
         )
+
+
+def advise_separate_inputs(reader: str) -> str:
+    return (
+        "The argument applies to every file, so read the files without such a row with another "
+        f"{reader}(…), and combine both with concat"
+    )
 
 
 def names_may_recur(header: list[str], text: str) -> bool:
@@ -147,25 +155,31 @@ def repeated_header_error(header: Sequence[str], where: str, reader: str) -> Inp
 def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
     """Return whether the names look like the numbers below them.
 
-    Years, and sequences such as 0, 1, 2, are accepted as names.
+    Years, and sequences with equal steps such as 38, 40, 42, are accepted as names.
     """
     numbers = [*filter(_is_number_or_date, names)]
     if not numbers:
         return False
     if names == [*map(str, range(len(names)))]:
         return False
-    sequences = ([*map(str, range(start, start + len(numbers)))] for start in (0, 1))
-    if NUMBERED_COLUMNS_MIN <= len(numbers) < len(names) and numbers in sequences:
-        return False
+    if NUMBERED_COLUMNS_MIN <= len(numbers) < len(names) and all(map(str.isdecimal, numbers)):
+        first, *steps = (later - earlier for earlier, later in pairwise(map(int, numbers)))
+        if first > 0 and {*steps} == {first}:
+            return False
     numeric = [
         (name, cells)
         for name, *cells in zip(names, *rows, strict=True)
         if any(cells) and all(map(_is_number_or_date, filter(None, cells)))
     ]
     return any(name for name, _ in numeric) and all(
-        not _is_year(name) and _digit_pattern(name) in map(_digit_pattern, cells)
+        not _is_year(name) and any(_are_alike(name, cell) for cell in cells)
         for name, cells in numeric
     )
+
+
+def _are_alike(name: str, cell: str) -> bool:
+    """Return whether two numbers have the same notation, and a similar length."""
+    return _digit_pattern(name) == _digit_pattern(cell) and len(name) <= 2 * len(cell) + 1
 
 
 def _find_numeric_columns(rows: list[list[str]]) -> list[bool]:

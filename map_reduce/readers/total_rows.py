@@ -1,7 +1,7 @@
 """Checks that a CSV file or a sheet does not end with the total of its other rows.
 
 A sum over such a table would be twice as large. A row counts as a total only if it has both a label
-such as "Total" and a number that can be the sum of its column.
+such as "Total", or an empty first cell, and then a number that can be the sum of its column.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from map_reduce.errors import ambiguous_input, shortened
+from map_reduce.readers.first_rows import advise_separate_inputs
 from map_reduce.util.written_numbers import parse_number
 
 NOTE_ROWS_MAX = 5
@@ -20,10 +21,15 @@ NOTE_ROWS_MAX = 5
 ROUNDING = 0.01
 """Relative tolerance for a total of rounded numbers."""
 
+LONG_TABLE_ROWS = 100
+"""Number of rows from which a single row of data hardly exceeds the sum of all others."""
+
 _LABEL = re.compile(
     r"(?i)(grand |sub-?)?totals?|total g[eé]n[eé]ral|sum|summe|gesamt(summe)?|somme|suma|totale"
     r"|totaal|итого|всего|合計|合计|总计|總計|합계"
 )
+_LABEL_START = re.compile(rf"(?:{_LABEL.pattern.removeprefix('(?i)')})\b", re.IGNORECASE)
+_STATISTIC = re.compile(r"(?i)average|avg|mean|median|count|min(imum)?|max(imum)?")
 
 
 def may_have_label(text: str) -> bool:
@@ -38,14 +44,16 @@ def check_no_total_row(rows: Sequence[Sequence[str]], source: str, reader: str) 
         InputUnreadableError: the last row with numbers seems to be a total.
     """
     for count, row in enumerate(reversed(rows[-1 - NOTE_ROWS_MAX :]), 1):
-        if not any(map(_parse_numbers, row)):
+        is_statistic = _STATISTIC.fullmatch(next(filter(None, row), "").strip(" :"))
+        if is_statistic or not any(map(_parse_numbers, row)):
             continue
         if _is_total(row, rows[:-count]):
-            what = "it" if count == 1 else "it and the notes below it"
+            what = "it" if count == 1 else "it and the rows below it"
             raise ambiguous_input(
                 f"{source} ends with a row that seems to be the total of the others: "
                 f"{shortened(', '.join(row))!r}. To skip {what}, pass {reader}(…, "
-                f"skip_last={count}) or --skip-last {count}. If it is data, pass skip_last=0"
+                f"skip_last={count}) or --skip-last {count}. If it is data, pass skip_last=0. "
+                f"{advise_separate_inputs(reader)}"
             )
         return
 
@@ -67,21 +75,32 @@ def _parse_numbers(cell: str) -> list[float]:
 
 
 def _is_total(row: Sequence[str], above: Sequence[Sequence[str]]) -> bool:
-    if not _has_label(row):
-        return False
     # Subtotals are not part of the sum.
     data = [other for other in above if not _has_label(other)]
-    starts_with_label = _has_label([next(filter(None, row))])
-    for at, cell in enumerate(row):
+    is_labelled = _has_label(row)
+    label_at = next((at for at, cell in enumerate(row) if _LABEL_START.match(cell.strip())), None)
+    if label_at is None:
+        has_text = any(cell and not _parse_numbers(cell) for cell in row)
+        if row[0] or has_text or not all(other[0] for other in data):
+            return False
+    verdicts = []
+    for at in range((label_at or 0) + 1, len(row)):
         column = [*filter(None, (_parse_numbers(other[at]) for other in data if at < len(other)))]
-        for total, *values in zip(_parse_numbers(cell), *column, strict=False) if column else ():
-            # ``above`` can omit the first rows, so the total can exceed their sum. With negative
-            # numbers, it can be anything.
-            if min(values) < 0:
-                if starts_with_label or math.isclose(total, sum(values)):
-                    return True
-            elif total >= sum(values) * (1 - ROUNDING) > 0 and (
-                starts_with_label or len(values) > 1
-            ):
-                return True
-    return False
+        if column and (totals := _parse_numbers(row[at])):
+            readings = zip(totals, *column, strict=True)
+            verdicts.append(any(_can_be_sum(one, rest, is_labelled) for one, *rest in readings))
+    return any(verdicts) and (is_labelled or all(verdicts))
+
+
+def _can_be_sum(total: float, values: Sequence[float], is_labelled: bool) -> bool:
+    """``values`` can omit the first rows. ``is_labelled`` is false for "Total Wine" or no label."""
+    if total == math.inf:
+        return True
+    if len(values) == 1:
+        return is_labelled and total == values[0] != 0
+    if total and math.isclose(total, sum(values), rel_tol=ROUNDING if is_labelled else 1e-9):
+        return True
+    is_long = len(values) >= LONG_TABLE_ROWS
+    if min(values) < 0:
+        return is_labelled and is_long and abs(total) > max(map(abs, values))
+    return (is_labelled or is_long) and total > sum(values) > 0

@@ -241,13 +241,17 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
         needs_common_kind = is_complete and str in map(type, names) and _OTHER not in ones | others
         if needs_common_kind and {*kinds[0]}.isdisjoint(kinds[1]):
             pairs += [(one, other, "str") for one, other in product(*kinds)]
-        if is_complete and (shorter := _find_lost_zeros(ones, others)):
+        if shorter := _find_lost_zeros(ones, others):
             pairs.append((_PADDED, shorter, "int"))
-        if is_complete and (shorter := _find_lost_zeros(others, ones)):
+        if shorter := _find_lost_zeros(others, ones):
             pairs.append((shorter, _PADDED, "int"))
         for one, other, kind in pairs:
             column = " and ".join(map(repr, names))
             types = " and ".join(suggest_type(name, kind) for name in names)
+            if _NUMERALS in (one, other):
+                # The numbers can come from a Parquet file or a database, whose types are fixed.
+                number = "float" if "." in ones[one] + others[other] else "int"
+                types += f", with {number} in place of str if one side is not CSV,"
             function = f"pass the key as a function, such as {suggest_function(left.key)}"
             if one == _EMPTY:
                 return (

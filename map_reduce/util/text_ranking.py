@@ -32,6 +32,10 @@ _DATE = re.compile(
 )
 """Matches dates that end with the year, or that are not padded with zeros like ISO dates."""
 
+_NAMED_DATE = re.compile(r"\d\d?-[A-Za-z]{3}-\d\d(\d\d)?")
+"""Matches dates such as 31-Dec-2025, as Excel and Oracle write them."""
+
+_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _PLACEHOLDER = re.compile(UNKNOWN_VALUE)
 _DIGITS_AS_ZERO = str.maketrans("123456789", "0" * 9)
@@ -56,7 +60,8 @@ def _find_shape(cell: Any) -> str | None:
     shape = cell.translate(_DIGITS_AS_ZERO)
     if date := _DATE.fullmatch(cell):
         return f"{shape} {date[3]} {date[4]} {'/'.join(readings)}"
-    return f"{shape} {'/'.join(readings)}"
+    year = cell.rpartition("-")[2] if _NAMED_DATE.fullmatch(cell) else ""
+    return f"{shape} {year} {'/'.join(readings)}"
 
 
 def _read(cell: str) -> dict[str, Any]:
@@ -71,9 +76,19 @@ def _read(cell: str) -> dict[str, Any]:
             del orders["%m/%d/%Y"]
         days = {form: (*map(int, date.group(*groups)), *time) for form, groups in orders.items()}
         return {form: day for form, day in days.items() if 0 < day[1] <= 12 and 0 < day[2] <= 31}
+    if _NAMED_DATE.fullmatch(cell):
+        return _read_named_date(cell)
+    cell = cell.removesuffix("%")
     # Two points without a comma are a version number or an IP address.
     is_numeral = _NUMERAL.fullmatch(cell) and ("," in cell or cell.count(".") < 2)
     return parse_with_each_decimal_mark(cell) if is_numeral or _CURRENCY.search(cell) else {}
+
+
+def _read_named_date(cell: str) -> dict[str, Any]:
+    day, month, year = cell.split("-")
+    number = _MONTHS.index(month.title()) if month.title() in _MONTHS else None
+    form = "%d-%b-%Y" if len(year) == 4 else "%d-%b-%y"
+    return {} if number is None else {form: (int(year), number, int(day))}
 
 
 def find_witnesses(cells: Sequence[Any]) -> list[Any]:
@@ -154,10 +169,17 @@ def _describe(
     else:
         kind = "int" if all(type(one[notation]) is int for one in readings.values()) else "float"
     typed = suggest_type(name, kind)
+    if not isinstance(name, str):
+        return (
+            f"the {'items' if name is None else 'keys'} are compared as text, so {high!r} ranks "
+            f"above {low!r}. To compare them as {'dates' if is_date else 'numbers'}, convert them "
+            f"with {kind}, in a map or in types=. For text order, pass a function such as "
+            f"{suggest_function(name)}"
+        )
     if placeholders := [text for text in (low, high) if text and text not in readings]:
         typed = f"{typed[:-1]}, missing={placeholders!r})"
     return (
-        f"the {'items' if name is None else f'cells of the column {name!r}'} are compared as text, "
+        f"the cells of the column {name!r} are compared as text, "
         f"so {high!r} ranks above {low!r}. To compare them as {'dates' if is_date else 'numbers'}, "
         f"convert them, as with {typed}. For text order, pass {suggest_type(name, 'str')}, or a "
         f"function such as {suggest_function(name)}"
@@ -166,8 +188,8 @@ def _describe(
 
 def _format_of(text: str, notation: str) -> str:
     """Return the ``strptime`` format of a date whose fields are in the order of ``notation``."""
-    date = _DATE.fullmatch(text)
-    assert date is not None
+    if (date := _DATE.fullmatch(text)) is None:
+        return notation
     day = notation.replace("/", date[2] or date[6])
     if len(date[4] or date[5]) == 2:
         day = day.replace("%Y", "%y")

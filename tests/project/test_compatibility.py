@@ -73,8 +73,9 @@ NEW_NAMES: set[str] = {
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """
-    ambiguous_input attributes_of blames_no_file did_you_mean give_attributes is_missing_package
-    made shortened shown slots_of with_article with_type_of without_stop_iteration
+    ambiguous_input attributes_of blames_no_file did_you_mean escape_controls give_attributes
+    is_missing_package made shortened shown slots_of with_article with_type_of
+    without_stop_iteration
 """
 INTERNAL_NAMES = {
     *(f"map_reduce.errors.{name}" for name in ERROR_HELPERS.split()),

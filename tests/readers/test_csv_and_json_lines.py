@@ -212,6 +212,8 @@ VALUES = st.recursive(
 def test_json_lines_are_read_back_for_any_split_size(
     values: list[Any], ascii: bool, split_bytes: int
 ) -> None:
+    # A file whose only line is an array is rejected as one JSON document.
+    values = [*values, None] if len(values) == 1 else values
     text = "".join(json.dumps(value, ensure_ascii=ascii) + "\n\n" for value in values)
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         shrink(patch, split_bytes, 40)
@@ -279,7 +281,7 @@ def test_bad_records_are_reported_and_good_records_are_kept(
     path.write_bytes(
         b'a,b\n1,2\n1,\xff\n1,2,3\n3,4\n' if kind is Csv else b'\n{"a": 1}\n"\xff"\n{"a"\n2\n'
     )  # fmt: skip
-    [split] = plan_file_splits(describe_input(kind(path)), 2).splits  # type: ignore[arg-type]
+    [split] = plan_file_splits(describe_input(kind(path, encoding="utf-8")), 2).splits
     batches = read_batches(split, None, keep_bad=True)
     places = [(batch, at) for batch in batches for at in range(len(batch.values))]
     assert [batch.keys[at] for batch, at in places] == [1, 2, 3, 4]

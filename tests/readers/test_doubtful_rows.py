@@ -193,7 +193,7 @@ def test_total_row_raises_until_it_is_skipped_or_kept(tmp_path, source, save, be
         [HEADER, ",-,n/a", *ROWS],
         [HEADER, "Rome,pending,3", *ROWS],
         [HEADER, *ROWS, "Total,,"],
-        [HEADER, *ROWS, "Total Wine,19,6"],
+        [HEADER, *ROWS, "Total Wine,19,7"],
         [HEADER, *ROWS, "total,4,1"],
         ["year,eclipse", "2021,annular", "2023,hybrid", "2024,Total"],
         ["name,text", "ann,x", "bob,y", "cid,total"],
@@ -296,3 +296,28 @@ def test_merged_labels_are_repeated_but_merged_amounts_are_not(tmp_path):
         [2026, "Italy", "Bari", None],
         [2026, None, "Oslo", 1],
     ]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_doubtful"),
+    [
+        ("name,n\na,1\nb,2\nTotal sales,3\n", True),
+        ("name,n\na,1\nb,2\n,3\n", True),
+        ("name,n\na,1\nb,2\nTotal,3\nAverage,1.5\n", True),
+        ("name,n\na,1\nb,2\nTotal Wine,40\n", False),
+        ("name,n\n,1\nb,2\n,3\n", False),
+        ("company,change\nShell,-1.2\nBP,0.4\nTotal,0.3\n", False),
+        ("id,brand,litres\n1,Shell,40\n2,BP,30\n3,Total,35\n", False),
+        ("name,year\nAl,2020\nSuma,2021\n", False),
+        ("model,38,40,42\na,10,20,35\nb,11,12,13\n", False),
+        ("item,202601,202602\na,5,6\nb,1,2\n", False),
+    ],
+)
+def test_totals_and_numeric_names_need_evidence(server, tmp_path, text, is_doubtful):
+    (tmp_path / "a.csv").write_text(text)
+    rows = server.read(Csv(tmp_path / "a.csv"))
+    if is_doubtful:
+        with pytest.raises(InputUnreadableError, match=r"skip_last=.*applies to every file"):
+            rows.count()
+    else:
+        assert rows.count() == text.count("\n") - 1

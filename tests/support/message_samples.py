@@ -27,7 +27,7 @@ def sample(kind: Any) -> Any:
         return tuple(map(sample, get_args(kind)))
     if get_origin(kind) is tuple:
         return (sample(get_args(kind)[0]),) * 2
-    if get_origin(kind) in (list, set):
+    if get_origin(kind) in (list, set, frozenset):
         return get_origin(kind)([sample(get_args(kind)[0])])
     if get_origin(kind) is dict:
         return {sample(get_args(kind)[0]): sample(get_args(kind)[1])}

@@ -25,6 +25,7 @@ from map_reduce.client.inputs.describe import (
     pin_inputs,
 )
 from map_reduce.client.inputs.inference import (
+    check_partition_usage,
     list_inferred_types,
     recognise_inputs,
     with_columns,
@@ -103,6 +104,8 @@ def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput
     """Describe the inputs and detect their file formats. Return the adapted job and the inputs."""
     with explain_missing_local_files(has_cluster=not session.is_embedded):
         sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+    for source in sources:
+        check_partition_usage(source, (job.map,))
     sources, function = recognise_inputs(session, sources, job.map)
     return job if function is job.map else replace(job, map=function), sources
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.inference import recognise_inputs
+from map_reduce.client.inputs.inference import check_partition_usage, recognise_inputs
 from map_reduce.client.inputs.kinds import AnyInput
 from map_reduce.client.pipeline.planning.frames import with_batch_sources
 from map_reduce.client.pipeline.steps import HELPER
@@ -31,6 +31,7 @@ def detect_feed_format(session: Session, feed: Feed, data: AnyInput) -> tuple[Fe
         feed, operations=tuple(_with_seed_path_folder(op, data) for op in feed.operations)
     )
     steps = feed.operations
+    check_partition_usage(data, steps)
     index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
     if index is None or not isinstance(step := steps[index], ApplyReadyMade):
         return feed, recognise_inputs(session, [data])[0][0]

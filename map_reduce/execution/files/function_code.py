@@ -52,6 +52,7 @@ class FunctionCode:
 
     Attributes:
         functions: the user's functions, starting with the outermost one.
+        texts: the strings that the code names.
         memos: the functions that are decorated with ``functools.cache`` or ``lru_cache``.
         set_ups: the ``per_worker`` functions. Their code is not searched.
     """
@@ -68,10 +69,10 @@ class FunctionCode:
 
     def list_paths(self) -> list[str]:
         """Return the existing paths that the code names, except for its logs and its outputs."""
-        names = {text.strip("/") for text in self._texts} - {""}
+        names = {text.strip("/") for text in self.texts} - {""}
         extensions = [name for name in names if name.startswith(".") and name[1:].isalnum()]
         names |= {name + extension for name in names for extension in extensions}
-        found = [(text, text) for text in sorted(self._texts) if os.path.exists(text)]
+        found = [(text, text) for text in sorted(self.texts) if os.path.exists(text)]
         found += [(folder, "") for folder in sorted(self._code_folders)]
         outputs = {"", *self._outputs, *(text.strip("/") for text in self._outputs)}
         paths = []
@@ -95,13 +96,13 @@ class FunctionCode:
 
     def list_base_names(self) -> set[str]:
         """Return the last component of each string that the code names."""
-        return {*map(os.path.basename, self._texts)}
+        return {*map(os.path.basename, self.texts)}
 
     def _search(self, function: object) -> None:
         self.functions: list[FunctionType] = []
         self.memos: list[Any] = []
         self.set_ups: list[Any] = []
-        self._texts: set[str] = set()
+        self.texts: set[str] = set()
         self._outputs: set[str] = set()
         self._code_folders: set[str] = set()
         reached: list[tuple[str, Any]] = [("", function)]
@@ -120,7 +121,7 @@ class FunctionCode:
             self._code_folders.add(os.path.dirname(text))
             return
         texts = {text, os.path.expanduser(text), os.environ.get(text, text)}
-        self._texts |= texts
+        self.texts |= texts
         if word in self._output_words:
             self._outputs |= texts
 
@@ -144,7 +145,7 @@ class FunctionCode:
             return _without_names(one for one in parts if callable(one) or type(one) is tuple)
         if issubclass(kind, dict):
             return [(key, dict.get(value, key)) for key in self._words]
-        if kind in (list, tuple, frozenset):
+        if kind in (list, tuple, set, frozenset):
             elements = value if len(value) <= ELEMENTS_MAX else ()
             return _without_names(elements if self._is_set_up else filter(callable, elements))
         return self._iter_attributes(value) if _has_user_attributes(value) else ()
@@ -212,7 +213,7 @@ def _iter_literals(constants: Iterable[Any]) -> Iterator[str]:
     for constant in constants:
         if type(constant) is str:
             yield constant
-        elif type(constant) is tuple:
+        elif type(constant) in (tuple, frozenset):
             yield from _iter_literals(constant)
 
 

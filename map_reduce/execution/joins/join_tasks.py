@@ -81,7 +81,7 @@ class BroadcastJoin:
         return bool(self._table.later)
 
     def start_task(
-        self, operation: plan.ProbeBroadcast
+        self, operation: plan.ProbeBroadcast, *, has_all_records: bool = False
     ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], object]]:
         """Prepare the join for one task.
 
@@ -120,7 +120,7 @@ class BroadcastJoin:
             keeps_unmatched=operation.keeps_unmatched,
             keys=probed,
         )
-        return probe, lookup, partial(probed.check, is_last=True)
+        return probe, lookup, partial(probed.check, is_last=has_all_records)
 
     def _decode_matches(self, get_key: KeyFunction) -> KeyFunction:
         """Return a key function that also decodes the key's row in the table."""

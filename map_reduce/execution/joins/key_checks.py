@@ -66,7 +66,11 @@ class ProbedKeys:
         self._is_whole_table = is_whole_table
 
     def check(self, *, is_last: bool = False) -> None:
-        """Check and clear ``unchecked``. Raises AmbiguousKeysError."""
+        """Check and clear ``unchecked``. Raises AmbiguousKeysError.
+
+        Args:
+            is_last: whether all keys of the side have been probed, in this task alone.
+        """
         self._traits.add(self.unchecked)
         self.unchecked.clear()
         if conflict := self._find_conflict(self._traits, is_last and self._is_whole_table):

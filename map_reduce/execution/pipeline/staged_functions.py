@@ -54,6 +54,7 @@ class StageTask(NamedTuple):
         part_size: measures the saved rows, if parts of a ``Source`` can share files.
         checks_order: whether a step whose results depend on earlier items is an error.
         files: set if the task's output is cached, and so records its files.
+        has_all_records: whether no other task maps records of the stage.
     """
 
     stage: int
@@ -76,6 +77,7 @@ class StageTask(NamedTuple):
     part_size: PartSizeMeter | None = None
     checks_order: bool = False
     files: TaskFiles | None = None
+    has_all_records: bool = False
 
 
 class StagedFunctions:

@@ -105,7 +105,8 @@ def _has_plain_end(tail: bytes, format: TextFormat) -> bool:
         start = ends.last(tail, max(0, start - len(ends.mark)))
     text = decode_leniently(tail[start:], format).rstrip("\r\n")
     last = text.rpartition(format.line_end)[2]
-    return bool(last.strip(f' "\x1a{format.rows.separator}')) and not may_have_label(text)
+    has_first_cell = last.lstrip(' "\x1a')[:1] not in ("", (format.rows.separator or ",")[0])
+    return has_first_cell and not may_have_label(text)
 
 
 def _parse(tail: bytes, format: TextFormat, is_whole: bool) -> list[_Row]:

@@ -133,6 +133,10 @@ def infer_partition_type(texts: Collection[str]) -> str:
     return "str"
 
 
+def _infer_int(text: str) -> str:
+    return "int" if _INTEGER.fullmatch(text) else "str"
+
+
 def can_parse(kind: str, texts: Iterable[str]) -> bool:
     """Return whether all of a column's values can be converted to a type."""
     try:
@@ -156,11 +160,11 @@ def parse_partition_columns(
     Args:
         wanted: the names of the columns to return, or None for all.
         known: the columns in the file itself, which are not returned.
-        types: as in ``Rows.found_partitions``. Other columns are strings.
+        types: as in ``Rows.found_partitions``. Other columns are ints or strings.
     """
     kinds = dict(types)
     return {
-        name: None if text is None else _PARSERS[kinds.get(name, "str")](text)
+        name: None if text is None else _PARSERS[kinds.get(name) or _infer_int(text)](text)
         for name, text in find_raw_partition_values(path).items()
         if name not in known and (wanted is None or name in wanted)
     }

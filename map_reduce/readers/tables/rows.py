@@ -119,9 +119,8 @@ class TableRows(RecordKind):
             checked = unread_columns.prune_unused_columns(table, columns, self.rows)
         if is_scanned and not self.batches:
             unread_columns.keep_string_dictionaries(table, columns or names)
-        partition_values = parse_partition_columns(
-            split.path, columns or None, table.names, self.rows.found_partitions
-        )
+        types = self.rows.found_partitions or dict.fromkeys(self.rows.texts, "str").items()
+        partition_values = parse_partition_columns(split.path, columns or None, table.names, types)
         partition_values = restore_types(partition_values, split.path, table.metadata)
         if self.rows.partitions:
             # Imported lazily, because it is rarely needed.

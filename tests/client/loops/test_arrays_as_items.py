@@ -46,17 +46,16 @@ def test_matrix_is_saved_as_nested_list_in_parquet(server, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("cell", "in_table", "in_json"),
+    ("cell", "in_table"),
     [
-        (np.array([(1, 2.0)], RECORD), [{"a": 1, "b": 2.0}], [[1, 2.0]]),
-        (np.array((1, 2.0), RECORD), {"a": 1, "b": 2.0}, [1, 2.0]),
-        (np.ma.array([[1, 2]], mask=[[0, 1]]), [[1, None]], None),
-        (pd.Series([1, 2]), [1, 2], None),
-        (pd.DataFrame({"a": [1], "b": ["x"]}), [{"a": 1, "b": "x"}], None),
-        (pd.DataFrame({"a": [1]}, ["mean"]), [{"index": "mean", "a": 1}], None),
+        (np.array([(1, 2.0)], RECORD), [{"a": 1, "b": 2.0}]),
+        (np.array((1, 2.0), RECORD), {"a": 1, "b": 2.0}),
+        (np.ma.array([[1, 2]], mask=[[0, 1]]), [[1, None]]),
+        (pd.Series([1, 2]), [1, 2]),
+        (pd.DataFrame({"a": [1], "b": ["x"]}), [{"a": 1, "b": "x"}]),
+        (pd.DataFrame({"a": [1]}, ["mean"]), [{"index": "mean", "a": 1}]),
     ],
 )
-@pytest.mark.filterwarnings("ignore:a NumPy record is converted")
-def test_numpy_and_pandas_cells_are_converted_to_lists_and_dicts(cell, in_table, in_json):
+def test_numpy_and_pandas_cells_are_converted_to_lists_and_dicts(cell, in_table):
     assert items_to_table([{"cell": cell}])["cell"].to_pylist() == [in_table]
-    assert json.loads(json_encoder()(cell)) == (in_json or in_table)
+    assert json.loads(json_encoder()(cell)) == in_table

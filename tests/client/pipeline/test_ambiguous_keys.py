@@ -221,3 +221,14 @@ def test_other_spelling_of_a_column_works_after_assign(read, write, tmp_path):
     )
     assert taxed.map(lambda row: row["unit_price"] + row["tax"]).collect() == [10, 14]
     assert taxed.map(type, concurrency=1).collect() == [dict, dict]
+
+
+def test_broadcast_join_accepts_a_file_whose_ids_are_all_words(read):
+    ids = read([*column("id", range(30_000)), *column("id", [f"A{n}" for n in range(30_000)])])
+    assert ids.join(read(column("id", [5, 7])), on="id", broadcast=True).count() == 2
+
+
+@pytest.mark.parametrize("cells", [["9%", "100%"], ["31-Dec-2025", "02-Jan-2026"]])
+def test_percentages_and_dates_with_month_names_are_not_ranked_as_text(cells):
+    with pytest.raises(BadKeyError, match="compared as text"):
+        check_ranking(cells, "a")

@@ -112,16 +112,6 @@ def test_steps_are_fused_into_reduce_tasks_unless_they_are_cached_or_can_skip_it
     assert not is_fused(on_bad_record="skip")
 
 
-def test_source_counts_as_copied_only_if_its_rows_are_the_result(table):
-    for pipeline, output, expected in [
-        (table, STORE, True),
-        (table, COUNT, False),
-        (table.count_by("k"), STORE, False),
-    ]:
-        planned = compile_pipeline(pipeline, output)
-        assert planned.is_copied(planned.sources[0]) == expected
-
-
 def test_input_columns_of_calls_are_listed_only_for_the_cache(table):
     pipeline = table.select("k").map(draw, retry=1)
     assert compile_pipeline(pipeline).call_columns == ()

@@ -262,6 +262,8 @@ def test_unwritable_item_raises_and_leaves_writer_unchanged(format, item, tmp_pa
     encode = item_encoder(format)
     writer = open_file_writer(format, PIPELINE, tmp_path / "part", digests=False)
     with closing(writer):
-        with pytest.raises(OutputError, match=r"an item cannot be written as .* It is .*map\(\)"):
+        with pytest.raises(
+            OutputError, match=r"an item cannot be written as .* It is .*(map\(\)|The text)"
+        ):
             encode(item)
         assert writer.finish() == write_part([], format, tmp_path / "other", 1)

@@ -182,3 +182,17 @@ def test_outlier_is_reported_although_the_schema_is_inferred_first(inline_server
     rows = inline_server.read(Csv(path, types="infer"))
     with pytest.raises(InputError, match="is text or int"):
         rows.save(tmp_path / "out.parquet")
+
+
+@pytest.mark.parametrize("kind", [Csv, Parquet])
+def test_typed_partition_column_that_is_compared_with_text_is_rejected(read, tmp_path, kind):
+    def is_first_day(row):
+        return row["day"] == "2026-01-02"
+
+    path = write_folders(tmp_path / "in", kind)
+    with pytest.raises(ConfigError, match=r"partitions=\{'day': str\}"):
+        read(kind(path)).filter(is_first_day).count()
+    kept = read(kind(path, partitions={"day": str})).filter(is_first_day).collect()
+    assert {row["day"] for row in kept} == {"2026-01-02"}
+    read(kept).save(tmp_path / "out", kind.__name__.lower(), partition_by="day")
+    assert read(kind(tmp_path / "out")).filter(is_first_day).count() == len(kept)

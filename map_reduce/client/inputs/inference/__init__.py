@@ -94,6 +94,15 @@ def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
     return tuple(found)
 
 
+def check_partition_usage(data: AnyInput, functions: tuple[object, ...]) -> None:
+    """Raise ConfigError if the functions compare a typed partition column with text."""
+    if isinstance(data, FileInput) and data.format.rows.found_partitions:
+        # Imported lazily, because few jobs need it.
+        from map_reduce.client.inputs.inference.partition_usage import check_partition_comparisons
+
+        check_partition_comparisons(data, functions)
+
+
 def recognise_inputs(
     session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
