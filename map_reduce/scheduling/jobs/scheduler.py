@@ -418,7 +418,7 @@ class JobScheduler:
     @property
     def awaits_gpus(self) -> bool:
         """Whether the job is waiting because it has lost its last GPU node."""
-        return self.had_gpus and not self.nodes.slots_total and self.ending is None
+        return self._stall_timeout.has_lost_gpus(self.nodes) and self.ending is None
 
     def figures(self) -> Figures:
         """Return the metrics of the committed tasks. Takes linear time in the number of tasks."""

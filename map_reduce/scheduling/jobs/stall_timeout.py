@@ -33,6 +33,7 @@ class StallTimeout:
     ) -> None:
         self.had_gpus = had_gpus
         self._spec = spec
+        self._knows_nodes = False
         # This flag is cleared as soon as a node has served the job.
         self._is_new = elapsed_s < GPU_WAIT_S
         self._no_node_s_max = no_node_s_max
@@ -47,8 +48,16 @@ class StallTimeout:
 
     def update_nodes(self, nodes: NodeTable) -> None:
         """Record whether the job has a node with the GPUs that it needs."""
+        self._knows_nodes = True
         if self._spec.rules.gpus_per_worker and nodes.slots_total:
             self.had_gpus = True
+
+    def has_lost_gpus(self, nodes: NodeTable) -> bool:
+        """Return whether the job has lost its last GPU node.
+
+        A new stage's table is empty until its first list of nodes is received, which is not a loss.
+        """
+        return self.had_gpus and self._knows_nodes and not nodes.slots_total
 
     def record_rejection(self, node: Member, reason: str) -> None:
         self._last_refusal = node, reason

@@ -29,6 +29,14 @@ def test_new_job_without_gpu_node_fails_quickly():
     assert "no node has that many GPUs" in cluster.ending.failure.message
 
 
+def test_new_stage_reports_no_lost_gpu_node_before_it_knows_the_nodes():
+    spec = replace(job(items(0)), rules=TaskRules(gpus_per_worker=1))
+    cluster = FakeCluster(scheduler_of(spec, had_gpus=True))
+    assert not cluster.scheduler.awaits_gpus
+    cluster.feed(NodesKnown((CPU_NODE,)))
+    assert cluster.scheduler.awaits_gpus
+
+
 @pytest.mark.parametrize("is_new_scheduler", [False, True])
 def test_job_waits_for_lost_gpu_node_until_timeout(is_new_scheduler):
     if is_new_scheduler:
