@@ -134,15 +134,14 @@ def find_gpus(setting: str = "", devices: str = "/dev") -> tuple[str, ...]:
 def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
     """Return the machine's total memory, or this process's memory limit if that is lower."""
     machine = _physical_bytes()
-    names = ("memory.max", "memory.high", "memory.limit_in_bytes")
-    bounds = [
+    bounds: list[float] = [
         number
         for folder in _find_cgroups("memory", groups, cgroup_file)
-        for name in names
-        for number in _read_numbers(folder / name)[:1]
+        for number in _read_numbers(folder / "memory.high")
     ]
+    bounds += [group.read_limit() for group in _list_memory_cgroups(groups, cgroup_file)]
     node = _NodeProcesses.from_environment()
-    return min([machine, *bounds, node.limit_bytes if node else machine])
+    return int(min([machine, *bounds, node.limit_bytes if node else machine]))
 
 
 def is_machine_low_on_memory() -> bool:
@@ -450,21 +449,16 @@ class CgroupMemory:
 
     def __init__(self, groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> None:
         self._machine = _physical_bytes()
-        self._groups = [
-            kind(folder)
-            for folder in _find_cgroups("memory", groups, cgroup_file)
-            for kind in (_CgroupV1, _CgroupV2)
-            if (folder / kind.limit).exists()
-        ]
+        self._groups = _list_memory_cgroups(groups, cgroup_file)
         node = _NodeProcesses.from_environment()
-        limits = [self._machine, *(group.number(group.limit) for group in self._groups)]
+        limits = [self._machine, *(group.read_limit() for group in self._groups)]
         self._node = node if node and node.limit_bytes < min(limits) else None
 
     def measure_headroom(self) -> MemoryHeadroom | None:
         """Return the smallest headroom of all cgroups, or None if no cgroup has a limit."""
         headrooms = [self._node.measure_headroom()] if self._node else []
         for group in self._groups:
-            limit = group.number(group.limit)
+            limit = group.read_limit()
             if limit < self._machine:
                 with suppress(OSError):
                     headrooms.append(MemoryHeadroom(int(group.left(limit)), int(limit)))
@@ -516,6 +510,9 @@ class _CgroupV2:
         """Return the number in one of the cgroup's files, or ``default`` if there is none."""
         return next(iter(_read_numbers(self._folder / name)), default)
 
+    def read_limit(self) -> float:
+        return self.number(self.limit)
+
     def processes(self) -> list[int]:
         return [int(line) for line in (self._folder / "cgroup.procs").read_text().splitlines()]
 
@@ -537,6 +534,29 @@ class _CgroupV1(_CgroupV2):
     limit = "memory.limit_in_bytes"
     used = "memory.usage_in_bytes"
     caches = "total_active_file ", "total_inactive_file "
+    limit_with_swap = "memory.memsw.limit_in_bytes"
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self._hidden_limit = self._find_hidden_limit(self.limit, "hierarchical_memory_limit")
+        self._hidden_limit_with_swap = self._find_hidden_limit(
+            self.limit_with_swap, "hierarchical_memsw_limit"
+        )
+
+    def _find_hidden_limit(self, own_file: str, statistic: str) -> float:
+        """Return a lower limit of the ancestors that a container cannot see, or else infinity.
+
+        Amazon ECS, for example, sets such a limit for all containers of a task. The memory usage of
+        the other containers is unknown.
+        """
+        if (self._folder.parent / own_file).exists():
+            return math.inf
+        _, _, rest = _read_system_file(str(self._folder / "memory.stat")).partition(f"{statistic} ")
+        limit = int(rest.split()[0]) if rest else math.inf
+        return limit if limit < self.number(own_file) else math.inf
+
+    def read_limit(self) -> float:
+        return min(super().read_limit(), self._hidden_limit)
 
     def reclaimable_bytes(self) -> float:
         # Version 1 does not report which kernel memory is reclaimable. If much of it is not, the
@@ -544,9 +564,18 @@ class _CgroupV1(_CgroupV2):
         return super().reclaimable_bytes() + self.number("memory.kmem.usage_in_bytes", 0)
 
     def free_swap_bytes(self, limit: float) -> float:
-        both = self.number("memory.memsw.limit_in_bytes")
+        both = min(self.number(self.limit_with_swap), self._hidden_limit_with_swap)
         swap_used = self.number("memory.memsw.usage_in_bytes", 0) - self.number(self.used, 0)
         return both - limit - swap_used
+
+
+def _list_memory_cgroups(groups: Path, cgroup_file: Path) -> list[_CgroupV2]:
+    return [
+        kind(folder)
+        for folder in _find_cgroups("memory", groups, cgroup_file)
+        for kind in (_CgroupV1, _CgroupV2)
+        if (folder / kind.limit).exists()
+    ]
 
 
 def _free_swap() -> int:

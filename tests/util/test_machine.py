@@ -78,6 +78,27 @@ def test_limit_is_found_when_container_cgroup_is_mounted_as_root(groups: Groups)
     assert groups.memory_mb() == 48
 
 
+def test_cgroup_v1_limit_of_hidden_parent_applies(groups: Groups) -> None:
+    groups.cgroup_file.write_text("4:memory:/ecs/task/container\n")
+    groups.write("memory/memory.limit_in_bytes", 9223372036854771712)
+    groups.write("memory/memory.usage_in_bytes", 60 * MIB)
+    groups.write("memory/memory.memsw.usage_in_bytes", 60 * MIB)
+    limits = f"hierarchical_memory_limit {64 * MIB}\nhierarchical_memsw_limit {64 * MIB}"
+    groups.write("memory/memory.stat", f"cache 0\n{limits}")
+    assert groups.memory_mb() == 64
+    room = CgroupMemory(groups.folder, groups.cgroup_file)
+    assert room.measure_headroom() == MemoryHeadroom(4 * MIB, 64 * MIB)
+
+
+def test_cgroup_v1_own_limit_can_be_raised_later(groups: Groups) -> None:
+    groups.cgroup_file.write_text("4:memory:/docker/0123\n")
+    groups.write("memory/memory.limit_in_bytes", 32 * MIB)
+    groups.write("memory/memory.stat", f"hierarchical_memory_limit {32 * MIB}")
+    room = CgroupMemory(groups.folder, groups.cgroup_file)
+    groups.write("memory/memory.limit_in_bytes", 64 * MIB)
+    assert room.measure_headroom().limit_bytes == 64 * MIB
+
+
 def test_cgroup_v2_headroom_comes_from_fullest_group(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
