@@ -116,10 +116,12 @@ def find_gpus(setting: str = "", devices: str = "/dev") -> tuple[str, ...]:
     Args:
         setting: a comma-separated list of names, "none", or "" to detect the GPUs.
     """
-    listed = setting or os.environ.get("CUDA_VISIBLE_DEVICES")
+    files = os.listdir(devices) if os.access(devices, os.R_OK) else []
+    count = sum(name.startswith("nvidia") and name[6:].isdecimal() for name in files)
+    # AMD's runtime prefers its own variable to CUDA's, and NVIDIA's runtime ignores it.
+    for_amd = None if count else os.environ.get("HIP_VISIBLE_DEVICES")
+    listed = setting or for_amd or os.environ.get("CUDA_VISIBLE_DEVICES")
     if listed is None:
-        files = os.listdir(devices) if os.access(devices, os.R_OK) else []
-        count = sum(name.startswith("nvidia") and name[6:].isdecimal() for name in files)
         # CUDA numbers GPUs from 0, regardless of which devices a container was given.
         return tuple(map(str, range(count)))
     gpus: dict[str, None] = {}

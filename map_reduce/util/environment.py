@@ -79,11 +79,17 @@ THREAD_VARIABLES = (
 Most libraries fall back to ``OMP_NUM_THREADS`` if their own variable is not set.
 """
 
+_INDEPENDENT_THREAD_VARIABLES = ("POLARS_MAX_THREADS", "SLURM_CPUS_ON_NODE")
+"""The thread limits of Polars and DuckDB, which ignore ``OMP_NUM_THREADS``.
+
+DuckDB has no variable of its own, but takes its default from Slurm's, even outside a Slurm job.
+"""
+
 _resource_limits: dict[str, str] = {}
 """The environment variables that restrict this worker to its allotted threads and GPUs."""
 
 _added_thread_variables: list[str] = []
-"""The names in ``THREAD_VARIABLES`` that this module has set, because the user had not."""
+"""The thread limits that this module has set, because the user had not."""
 
 _received_secrets: dict[tuple[str, bytes], None] = {}
 """The script's secrets that this worker received along with the job's functions."""
@@ -207,7 +213,8 @@ def set_worker_resources(threads: int, gpus: Sequence[str] = ()) -> None:
     _remove_thread_limits()
     _resource_limits.clear()
     if threads:
-        _resource_limits.update(dict.fromkeys(THREAD_VARIABLES, str(threads)))
+        names = (*THREAD_VARIABLES, *_INDEPENDENT_THREAD_VARIABLES)
+        _resource_limits.update(dict.fromkeys(names, str(threads)))
     if gpus:
         _resource_limits["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
     _apply_resource_limits()
@@ -216,9 +223,11 @@ def set_worker_resources(threads: int, gpus: Sequence[str] = ()) -> None:
 def _apply_resource_limits() -> None:
     has_general_limit = THREAD_VARIABLES[0] in os.environ
     for name, value in _resource_limits.items():
-        if name not in THREAD_VARIABLES:
+        if name == "CUDA_VISIBLE_DEVICES":
             os.environ[name] = value
-        elif not has_general_limit and name not in os.environ:
+            # AMD's runtime would prefer this variable, and give every worker the same GPUs.
+            os.environ.pop("HIP_VISIBLE_DEVICES", None)
+        elif name not in os.environ and not (has_general_limit and name in THREAD_VARIABLES):
             os.environ[name] = value
             _added_thread_variables.append(name)
 

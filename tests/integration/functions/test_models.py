@@ -315,6 +315,40 @@ def test_gpus_are_detected_from_devices_environment_and_setting(tmp_path, monkey
         assert find_gpus("", str(tmp_path)) == expected
     assert find_gpus("1") == ("1",)
     assert find_gpus("none") == ()
+    monkeypatch.setenv("HIP_VISIBLE_DEVICES", "6,7")
+    assert find_gpus("", str(tmp_path)) == ("3", "GPU-ab")
+    assert find_gpus("", str(tmp_path / "no NVIDIA devices")) == ("6", "7")
+
+
+def test_amd_variable_is_removed_only_in_workers_with_their_own_gpus(monkeypatch):
+    monkeypatch.setenv("MR_GPUS", "6")
+    monkeypatch.setenv("HIP_VISIBLE_DEVICES", "6,7")
+
+    def visible():
+        return os.getenv("HIP_VISIBLE_DEVICES") or os.getenv("CUDA_VISIBLE_DEVICES")
+
+    with embedded() as server:
+        assert distinct(server, visible, 1, gpus_per_worker=1) == {"6"}
+        assert distinct(server, visible, 1) == {"6,7"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="DuckDB reads the variable only on Linux")
+def test_polars_and_duckdb_use_workers_cpu_quota(monkeypatch):
+    pytest.importorskip("duckdb")
+    pytest.importorskip("polars")
+    monkeypatch.delenv("POLARS_MAX_THREADS", raising=False)
+    monkeypatch.delenv("SLURM_CPUS_ON_NODE", raising=False)
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")
+
+    def threads():
+        import duckdb
+        import polars
+
+        [(setting,)] = duckdb.connect().sql("select current_setting('threads')").fetchall()
+        return polars.thread_pool_size(), setting
+
+    with embedded(processors()) as server:
+        assert distinct(server, threads, 1) == {(1, 1)}
 
 
 def test_thread_limits_default_to_workers_cpu_quota_unless_set_by_user(monkeypatch):
