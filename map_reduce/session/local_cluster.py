@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import time
@@ -13,7 +14,7 @@ from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import NoNodeError, Unreachable
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.configs import parse_metrics_address, processors
+from map_reduce.server.configs import NodeConfig, parse_metrics_address, processors
 from map_reduce.server.discovery import ClusterFile
 from map_reduce.server.tokens import credentials, token_path
 from map_reduce.session.cluster import Session, connect
@@ -24,6 +25,7 @@ from map_reduce.session.node_process import (
     Output,
     terminate_all,
 )
+from map_reduce.system.machine import find_gpus
 from map_reduce.util.hints import ORIGIN_VARIABLE
 from map_reduce.util.scratch import remove_abandoned
 from map_reduce.util.user_folders import CERTS_VARIABLE
@@ -31,10 +33,20 @@ from map_reduce.util.user_folders import CERTS_VARIABLE
 READY_POLL_S = 0.05
 
 
+def divide_gpus(gpus: tuple[str, ...], nodes: int, slots: int) -> list[tuple[str, ...]]:
+    """Return the GPUs of each node.
+
+    A node gets one GPU per slot before the next node gets any, because a worker that needs several
+    GPUs must find them on one node.
+    """
+    size = max(slots, math.ceil(len(gpus) / nodes))
+    return [gpus[number * size : (number + 1) * size] for number in range(nodes)]
+
+
 class LocalCluster:
     """A ring of node processes on this machine. The constructor returns once the ring is complete.
 
-    The nodes exit when this object is closed, or if this process dies.
+    The nodes exit when this object is closed, or if this process dies. Each GPU belongs to one node.
 
     Args:
         nodes: the number of nodes.
@@ -60,6 +72,9 @@ class LocalCluster:
         # Unlike self.nodes, this list includes the nodes that are still starting.
         self._processes: list[subprocess.Popen[bytes]] = []
         self._slots = slots or max(1, processors() // nodes)
+        # NodeConfig rejects an invalid list, which the nodes would no longer see.
+        gpus = find_gpus(NodeConfig(gpus=os.environ.get("MR_GPUS", "").strip()).gpus)
+        self._gpus = divide_gpus(gpus, nodes, self._slots)
         self._output = output
         self._metrics = parse_metrics_address(os.environ.get("MR_METRICS_ADDRESS", "").strip())
         try:
@@ -76,7 +91,7 @@ class LocalCluster:
             raise
 
     def _launch(self, number: int, first_port: int, *join: Address) -> NodeLaunch:
-        settings = {ORIGIN_VARIABLE: "local"}
+        settings = {ORIGIN_VARIABLE: "local", "MR_GPUS": ",".join(self._gpus[number]) or "none"}
         if (metrics := self._metrics) is not None and metrics.port:
             address = Address(metrics.host, metrics.port + number)
             settings["MR_METRICS_ADDRESS"] = str(address)

@@ -15,6 +15,7 @@ from map_reduce import Options, Retry, ServerInterface, per_worker
 from map_reduce.errors import ConfigError, FunctionError, MapError, NoNodeError
 from map_reduce.scheduling.jobs import stall_timeout
 from map_reduce.server.configs import NodeConfig
+from map_reduce.session.local_cluster import LocalCluster, divide_gpus
 from map_reduce.system.machine import find_gpus, processors
 from map_reduce.testing import ChaosCluster
 from map_reduce.util.environment import THREAD_VARIABLES
@@ -282,6 +283,24 @@ def test_jobs_never_share_a_gpu(tmp_path, monkeypatch):
     assert ones <= {("4",), ("5",), ("6",)}
     assert {len(names) for names in twos} == {2}
     assert threes == {("4", "5", "6")}
+
+
+@pytest.mark.parametrize(
+    ("gpus", "slots", "expected"),
+    [("", 1, ["", ""]), ("0", 1, ["0", ""]), ("012", 1, ["01", "2"]), ("0123", 4, ["0123", ""])],
+)
+def test_gpus_are_divided_among_as_few_local_nodes_as_can_use_them(gpus, slots, expected):
+    assert divide_gpus(tuple(gpus), 2, slots) == [*map(tuple, expected)]
+
+
+@pytest.mark.slow
+def test_local_cluster_gives_a_gpu_to_only_one_worker(monkeypatch):
+    monkeypatch.setenv("MR_GPUS", "all")
+    with pytest.raises(ConfigError, match="MR_GPUS"):
+        LocalCluster(2)
+    monkeypatch.setenv("MR_GPUS", "5")
+    with LocalCluster(2, slots=1) as ring, ServerInterface(str(ring.nodes[1].address)) as server:
+        assert len(distinct(server, os.getpid, 400, gpus_per_worker=1)) == 1
 
 
 def test_a_job_fails_if_no_node_has_enough_gpus(monkeypatch):
