@@ -98,6 +98,7 @@ class JobKey(NamedTuple):
     imports: bytes = b""  # see messages.Functions
     workers_max: int = 0  # worker limit on this node; 0 means unlimited
     gpus: int = 0  # GPUs per worker
+    gpu_group: str = ""  # see messages.TaskRules
 
     @property
     def is_limited(self) -> bool:
@@ -113,7 +114,12 @@ class JobKey(NamedTuple):
 
         An executor runs several functions, but has a single fair share and a single worker limit.
         """
-        return JobKey(self.job_id, b"", b"", self.workers_max, self.gpus)
+        return JobKey(self.job_id, b"", b"", self.workers_max, self.gpus, self.gpu_group)
+
+    def can_share_gpus_with(self, other: "JobKey") -> bool:
+        """Return whether ``other`` is another loop of the same GPU group."""
+        is_other = other.job_id != self.job_id
+        return is_other and bool(self.gpu_group) and other.gpu_group == self.gpu_group
 
 
 class Assignment(msgspec.Struct, eq=False, weakref=True):
@@ -186,6 +192,7 @@ class Assignment(msgspec.Struct, eq=False, weakref=True):
             functions.imports,
             self.order.rules.workers_per_node,
             self.order.rules.gpus_per_worker,
+            self.order.rules.gpu_group,
         )
 
     @property

@@ -337,3 +337,21 @@ def test_small_job_finishes_while_endless_tasks_occupy_all_slots(pool):
     small = start(pool, order(lambda index, item: [(item, 1)], ["a"], job_id="small"))
     assert result_of(small.outcome()) == {"a": [1]}
     eventually(lambda: [each.attempt.job_id for each in pool.running()] == ["long"] * pool.slots)
+
+
+@pytest.mark.parametrize("slots", [2, 4])
+def test_loops_of_a_gpu_group_run_together_on_one_gpu(slots):
+    node = Node(slots, gpus=1)
+    for job in ("first", "second"):
+        node.add(job, 0.25, gpus_per_worker=1, gpu_group="group")
+    assert node.run(10) == {"first": 1, "second": 1}
+
+
+def test_gpu_group_takes_turns_with_another_job():
+    node = Node(gpus=1)
+    node.add("other", 0.5, gpus_per_worker=1)
+    for job in ("first", "second"):
+        node.add(job, 0.5, gpus_per_worker=1, gpu_group="group")
+    running = {frozenset(node.run(1)) for _ in range(round(4 * GPU_TURN_S))}
+    assert {frozenset({"other"}), frozenset({"first", "second"})} <= running
+    assert all(jobs == {"other"} for jobs in running if "other" in jobs)

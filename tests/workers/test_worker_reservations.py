@@ -40,3 +40,16 @@ def test_processors_are_divided_by_tightest_worker_limit(monkeypatch):
     ]:
         job = JobKey("job", b"", b"", workers_max, gpus)
         assert WorkerReservations(slots, "abcd").threads(job) == threads
+
+
+def test_loop_shares_a_gpu_only_with_the_last_workers_of_its_group():
+    first, second = (JobKey(name, b"", gpus=1, gpu_group="group") for name in "12")
+    reservations = WorkerReservations(4, "ab")
+    kept, surplus = reservations.take(first), reservations.take(first)
+    assert reservations.take(second) is None
+    assert reservations.take(second, exiting=[surplus]) is None
+    reservations.release(surplus)
+    reservations.take(JobKey("other", b"", gpus=1))
+    assert reservations.take(second._replace(gpu_group="another")) is None
+    assert reservations.take(second).gpus == kept.gpus
+    assert reservations.take(second) is None

@@ -16,6 +16,7 @@ from typing import Any
 
 from map_reduce.client.inputs.items.snapshots import has_snapshot
 from map_reduce.client.loops.feeder import READ_BYTES_MAX, LoopInput
+from map_reduce.client.loops.gpu_groups import CURRENT_THREAD, GpuGroup
 from map_reduce.system import signals
 from map_reduce.util.size_meter import SizeMeter
 
@@ -39,7 +40,7 @@ class ThreadedInput(LoopInput):
     def is_empty(self) -> bool:
         has_arrived = signals.InterruptibleEvent()
         self.on_readable = has_arrived.set
-        arguments = (self._serve,)
+        arguments = (self._serve, CURRENT_THREAD.gpu_group)
         run = contextvars.copy_context().run
         threading.Thread(target=run, args=arguments, name="map-reduce-input", daemon=True).start()
         while not self.can_read():
@@ -73,7 +74,8 @@ class ThreadedInput(LoopInput):
         self._is_closed = True
         self._requests.put(0)
 
-    def _serve(self) -> None:
+    def _serve(self, gpu_group: GpuGroup) -> None:
+        CURRENT_THREAD.gpu_group = gpu_group
         has_more = True
         while has_more and (size := self._requests.get()) and not self._is_closed:
             try:

@@ -262,7 +262,11 @@ class FairQueue:
             return False
         if share is not None and self._enforces_shares and not self._is_below_share(share):
             is_slow = share.was_preempted or share.long_tasks(self._now_s())
-            reserved = sum(other.slot_deficit for other in self._shares.values())
+            reserved = sum(
+                other.slot_deficit
+                for other in self._shares.values()
+                if not (share.borrows_gpus and job.can_share_gpus_with(other.job))
+            )
             if is_slow and self.running + reserved >= self._slots:
                 return False
         return not job.gpus or self._has_gpus_for(job)
@@ -270,13 +274,19 @@ class FairQueue:
     def _has_gpus_for(self, job: JobKey) -> bool:
         """Return whether enough GPUs are free for another task of the job.
 
-        If several jobs need GPUs, only a job that is below its share gets them.
+        If several jobs need GPUs, only a job that is below its share or borrows gets them.
         """
         share = self._shares.get(job.whole)
         holders = [other for other in self._shares.values() if other.job.gpus]
         is_alone = all(other is share for other in holders)
-        if not (is_alone or (share is not None and self._is_below_share(share))):
-            return False
+        if not is_alone:
+            if share is None:
+                return False
+            if share.borrows_gpus and not share.running:
+                holders = [other for other in holders if not job.can_share_gpus_with(other.job)]
+            elif not self._is_below_share(share):
+                return False
+            holders = [other for other in holders if not other.borrows_gpus]
         taken = sum(other.job.gpus * len(other.running) for other in holders)
         return taken + job.gpus <= self._gpus
 

@@ -4,13 +4,16 @@ Slots are divided in proportion to the jobs' weights, and rounded with the Saint
 job gets more slots than its tasks, its worker limit or the available GPUs allow. If a job's share
 rounds to zero, the jobs take turns, so that their slot time is proportional to their weights. A new
 job gets the first turn, unless a series of small jobs has just used it up.
+
+The loops of a GPU group wait for each other, so they cannot take turns. A loop that gets no GPUs
+*borrows* those of its group, for one task at a time.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from enum import IntEnum
 
@@ -58,6 +61,7 @@ class JobShare(msgspec.Struct, eq=False):
         usable_slots: the number of slots that the job can use while it is short of memory.
         keeps_gpus: whether the job has no slot, but no other job has had GPUs since it last had
             one.
+        borrows_gpus: whether the job runs on the GPUs of another loop of its group.
     """
 
     job: JobKey
@@ -72,6 +76,7 @@ class JobShare(msgspec.Struct, eq=False):
     slots: int = 0
     usable_slots: float = math.inf
     keeps_gpus: bool = False
+    borrows_gpus: bool = False
     first_turn_s: float = 0.0
     was_preempted: bool = False
 
@@ -181,7 +186,7 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
     def claim(index: int) -> tuple[_Claim, int]:
         share = shares[index]
         count = given[index]
-        is_change = count >= max(share.slots, share.keeps_gpus)
+        is_change = share.borrows_gpus or count >= max(share.slots, share.keeps_gpus)
         if not count:
             if share.is_new(now_s):
                 # Prefer jobs that have barely started, in order of increasing run time. Among the
@@ -215,3 +220,17 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
         had_gpus = share.keeps_gpus or bool(share.job.gpus and share.slots)
         share.slots = count
         share.keeps_gpus = had_gpus and not are_gpus_given
+    _lend_gpus([share for share in shares if share.job.gpu_group], slots, gpus)
+
+
+def _lend_gpus(shares: Sequence[JobShare], free_slots: float, free_gpus: int) -> None:
+    """Let each loop without a slot borrow its group's GPUs, and give it a slot if one is left."""
+    group_gpus: Counter[str] = Counter()
+    for share in shares:
+        group_gpus[share.job.gpu_group] += share.job.gpus * share.slots
+    for share in shares:
+        gpus = group_gpus[share.job.gpu_group]
+        share.borrows_gpus = not share.slots and gpus > 0 and share.job.gpus <= gpus + free_gpus
+        if share.borrows_gpus and free_slots:
+            share.slots = 1
+            free_slots -= 1

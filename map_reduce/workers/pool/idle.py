@@ -201,7 +201,7 @@ class IdleWorkers:
         that those workers are idle.
         """
         with self._arrived:
-            while (share := self._shares.take(job)) is None:
+            while (share := self._shares.take(job, self._list_exiting())) is None:
                 if (worker := self.take(job, can_reuse=can_reuse)) is not None:
                     return worker
                 self._retire_if_at_limit(job)
@@ -235,12 +235,17 @@ class IdleWorkers:
 
     def _free_gpus(self, job: JobKey) -> None:
         """Retire other jobs' idle workers until enough GPUs will be free for this job."""
-        ending = self._reservations_by_worker.keys() - self._in_use - {*self._assigned}
-        expected = len(self._shares.free_gpus()) + sum(len(worker.gpus) for worker in ending)
         for worker in [worker for worker in self._assigned if worker.gpus]:
-            if expected < job.gpus:
-                expected += len(worker.gpus)
+            if len(self._shares.free_gpus(self._list_exiting())) < job.gpus:
                 self._retire(worker)
+
+    def _list_exiting(self) -> list[WorkerReservation]:
+        """Return the reservations of the workers that will run no further attempts."""
+        return [
+            share
+            for worker, share in self._reservations_by_worker.items()
+            if worker.job_is_over or not (worker in self._in_use or worker in self._assigned)
+        ]
 
     def _retire(self, worker: WorkerHandle) -> None:
         self._assigned.remove(worker)

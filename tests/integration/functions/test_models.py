@@ -303,6 +303,38 @@ def test_local_cluster_gives_a_gpu_to_only_one_worker(monkeypatch):
         assert len(distinct(server, os.getpid, 400, gpus_per_worker=1)) == 1
 
 
+@pytest.mark.parametrize(
+    ("gpus", "slots", "read_in_thread"), [("4", 2, False), ("4", 1, True), ("4,5", 2, False)]
+)
+def test_chained_loops_share_a_gpu_only_if_they_must(monkeypatch, gpus, slots, read_in_thread):
+    monkeypatch.setenv("MR_GPUS", gpus)
+    options = Options(gpus_per_worker=1)
+
+    def model(workers):
+        take_time(0.001)
+        return (*workers, (os.getpid(), os.environ["CUDA_VISIBLE_DEVICES"]))
+
+    with embedded(slots) as server:
+        first = server.map(model, (() for _ in range(300)), options=options)
+        results = [*server.map(model, first, options=options, read_in_thread=read_in_thread)]
+    assert len(results) == 300
+    assert {gpu for workers in results for _, gpu in workers} == {*gpus.split(",")}
+    if gpus == "4":
+        assert len({*results}) == 1, "no worker is replaced, so each model is loaded once"
+
+
+def test_loops_of_different_threads_never_share_a_gpu(tmp_path, monkeypatch):
+    monkeypatch.setenv("MR_GPUS", "4")
+    model = logged_model(tmp_path / "log")
+    options = Options(gpus_per_worker=1)
+    with embedded() as server, ThreadPoolExecutor(1) as thread:
+        unfinished = server.map(lambda _: model(), [0], options=options)
+        first = next(unfinished)
+        [second] = thread.submit(list, server.map(lambda _: model(), [0], options=options)).result()
+        assert not [*unfinished]
+    assert noted(tmp_path / "log")[:3] == [f"open {first}", f"close {first}", f"open {second}"]
+
+
 def test_a_job_fails_if_no_node_has_enough_gpus(monkeypatch):
     monkeypatch.setenv("MR_GPUS", "0")
     monkeypatch.setattr(stall_timeout, "GPU_WAIT_S", 0.5)
