@@ -477,7 +477,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
         has_order_partition: whether the job's last partition is reserved for the order of its keys
             (``execution/shuffle/repartitioning.py``).
         files: set in every run with the cache, whose attempts observe the files that they access.
-        gpu_group: the same for loops that can share a GPU (``client/loops/gpu_groups.py``).
+        gpu_group: the same for loops that can share a GPU (``client/jobs/gpu_groups.py``).
     """
 
     skips: bool = False

@@ -46,7 +46,7 @@ def divide_gpus(gpus: tuple[str, ...], nodes: int, slots: int) -> list[tuple[str
 class LocalCluster:
     """A ring of node processes on this machine. The constructor returns once the ring is complete.
 
-    The nodes exit when this object is closed, or if this process dies. Each GPU belongs to one node.
+    The nodes exit when this object is closed, or if this process dies. No two nodes share a GPU.
 
     Args:
         nodes: the number of nodes.

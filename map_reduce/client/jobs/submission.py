@@ -582,6 +582,11 @@ class _Submission:
         rules = make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline))
         if cache is not None:
             rules = msgspec.structs.replace(rules, files=cache.files)
+        if rules.gpus_per_worker and plan is not None and plan.has_loop:
+            # Imported lazily, because few runs use GPUs.
+            from map_reduce.client.jobs.gpu_groups import CURRENT_THREAD
+
+            rules = msgspec.structs.replace(rules, gpu_group=CURRENT_THREAD.gpu_group.choose_name())
         has_spare_partition = partitions < PARTITIONS_MAX
         shares = plan is None and has_spare_partition and shares_small_shuffle(self._job, splits)
         has_order = shares and len(splits) == 1 and partitions > 1 and not self._job.sort

@@ -19,7 +19,6 @@ from map_reduce.client.inputs.items.chunking import pickle_chunks
 from map_reduce.client.jobs.task_settings import check_placement, make_task_rules
 from map_reduce.client.loops.dependencies import BatchDependencies, SharedBytes
 from map_reduce.client.loops.driver import LoopDriver, RunUpdate
-from map_reduce.client.loops.gpu_groups import GpuGroup
 from map_reduce.client.loops.job_status import LoopIdentity
 from map_reduce.client.reporting.titles import make_title
 from map_reduce.execution.loops.function import LoopFunction
@@ -83,10 +82,10 @@ class LoopRun:
         prints_here: whether to treat printed lines as the script's own output. They are then
             unlabelled, and are forwarded even from a cluster.
         sends_early_results: see :class:`LoopSettings`. Use it only for an executor's calls.
-        gpu_group: the loops with which this one can share a GPU.
+        joins_gpu_group: whether the loop can share a GPU with this thread's other loops.
 
     Attributes:
-        is_open: whether :meth:`close` has not been called yet.
+        is_running: whether :meth:`close` has not been called yet.
         latest: the latest update from the loop's scheduler.
         last_state: the loop's final state, which is set by :meth:`finish` or :meth:`fail`.
     """
@@ -105,12 +104,12 @@ class LoopRun:
         untaken_bytes_max: float = math.inf,
         prints_here: bool = False,
         sends_early_results: bool = False,
-        gpu_group: GpuGroup | None = None,
+        joins_gpu_group: bool = False,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
         self.id = os.urandom(ID_BYTES).hex()
-        self.is_open = True
+        self.is_running = True
         self.items_added = 0
         self.last_state: PastJob | None = None
         self.session = session
@@ -125,8 +124,12 @@ class LoopRun:
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
         rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
-        if gpu_group is not None and rules.gpus_per_worker:
-            rules = replace(rules, gpu_group=gpu_group.join(self))
+        if joins_gpu_group and rules.gpus_per_worker:
+            # Imported lazily, because few runs use GPUs.
+            from map_reduce.client.jobs.gpu_groups import CURRENT_THREAD
+
+            rules = replace(rules, gpu_group=CURRENT_THREAD.gpu_group.choose_name())
+            CURRENT_THREAD.gpu_group.add(self)
         if prints_here:
             session.plain_loops.add(self.id)
             rules = replace(rules, sends_lines=not session.is_embedded)
@@ -388,7 +391,7 @@ class LoopRun:
         This method never blocks. Instead, the next use of the cache and the script's exit wait
         until the call results are stored.
         """
-        self.is_open = False
+        self.is_running = False
         # Drop the callback, so that its owner and the loop's input can be freed immediately.
         self.watch(lambda: None)
         self._driver.close()

@@ -31,7 +31,6 @@ from map_reduce.client.loops.context import LoopContext, without_time_limit
 from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.feeder import SINGLE_ITEMS, LoopInput
 from map_reduce.client.loops.functions import pickle_code
-from map_reduce.client.loops.gpu_groups import CURRENT_THREAD
 from map_reduce.client.loops.run import LoopRun
 from map_reduce.client.loops.threaded_input import ThreadedInput
 from map_reduce.client.pipeline import arguments
@@ -207,7 +206,7 @@ def _start(
         has_default=default is not ...,
         avoided=avoided,
         untaken_bytes_max=map_loop.WAITING_BYTES_MAX,
-        gpu_group=CURRENT_THREAD.gpu_group,
+        joins_gpu_group=True,
     )
     if policy is None:
         run = start_run()

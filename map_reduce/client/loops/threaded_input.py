@@ -16,7 +16,6 @@ from typing import Any
 
 from map_reduce.client.inputs.items.snapshots import has_snapshot
 from map_reduce.client.loops.feeder import READ_BYTES_MAX, LoopInput
-from map_reduce.client.loops.gpu_groups import CURRENT_THREAD, GpuGroup
 from map_reduce.system import signals
 from map_reduce.util.size_meter import SizeMeter
 
@@ -38,11 +37,19 @@ class ThreadedInput(LoopInput):
         self._read_error: BaseException | None = None
 
     def is_empty(self) -> bool:
+        # Imported lazily, because few loops read in a thread.
+        from map_reduce.client.jobs.gpu_groups import CURRENT_THREAD
+
+        gpu_group = CURRENT_THREAD.gpu_group
+
+        def serve() -> None:
+            CURRENT_THREAD.gpu_group = gpu_group
+            self._serve()
+
         has_arrived = signals.InterruptibleEvent()
         self.on_readable = has_arrived.set
-        arguments = (self._serve, CURRENT_THREAD.gpu_group)
         run = contextvars.copy_context().run
-        threading.Thread(target=run, args=arguments, name="map-reduce-input", daemon=True).start()
+        threading.Thread(target=run, args=(serve,), name="map-reduce-input", daemon=True).start()
         while not self.can_read():
             has_arrived.wait(signals.TURN_S)
         return not (self._buffer or self.read(1))
@@ -74,8 +81,7 @@ class ThreadedInput(LoopInput):
         self._is_closed = True
         self._requests.put(0)
 
-    def _serve(self, gpu_group: GpuGroup) -> None:
-        CURRENT_THREAD.gpu_group = gpu_group
+    def _serve(self) -> None:
         has_more = True
         while has_more and (size := self._requests.get()) and not self._is_closed:
             try:

@@ -357,7 +357,9 @@ class FairQueue:
         self.forget_second_tries(task)
         share.ended_s += now_s - share.running.pop(task)
         is_tiny = share.ended_s < NEXT_TASK_S
-        if self._enforces_shares and not (is_tiny or task.stopped):
+        # A loop of a GPU group pauses whenever its thread serves another loop of the group.
+        is_expected = bool(task.job.gpu_group) or (self._enforces_shares and not is_tiny)
+        if is_expected and not task.stopped:
             share.unreplaced.append(now_s)
         self._forget_idle()
 

@@ -304,9 +304,10 @@ def test_local_cluster_gives_a_gpu_to_only_one_worker(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("gpus", "slots", "read_in_thread"), [("4", 2, False), ("4", 1, True), ("4,5", 2, False)]
+    ("gpus", "slots", "source"),
+    [("4", 2, "loop"), ("4", 1, "loop in thread"), ("4", 2, "pipeline"), ("4,5", 2, "loop")],
 )
-def test_chained_loops_share_a_gpu_only_if_they_must(monkeypatch, gpus, slots, read_in_thread):
+def test_chained_loops_share_a_gpu_only_if_they_must(monkeypatch, gpus, slots, source):
     monkeypatch.setenv("MR_GPUS", gpus)
     options = Options(gpus_per_worker=1)
 
@@ -315,7 +316,11 @@ def test_chained_loops_share_a_gpu_only_if_they_must(monkeypatch, gpus, slots, r
         return (*workers, (os.getpid(), os.environ["CUDA_VISIBLE_DEVICES"]))
 
     with embedded(slots) as server:
-        first = server.map(model, (() for _ in range(300)), options=options)
+        if source == "pipeline":
+            first = server.read([()] * 300, options=options).map(model)
+        else:
+            first = server.map(model, (() for _ in range(300)), options=options)
+        read_in_thread = source == "loop in thread"
         results = [*server.map(model, first, options=options, read_in_thread=read_in_thread)]
     assert len(results) == 300
     assert {gpu for workers in results for _, gpu in workers} == {*gpus.split(",")}
