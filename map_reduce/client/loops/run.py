@@ -82,8 +82,10 @@ class LoopRun:
         prints_here: whether to treat printed lines as the script's own output. They are then
             unlabelled, and are forwarded even from a cluster.
         sends_early_results: see :class:`LoopSettings`. Use it only for an executor's calls.
+        joins_gpu_group: whether the loop can share a GPU with this thread's other loops.
 
     Attributes:
+        is_running: whether :meth:`close` has not been called yet.
         latest: the latest update from the loop's scheduler.
         last_state: the loop's final state, which is set by :meth:`finish` or :meth:`fail`.
     """
@@ -102,10 +104,12 @@ class LoopRun:
         untaken_bytes_max: float = math.inf,
         prints_here: bool = False,
         sends_early_results: bool = False,
+        joins_gpu_group: bool = False,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
         self.id = os.urandom(ID_BYTES).hex()
+        self.is_running = True
         self.items_added = 0
         self.last_state: PastJob | None = None
         self.session = session
@@ -120,6 +124,12 @@ class LoopRun:
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
         rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
+        if joins_gpu_group and rules.gpus_per_worker:
+            # Imported lazily, because few runs use GPUs.
+            from map_reduce.client.jobs.gpu_groups import CURRENT_THREAD
+
+            rules = replace(rules, gpu_group=CURRENT_THREAD.gpu_group.choose_name())
+            CURRENT_THREAD.gpu_group.add(self)
         if prints_here:
             session.plain_loops.add(self.id)
             rules = replace(rules, sends_lines=not session.is_embedded)
@@ -381,6 +391,7 @@ class LoopRun:
         This method never blocks. Instead, the next use of the cache and the script's exit wait
         until the call results are stored.
         """
+        self.is_running = False
         # Drop the callback, so that its owner and the loop's input can be freed immediately.
         self.watch(lambda: None)
         self._driver.close()

@@ -206,6 +206,7 @@ def _start(
         has_default=default is not ...,
         avoided=avoided,
         untaken_bytes_max=map_loop.WAITING_BYTES_MAX,
+        joins_gpu_group=True,
     )
     if policy is None:
         run = start_run()

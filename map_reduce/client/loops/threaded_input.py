@@ -37,11 +37,19 @@ class ThreadedInput(LoopInput):
         self._read_error: BaseException | None = None
 
     def is_empty(self) -> bool:
+        # Imported lazily, because few loops read in a thread.
+        from map_reduce.client.jobs.gpu_groups import CURRENT_THREAD
+
+        gpu_group = CURRENT_THREAD.gpu_group
+
+        def serve() -> None:
+            CURRENT_THREAD.gpu_group = gpu_group
+            self._serve()
+
         has_arrived = signals.InterruptibleEvent()
         self.on_readable = has_arrived.set
-        arguments = (self._serve,)
         run = contextvars.copy_context().run
-        threading.Thread(target=run, args=arguments, name="map-reduce-input", daemon=True).start()
+        threading.Thread(target=run, args=(serve,), name="map-reduce-input", daemon=True).start()
         while not self.can_read():
             has_arrived.wait(signals.TURN_S)
         return not (self._buffer or self.read(1))

@@ -15,6 +15,7 @@ from map_reduce import Options, Retry, ServerInterface, per_worker
 from map_reduce.errors import ConfigError, FunctionError, MapError, NoNodeError
 from map_reduce.scheduling.jobs import stall_timeout
 from map_reduce.server.configs import NodeConfig
+from map_reduce.session.local_cluster import LocalCluster, divide_gpus
 from map_reduce.system.machine import find_gpus, processors
 from map_reduce.testing import ChaosCluster
 from map_reduce.util.environment import THREAD_VARIABLES
@@ -284,6 +285,61 @@ def test_jobs_never_share_a_gpu(tmp_path, monkeypatch):
     assert threes == {("4", "5", "6")}
 
 
+@pytest.mark.parametrize(
+    ("gpus", "slots", "expected"),
+    [("", 1, ["", ""]), ("0", 1, ["0", ""]), ("012", 1, ["01", "2"]), ("0123", 4, ["0123", ""])],
+)
+def test_gpus_are_divided_among_as_few_local_nodes_as_can_use_them(gpus, slots, expected):
+    assert divide_gpus(tuple(gpus), 2, slots) == [*map(tuple, expected)]
+
+
+@pytest.mark.slow
+def test_local_cluster_gives_a_gpu_to_only_one_worker(monkeypatch):
+    monkeypatch.setenv("MR_GPUS", "all")
+    with pytest.raises(ConfigError, match="MR_GPUS"):
+        LocalCluster(2)
+    monkeypatch.setenv("MR_GPUS", "5")
+    with LocalCluster(2, slots=1) as ring, ServerInterface(str(ring.nodes[1].address)) as server:
+        assert len(distinct(server, os.getpid, 400, gpus_per_worker=1)) == 1
+
+
+@pytest.mark.parametrize(
+    ("gpus", "slots", "source"),
+    [("4", 2, "loop"), ("4", 1, "loop in thread"), ("4", 2, "pipeline"), ("4,5", 2, "loop")],
+)
+def test_chained_loops_share_a_gpu_only_if_they_must(monkeypatch, gpus, slots, source):
+    monkeypatch.setenv("MR_GPUS", gpus)
+    options = Options(gpus_per_worker=1)
+
+    def model(workers):
+        take_time(0.001)
+        return (*workers, (os.getpid(), os.environ["CUDA_VISIBLE_DEVICES"]))
+
+    with embedded(slots) as server:
+        if source == "pipeline":
+            first = server.read([()] * 300, options=options).map(model)
+        else:
+            first = server.map(model, (() for _ in range(300)), options=options)
+        read_in_thread = source == "loop in thread"
+        results = [*server.map(model, first, options=options, read_in_thread=read_in_thread)]
+    assert len(results) == 300
+    assert {gpu for workers in results for _, gpu in workers} == {*gpus.split(",")}
+    if gpus == "4":
+        assert len({*results}) == 1, "no worker is replaced, so each model is loaded once"
+
+
+def test_loops_of_different_threads_never_share_a_gpu(tmp_path, monkeypatch):
+    monkeypatch.setenv("MR_GPUS", "4")
+    model = logged_model(tmp_path / "log")
+    options = Options(gpus_per_worker=1)
+    with embedded() as server, ThreadPoolExecutor(1) as thread:
+        unfinished = server.map(lambda _: model(), [0], options=options)
+        first = next(unfinished)
+        [second] = thread.submit(list, server.map(lambda _: model(), [0], options=options)).result()
+        assert not [*unfinished]
+    assert noted(tmp_path / "log")[:3] == [f"open {first}", f"close {first}", f"open {second}"]
+
+
 def test_a_job_fails_if_no_node_has_enough_gpus(monkeypatch):
     monkeypatch.setenv("MR_GPUS", "0")
     monkeypatch.setattr(stall_timeout, "GPU_WAIT_S", 0.5)
@@ -315,6 +371,40 @@ def test_gpus_are_detected_from_devices_environment_and_setting(tmp_path, monkey
         assert find_gpus("", str(tmp_path)) == expected
     assert find_gpus("1") == ("1",)
     assert find_gpus("none") == ()
+    monkeypatch.setenv("HIP_VISIBLE_DEVICES", "6,7")
+    assert find_gpus("", str(tmp_path)) == ("3", "GPU-ab")
+    assert find_gpus("", str(tmp_path / "no NVIDIA devices")) == ("6", "7")
+
+
+def test_amd_variable_is_removed_only_in_workers_with_their_own_gpus(monkeypatch):
+    monkeypatch.setenv("MR_GPUS", "6")
+    monkeypatch.setenv("HIP_VISIBLE_DEVICES", "6,7")
+
+    def visible():
+        return os.getenv("HIP_VISIBLE_DEVICES") or os.getenv("CUDA_VISIBLE_DEVICES")
+
+    with embedded() as server:
+        assert distinct(server, visible, 1, gpus_per_worker=1) == {"6"}
+        assert distinct(server, visible, 1) == {"6,7"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="DuckDB reads the variable only on Linux")
+def test_polars_and_duckdb_use_workers_cpu_quota(monkeypatch):
+    pytest.importorskip("duckdb")
+    pytest.importorskip("polars")
+    monkeypatch.delenv("POLARS_MAX_THREADS", raising=False)
+    monkeypatch.delenv("SLURM_CPUS_ON_NODE", raising=False)
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")
+
+    def threads():
+        import duckdb
+        import polars
+
+        [(setting,)] = duckdb.connect().sql("select current_setting('threads')").fetchall()
+        return polars.thread_pool_size(), setting
+
+    with embedded(processors()) as server:
+        assert distinct(server, threads, 1) == {(1, 1)}
 
 
 def test_thread_limits_default_to_workers_cpu_quota_unless_set_by_user(monkeypatch):
