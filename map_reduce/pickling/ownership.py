@@ -18,7 +18,7 @@ import os
 import site
 import sys
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from map_reduce.pickling.working_folder import current_folder
@@ -57,7 +57,8 @@ def is_user_module(module: object) -> bool:
     if root == THIS_LIBRARY or root in DEPENDENCIES or name in sys.builtin_module_names:
         return False
     file = getattr(module, "__file__", None)
-    if isinstance(file, str):
+    # The class of torch.classes and torch.ops gives them a relative path that does not exist.
+    if isinstance(file, str) and ("__file__" in vars(module) or os.path.isabs(file)):
         return is_user_file(name, file)
     folders = package_folders(module)
     # This is a namespace package.
@@ -72,7 +73,9 @@ def is_user_module(module: object) -> bool:
 
 def package_folders(module: types.ModuleType) -> list[str]:
     """Return a package's ``__path__`` as a list, which is empty for a plain module."""
-    return [str(folder) for folder in getattr(module, "__path__", None) or ()]
+    # A module's __getattr__ can return an object for every name, as in torch.classes.
+    folders = getattr(module, "__path__", None)
+    return [*map(str, folders)] if isinstance(folders, Iterable) else []
 
 
 @functools.lru_cache(maxsize=1 << 14)

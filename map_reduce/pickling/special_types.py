@@ -110,11 +110,13 @@ def find_reducer(kind: Any) -> TypeReducer | None:
 
 @functools.lru_cache(maxsize=1024)
 def find_array_reducer(kind: Any) -> TypeReducer | None:
-    """Return a reducer if ``kind`` is ``numpy.ndarray``. It returns None for unusual arrays.
+    """Return a reducer for items that are arrays or tensors. It can return None for a value.
 
-    The pickled bytes equal NumPy's. However, NumPy runs two imports for each array, which takes
-    longer than pickling a small vector.
+    For an array, the pickled bytes equal NumPy's. However, NumPy runs two imports for each array,
+    which takes longer than pickling a small vector.
     """
+    if kind.__name__ == "Tensor" and kind.__module__ == "torch":
+        return _reduce_tensor_view
     if kind.__name__ != "ndarray" or kind.__module__ != "numpy":
         return None
     # The format is private to NumPy, so it is taken from a sample.
@@ -137,6 +139,17 @@ def find_array_reducer(kind: Any) -> TypeReducer | None:
         return None
 
     return reduce
+
+
+def _reduce_tensor_view(tensor: Any) -> Any:
+    """Reduce a view to a copy of its elements. PyTorch would pickle a row with its whole batch."""
+    if tensor.is_nested or str(tensor.layout) != "torch.strided":
+        return None
+    if tensor.untyped_storage().nbytes() <= tensor.numel() * tensor.element_size():
+        return None
+    copy = tensor.detach().clone().requires_grad_(tensor.requires_grad)
+    vars(copy).update(vars(tensor))
+    return copy.__reduce_ex__(PROTOCOL)
 
 
 def is_manager_proxy(kind: type) -> bool:

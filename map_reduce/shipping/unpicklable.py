@@ -53,7 +53,7 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
     seen = {id(value)}
     trials = 0
     while len(path) < STEPS_MAX and not (_is_too_deep(error) and _is_data(culprit)):
-        if type(culprit).__module__.startswith(_PUBLIC_PACKAGES):
+        if str(type(culprit).__module__).startswith(_PUBLIC_PACKAGES):
             # The internals of these objects mean nothing to the user.
             break
         for how, part in _referenced_parts(culprit):
