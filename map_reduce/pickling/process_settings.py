@@ -3,8 +3,9 @@
 These settings are copied: ``sys.argv``; import path entries that the node is missing, which are
 searched last; the recursion limit; the digit limit for converting ints to strings; the decimal
 context; ``csv.field_size_limit`` and the ``csv`` dialects; the locale; warning filters; NumPy's
-error handling and print options; the options of pandas and matplotlib; Django's settings; and the
-logging configuration (``log_settings.py``). Only modules that the script has imported are checked.
+error handling and print options; the options of pandas and matplotlib; PyTorch's modes and
+precision (``torch_settings.py``); Django's settings; and the logging configuration
+(``log_settings.py``). Only modules that the script has imported are checked.
 
 The state of ``random`` and of NumPy's global generator is not copied, even if the script has seeded
 them. All workers would draw the same numbers, so a simulation split into twelve tasks would be the
@@ -73,8 +74,11 @@ _COLORMAP = "image.cmap"
 
 Setting = tuple[str, Callable[..., Any], Any, Callable[[Any], None]]
 
-_SLOW_MODULES = ("numpy", "pandas", "matplotlib")
+_SLOW_MODULES = ("numpy", "pandas", "matplotlib", "torch")
 """Modules that are slow to import, so their settings are applied only if they get imported."""
+
+_torch_thread_settings: dict[str, Any] = {}
+"""The script's settings that PyTorch keeps separately for each thread."""
 
 
 def _pickle_standalone(value: Any) -> bytes:
@@ -169,6 +173,15 @@ def prepare_django(settings: Mapping[str, Any]) -> None:
 
 def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
     """Apply the settings not covered by :func:`apply_early_settings`, overriding any imports."""
+    _torch_thread_settings.clear()
+    if "torch" in settings:
+        from map_reduce.pickling.torch_settings import select_thread_settings
+
+        _torch_thread_settings.update(select_thread_settings(settings["torch"]))
+    # A later import could set these only in its own thread. A node without PyTorch needs none.
+    if _torch_thread_settings:
+        with contextlib.suppress(ImportError):
+            importlib.import_module("torch")
     for name, (module, _, default, _) in _SETTINGS.items():
         apply = functools.partial(_apply_setting, name, settings.get(name, default))
         if module in sys.modules:
@@ -184,6 +197,14 @@ def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
     # This library has to compare keys of arbitrary types, including str with bytes.
     if sys.flags.bytes_warning:
         warnings.filterwarnings("ignore", category=BytesWarning, module=r"map_reduce\.")
+
+
+def prepare_thread() -> None:
+    """Apply the script's settings in a worker's new thread that calls the user's functions."""
+    if _torch_thread_settings and "torch" in sys.modules:
+        from map_reduce.pickling import torch_settings
+
+        torch_settings.apply(_torch_thread_settings, is_new_thread=True)
 
 
 def _apply_setting(name: str, wanted: Any, _: object = None) -> None:
@@ -380,6 +401,21 @@ def _set_pandas(setting: dict[str, Any]) -> None:
         pandas.set_option(name, value)
 
 
+def capture_torch_settings(_: object = None) -> dict[str, Any]:
+    """Return the PyTorch settings that differ from their defaults."""
+    if not hasattr(sys.modules.get("torch"), "backends"):
+        return {}
+    from map_reduce.pickling import torch_settings
+
+    return torch_settings.capture()
+
+
+def _set_torch(setting: dict[str, Any]) -> None:
+    from map_reduce.pickling import torch_settings
+
+    torch_settings.apply(setting)
+
+
 def _get_warnings() -> tuple[tuple[Any, ...], ...]:
     return tuple(
         (
@@ -431,6 +467,7 @@ _SETTINGS: Mapping[str, Setting] = {
     "numpy": ("numpy", _get_numpy, None, _set_numpy),
     "pandas": ("pandas", _get_pandas, {}, _set_pandas),
     "matplotlib": ("matplotlib", _get_matplotlib, {}, _set_matplotlib),
+    "torch": ("torch", capture_torch_settings, {}, _set_torch),
     "warnings": ("warnings", _get_warnings, _DEFAULT_WARNINGS, set_warnings),
 }
 """Maps the name of each setting to its module, getter, default value and setter."""

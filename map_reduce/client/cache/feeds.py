@@ -13,6 +13,7 @@ from map_reduce.fingerprints import Fingerprint
 from map_reduce.messages import CachedRange, CacheEntry, Split, derive_key, derive_work_key
 from map_reduce.messages.entry_names import OutputName
 from map_reduce.messages.epoch import WORK_EPOCH
+from map_reduce.pickling.process_settings import capture_torch_settings
 
 ENTRY_FORMAT = 1
 """A constant in all cache keys. Paid results depend on it, so change ``WORK_EPOCH`` instead."""
@@ -78,7 +79,12 @@ def add_fingerprint_part(fingerprint: Fingerprint, name: str, value: str) -> Fin
 
 
 def with_epoch(code: Fingerprint) -> Fingerprint:
-    """Add the epoch to a feed's fingerprint, so that a report can name an upgrade as the change."""
+    """Add the epoch to a feed's fingerprint, so that a report can name an upgrade as the change.
+
+    PyTorch's settings are added here too, because the keys of paid results cannot get a new part.
+    """
+    if settings := capture_torch_settings():
+        code = add_fingerprint_part(code, "a setting of PyTorch", repr(settings))
     return add_fingerprint_part(code, EPOCH_PART, str(WORK_EPOCH))
 
 

@@ -19,6 +19,7 @@ from map_reduce.errors import TaskTimeoutError
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.operations.item_watch import watch_generator
 from map_reduce.execution.shuffle.serialization import read_iterator
+from map_reduce.pickling.process_settings import prepare_thread
 from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.util.record_clock import using_clock_pause
 
@@ -56,6 +57,7 @@ def _start_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
+    prepare_thread()
     while True:
         # asyncio stops the event loop if a task raises SystemExit or KeyboardInterrupt, so restart
         # the loop. Any code that awaits the task still receives the exception.
@@ -141,7 +143,7 @@ class Invoker:
     def __init__(self, *, is_serial: bool) -> None:
         self._called_s = 0.0
         self._threads_max = 1 if is_serial else CONCURRENCY_MAX
-        self._threads = ThreadPoolExecutor(self._threads_max, "call")
+        self._threads = ThreadPoolExecutor(self._threads_max, "call", prepare_thread)
         self._running = _RunningCalls()
         # The outcomes that the threads have produced and the event loop has not yet collected.
         self._returned: deque[tuple[_Outcome, ResultOrError]] = deque()
@@ -172,7 +174,7 @@ class Invoker:
             # A thread that has timed out cannot be stopped, so later calls need a new pool.
             if clock.is_over:
                 self._threads.shutdown(wait=False)
-                self._threads = ThreadPoolExecutor(self._threads_max, "call")
+                self._threads = ThreadPoolExecutor(self._threads_max, "call", prepare_thread)
             if inspect.isawaitable(result) or inspect.isasyncgen(result):
                 return await self._await_in_task(lambda: result, clock)
             return returned
