@@ -20,7 +20,6 @@ from __future__ import annotations
 import pickle
 from collections.abc import Sequence
 from itertools import islice
-from traceback import clear_frames
 from types import NoneType
 from typing import Any, NamedTuple
 
@@ -46,6 +45,7 @@ from map_reduce.execution.diagnostics.error_causes import (
     is_rejected_batch,
     is_rejected_result,
 )
+from map_reduce.execution.diagnostics.error_frames import release_call_frames
 from map_reduce.execution.diagnostics.error_text import (
     call_hint,
     exception_chain,
@@ -70,6 +70,7 @@ from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.working_folder import restore_folder
 from map_reduce.plan.labels import StepLabel
+from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import get_collected_warnings
 
 WHERE_CHARACTERS_MAX = 300
@@ -161,6 +162,9 @@ class UserCodeFailure(Exception):
         super().__init__(kind, where, headline, original)
         # Errors are wrapped as soon as they are caught, so this precedes the next call.
         restore_folder(original)
+        # In inline mode, a debugger can need the variables, unless the run skips this failure.
+        if not is_in_script():
+            release_call_frames(original)
         self.kind = kind
         self.where = where
         self.headline = original.error if isinstance(original, KnownCrash) else headline
@@ -382,15 +386,6 @@ def _pickle_error(error: BaseException) -> bytes:
             type(value) in (str, int, NoneType) for value in error.args
         )
         return pickle.dumps(error) if is_plain else b""
-
-
-def release_frames(error: BaseException | None) -> None:
-    """Clear the local variables in an error's tracebacks, to free the memory for reporting it."""
-    seen: set[int] = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        clear_frames(error.__traceback__)
-        error = error.__cause__ or error.__context__
 
 
 def to_failure(error: MapReduceError, attempt: AttemptId, node: str) -> Failure:

@@ -15,6 +15,7 @@ from map_reduce.errors import (
     WorkerDiedError,
 )
 from map_reduce.execution.diagnostics.error_causes import Fault, classify
+from map_reduce.execution.diagnostics.error_frames import release_frames
 from map_reduce.execution.diagnostics.error_text import (
     explain_limit,
     format_attempt,
@@ -22,7 +23,7 @@ from map_reduce.execution.diagnostics.error_text import (
     get_memory_hint,
     sanitize_text,
 )
-from map_reduce.execution.failures import release_frames, to_failed_outcome
+from map_reduce.execution.failures import to_failed_outcome
 from map_reduce.execution.tracking.progress import BATCH_PHASE, READ_PHASE
 from map_reduce.messages.splits import BlockItems, InlineItems, PartItems, is_keyed
 from map_reduce.messages.tally import BadRecord, Suspect

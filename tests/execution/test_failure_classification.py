@@ -38,13 +38,13 @@ from map_reduce.execution.diagnostics.error_causes import (
     is_connection_error,
     is_inline_interruption,
 )
+from map_reduce.execution.diagnostics.error_frames import release_frames
 from map_reduce.execution.failures import (
     CallsMovedError,
     RecordLocation,
     UserCodeFailure,
     classify_library_error,
     describe_set_up_failure,
-    release_frames,
     to_failed_outcome,
 )
 from map_reduce.execution.operations import fusion, result_reader
@@ -299,6 +299,35 @@ def test_locals_of_all_chained_errors_are_released():
     assert reference()
     release_frames(error)
     assert reference() is None
+
+
+def test_closure_is_released_only_if_no_live_function_shares_it():
+    references = []
+    survivors = []
+
+    def run():
+        private, shared = Unpicklable(), Unpicklable()
+        references.append(weakref.ref(private))
+        survivors.append(lambda: shared)
+        return sum(private + shared for _ in range(2))
+
+    error = catch(run)
+    release_frames(error)
+    assert references[0]() is None
+    assert type(survivors[0]()) is Unpicklable
+
+
+def test_releasing_frames_does_not_close_generator_that_caught_the_error():
+    def serve():
+        try:
+            raise KeyError
+        except KeyError as error:
+            yield error
+        yield "still serving"
+
+    server = serve()
+    release_frames(next(server))
+    assert next(server) == "still serving"
 
 
 def test_long_tracebacks_and_chains_are_truncated():

@@ -256,6 +256,8 @@ class AttemptCalls:
             limits=self._calls.limits,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
+        if (skipping := order.skipping) is not None:
+            _state.search.is_last_node = bool(skipping.confirmed) or not skipping.has_other_nodes
         return Dispatcher(
             self._managed,
             rules,

@@ -9,6 +9,7 @@ from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.diagnostics.error_causes import reject_result
+from map_reduce.util.library_values import is_arrow_scalar
 from map_reduce.util.plurals import format_count
 
 
@@ -98,7 +99,7 @@ class BatchCall(RecordCall):
             part.counters = {
                 name: (amount + index) // len(results) for name, amount in self.counters.items()
             }
-        self.result = [part.result for part in self.parts]
+        self.result = _unwrap_arrow_scalars([part.result for part in self.parts])
         self.counters = {}
         for part in self.parts:
             for name, amount in part.counters.items():
@@ -147,3 +148,9 @@ class BatchCall(RecordCall):
         rows = [row for part in unstored for row in part.to_rows()]
         self.size_bytes += sum(part.size_bytes for part in self.missing)
         return rows
+
+
+def _unwrap_arrow_scalars(results: list[Any]) -> list[Any]:
+    """Convert Arrow scalars to Python values. Releases up to 0.11.0 cached an array's scalars."""
+    kinds = {*filter(is_arrow_scalar, {*map(type, results)})}
+    return [one.as_py() if type(one) in kinds else one for one in results] if kinds else results

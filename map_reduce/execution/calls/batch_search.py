@@ -2,7 +2,8 @@
 
 An error does not always reveal whether an item or the service caused it. So the search starts with
 *probes*, which are calls for single items. Only after a probe has succeeded are the other items
-bisected, until each bad item is isolated.
+bisected, until each bad item is isolated. A batch that has run out of memory needs no probes,
+because it can be too large without having a bad item.
 
 A failed call can have changed its items, so the later calls get copies of the originals.
 """
@@ -13,12 +14,14 @@ import math
 from collections.abc import Iterator
 
 from map_reduce.calls import Retry
-from map_reduce.errors import MapError
+from map_reduce.errors import FunctionError, MapError
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
-from map_reduce.execution.diagnostics.error_text import exception_chain
+from map_reduce.execution.diagnostics.error_causes import is_allocation_failure, is_file_error
+from map_reduce.execution.diagnostics.error_text import exception_chain, format_error
+from map_reduce.execution.diagnostics.symptoms import Symptom, diagnose, is_remote_error
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.shuffle.snapshots import ItemSnapshot
@@ -39,10 +42,12 @@ class BadItemSearch:
     Attributes:
         failed_probes: the number of failed probes since the last successful call. The caller resets
             it after a successful batch.
+        is_last_node: whether the attempt skips a failed batch, instead of trying another node.
     """
 
     def __init__(self, retry: Retry | None) -> None:
         self.failed_probes = 0.0
+        self.is_last_node = True
         # Ignore a retry policy that covers every exception, because it cannot distinguish service
         # outages from other errors.
         self._retry = retry if retry and retry.on not in (None, Exception) else None
@@ -52,11 +57,26 @@ class BadItemSearch:
 
         The whole exception chain is inspected, because client libraries wrap connection errors.
         """
-        if error is None or not is_final(error) or looks_like_outage(error, self._retry):
+        if error is None:
+            return False
+        if is_too_large(error):
+            return True
+        if is_job_wide_error(error) or self._is_outage(error):
+            return False
+        # Another node might have a missing file, and ``CulpritSearch`` handles a broken worker.
+        if not is_final(error) and not (
+            self.is_last_node and diagnose(error).symptom is Symptom.NONE
+        ):
             return False
         return not any(
             isinstance(one, ConnectionError | TimeoutError) for one in exception_chain(error)
         )
+
+    def _is_outage(self, error: BaseException) -> bool:
+        # Libraries raise their errors about a missing or damaged file as OSError too.
+        if is_file_error(error):
+            return self._retry is not None and self._retry.covers(error)
+        return looks_like_outage(error, self._retry)
 
     def iter_subset_calls(self, batch: BatchCall, originals: ItemSnapshot) -> Iterator[BatchCall]:
         """Yield calls for subsets of a failed batch. Complete each call before taking the next.
@@ -66,6 +86,9 @@ class BadItemSearch:
         """
         rest = batch.missing.copy()
         batch.replace_items(originals.restore())
+        if is_too_large(batch.raised):
+            yield from self._bisect_batch(batch, rest, originals)
+            return
         # Forgive a quarter of a failed probe per batch, so that probing never stops completely.
         self.failed_probes -= 0.25
         for part in rest[:: math.ceil(len(rest) / BATCH_PROBES_MAX)]:
@@ -90,6 +113,34 @@ class BadItemSearch:
             if len(half) > 1 and self.can_blame_item(call.raised):
                 batch.replace_items(originals.restore())
                 yield from self._bisect_batch(batch, half, originals)
+
+
+def is_too_large(error: BaseException | None) -> bool:
+    """Return whether a call has run out of memory in this process, so a smaller one can succeed."""
+    chain = [*exception_chain(error)]
+    if error is None or not is_allocation_failure(error) or any(map(is_remote_error, chain)):
+        return False
+    return any(isinstance(one, MemoryError) for one in chain) or not is_job_wide_error(error)
+
+
+def conclude_search(batch: BatchCall) -> None:
+    """Set the outcome of a searched batch from the outcomes of its items."""
+    failed = [part for part in batch.missing if type(part.result) is FailedItem]
+    too_large = [part for part in failed if is_too_large(part.result.error)]
+    if len(too_large) == len(batch.missing) > 1:
+        error = FunctionError(
+            f"each of a batch's {len(too_large):,} items has run out of memory, even alone, so "
+            "they do not count as bad records. Check whether another process fills the memory, or "
+            "whether the function keeps the data of earlier calls"
+        )
+        error.__cause__ = batch.error
+        batch.error = error
+        return
+    for part in too_large:
+        # A MemoryError would end the attempt, and a later attempt would skip the whole batch.
+        if is_job_wide_error(part.result.error):
+            part.result = FailedItem(MapError(format_error(part.result.error)))
+    batch.keep_good_parts()
 
 
 class CulpritSearch:

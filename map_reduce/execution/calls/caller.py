@@ -33,6 +33,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wid
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.diagnostics.error_causes import Fault, classify, is_rejected_result
+from map_reduce.execution.diagnostics.error_frames import release_call_frames
 from map_reduce.execution.diagnostics.error_text import format_error
 from map_reduce.execution.diagnostics.symptoms import is_rejected_statement
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
@@ -282,6 +283,9 @@ class CallRunner:
             if files and log:
                 files.finish(log, call)
             self._held.record_call(stamp, call.error)
+            # In inline mode, a debugger can need the variables of the call that stops the run.
+            if call.error is not None and (self._skips or number < calls_max or not is_in_script()):
+                release_call_frames(call.error)
             if number == second_try:
                 children.end_second_try(call.error)
             elif call.error is not None and not second_try and await self._await_second_try(call):

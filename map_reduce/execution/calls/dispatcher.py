@@ -19,6 +19,7 @@ from map_reduce.execution.calls.batch_search import (
     BadItemSearch,
     CulpritSearch,
     check_failed_batch,
+    conclude_search,
 )
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction
@@ -239,7 +240,10 @@ class Dispatcher(CallRunner):
                 if not await self._call_subsets(call, subsets, self._search.can_blame_item):
                     return False
             if not HEALTH.is_inconclusive(call.error):
-                call.keep_good_parts()
+                if can_search:
+                    conclude_search(call)
+                else:
+                    call.keep_good_parts()
         if can_search and call.error is not None and HEALTH.is_tracked:
             check_failed_batch(call)
         return True

@@ -53,6 +53,9 @@ _RESOURCE_MESSAGES = re.compile(
     r"No such file or directory|Permission denied|unsupported locale|unknown encoding|CUDA"
 )
 
+_ALLOCATION_FAILURES = re.compile(r"(?i)out.?of.?memory|ALLOC_FAILED|Failed to allocate|\bOOM\b")
+"""Matches the classes and messages with which GPU libraries report that a device is full."""
+
 _CONNECTION_CLASSES = re.compile(r"Connect|Proxy|URLError|gaierror")
 
 _CONNECTION_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ETIMEDOUT)
@@ -168,6 +171,28 @@ def is_connection_error(error: BaseException | None) -> bool:
         for cause, is_cause in _related_errors(error)
         if is_cause
     )
+
+
+def is_allocation_failure(error: BaseException | None) -> bool:
+    """Return whether an error or one of its causes reports too little main or GPU memory."""
+    causes = [one for one, is_cause in _related_errors(error) if is_cause]
+    # The messages of these errors often quote the record.
+    return any(
+        isinstance(one, MemoryError)
+        or _ALLOCATION_FAILURES.search(f"{type(one).__name__} {_join_text_arguments(one)}")
+        for one in causes
+        if not (isinstance(one, ValueError | KeyError) or is_rejected_result(one))
+    )
+
+
+def is_file_error(error: BaseException) -> bool:
+    """Return whether an error is an OSError about one file, which is missing or damaged."""
+    if isinstance(error, _RESOURCE_ERRORS) or type(error).__name__ in _DAMAGED_DATA_CLASSES:
+        return True
+    # Pillow reports a truncated image as a plain OSError.
+    last = _get_innermost_traceback(error.__traceback__)
+    is_from_pillow = last is not None and last.tb_frame.f_globals.get("__package__") == "PIL"
+    return is_from_pillow and isinstance(error, OSError)
 
 
 def is_killed_child(error: BaseException | None) -> bool:

@@ -119,7 +119,7 @@ def find_declaration(error: BaseException | None) -> WorkerBrokenError | None:
 def diagnose(error: BaseException | None) -> Diagnosis:
     """Return the symptom of the earliest recognized error in an exception's chain."""
     related = [*_iter_related_errors(error)]
-    if any(map(_is_remote, related)):
+    if any(map(is_remote_error, related)):
         return Diagnosis(Symptom.NONE)
     has_driver = any(map(_is_from_driver, related))
     for link in _iter_original_errors(error):
@@ -196,6 +196,12 @@ def _is_confirmed_by_connection(error: BaseException | None, values: object) -> 
     return any(map(is_described.get, iter_states(error, values)))
 
 
+def mentions_broken_connection(error: BaseException | None) -> bool:
+    """Return whether an error's diagnosis can depend on the connections that its function keeps."""
+    symptoms = map(_match, _iter_related_errors(error))
+    return any(symptom not in (Symptom.NONE, Symptom.GPU) for symptom in symptoms)
+
+
 def is_aborted_transaction(error: BaseException | None) -> bool:
     """Return whether an error reports an aborted transaction, rather than a closed connection."""
     return any(_contains(_read_text(link), _ABORTED) for link in _iter_original_errors(error))
@@ -268,7 +274,7 @@ def _is_from_driver(error: BaseException) -> bool:
     return _has_base(error, _DRIVER_ERRORS) or "apilevel" in getattr(module, "__dict__", ())
 
 
-def _is_remote(error: BaseException) -> bool:
+def is_remote_error(error: BaseException) -> bool:
     """Return whether an error comes from an HTTP client, or from a similar one."""
     return _is_from_remote_client(error) or _has_http_status(error)
 

@@ -19,7 +19,7 @@ from map_reduce.execution.batches import (
     describe_record,
     require_block,
 )
-from map_reduce.execution.failures import release_frames
+from map_reduce.execution.diagnostics.error_frames import release_frames
 from map_reduce.execution.inputs.paused_readers import ReadRequest
 from map_reduce.messages.splits import (
     STATEFUL,

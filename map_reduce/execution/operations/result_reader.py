@@ -142,6 +142,9 @@ def iterate_results(results: Any) -> Iterator[Any]:
         from map_reduce.readers.frames import DataFrameRows
 
         return iter(DataFrameRows.of(results))
+    if type(results) is not list and hasattr(type(results), "to_pylist"):
+        # Iterating over an Arrow array yields Arrow scalars, which equal no Python value.
+        return iter(results.to_pylist())
     if error := find_shape_error(results):
         raise reject_result(error)
     return iter(results)

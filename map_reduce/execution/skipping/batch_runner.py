@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import TaskInput
 from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.error_frames import release_call_frames
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import ItemsAlreadyEmitted, RecordLocation, UserCodeFailure
 from map_reduce.execution.inputs.cursor import SplitCursor
@@ -214,6 +215,7 @@ class BatchRunner:
         if verdict in (Verdict.HAND_OVER, Verdict.FAIL) or not _can_repeat(outcome, batch):
             self._give_up(failure, outcome, call)
         self._undo(outcome, call)
+        release_call_frames(failure.original)
         for index, item in enumerate(_split_frames(restore(), batcher)):
             self._context.tracker.is_alive = True
             own = call

@@ -42,6 +42,7 @@ from msgspec.structs import replace
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError, shortened
 from map_reduce.execution.batches import TaskInput, UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
+from map_reduce.execution.diagnostics.error_frames import release_call_frames
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason
@@ -245,6 +246,7 @@ class BadRecordFilter:
             # Blaming a batch for one bad item would lose the batch's good items.
             case Verdict.BLAME_RECORD if self.can_repeat or not failure.is_separated:
                 self._update_culprit(failure)
+        release_call_frames(failure.original)
         return True
 
     def _update_culprit(self, failure: UserCodeFailure) -> None:
