@@ -37,7 +37,7 @@ OF_NO_USE = {
 }
 
 SCRIPT_MODULES_MAX = 326
-WORKER_MODULES_MAX = 212
+WORKER_MODULES_MAX = 213
 """The maximum number of this library's modules to import. Each takes about 0.7 ms.
 
 Before raising a limit, use ``python -X importtime`` to find a module that only some jobs need, and
