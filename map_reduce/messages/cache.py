@@ -181,12 +181,14 @@ class CachePlan(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         summary: explains to the user what is reused, and why the rest is not.
+        groups_splits: unused. It holds the position of the later field in stored jobs.
     """
 
     inputs: tuple[CachedInput, ...]
     tokens: ObjectTokens = ()
     summary: str = ""
     stages: tuple[CachedStage, ...] = ()
+    groups_splits: bool = False
     files: FileTracking = FileTracking()
 
 

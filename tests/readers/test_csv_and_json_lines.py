@@ -86,7 +86,7 @@ def test_backslash_escaped_quotes_are_decoded(
         shrink(patch, 30, read_bytes)
         path = Path(name, "a")
         path.write_text(text)
-        found = records(Csv(path, separator=",", escape="\\"), path.parent)
+        found = records(Csv(path, separator=",", escape="\\", quotes=True), path.parent)
     assert [row for _, row in found] == [{'x"': x, "y": y} for x, y in table if x or y]
 
 
@@ -212,12 +212,10 @@ VALUES = st.recursive(
 def test_json_lines_are_read_back_for_any_split_size(
     values: list[Any], ascii: bool, split_bytes: int
 ) -> None:
-    # A file whose only line is an array is rejected as one JSON document.
-    values = [*values, None] if len(values) == 1 else values
     text = "".join(json.dumps(value, ensure_ascii=ascii) + "\n\n" for value in values)
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         shrink(patch, split_bytes, 40)
-        path = Path(name, "a")
+        path = Path(name, "a.jsonl")
         path.write_bytes(text.encode())
         expected = [(2 * number, value) for number, value in enumerate(values)]
         assert records(JsonLines(path), path.parent) == expected

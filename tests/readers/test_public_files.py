@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +56,8 @@ def test_json_test_suite_cases_match_json_module(tmp_path: Path) -> None:
             with pytest.raises(InputUnreadableError, match=r"a\.json"):
                 pytest.fail(f"{name}: {records(JsonArray(path), tmp_path)}")
             assert type(skipping(JsonArray(path))[-1]) in (Undecodable, UnreadableInput), name
-        if "\n" in text or "\r" in text:
+        # A single line with an array of objects is rejected as a whole JSON document.
+        if "\n" in text or "\r" in text or re.match(r"\[\s*\{", text):
             continue
         if value is not ValueError:
             assert same([value for _, value in records(JsonLines(path), tmp_path)], [value]), name

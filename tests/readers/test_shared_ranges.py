@@ -119,8 +119,9 @@ def test_divided_row_group_is_read_with_few_requests(source, sizes, where, tmp_p
         request_timeout=60,
     )
     parquet.read_table("books/a/b/c.parquet", filesystem=files)
-    # Each of the three folders above the file is checked for a Delta log, with two requests.
-    requests_max = 2 * len(sizes) + 3 * 2
+    # Each of the three folders above the file is checked for a Delta log, with two requests: once
+    # for the types of the columns, and once for the rows.
+    requests_max = 2 * len(sizes) + 2 * 3 * 2
     sizes.clear()
     monkeypatch.setattr(scratch, "_scratch_parent", lambda: str(tmp_path))
     with ServerInterface(*where, quiet=True) as server:

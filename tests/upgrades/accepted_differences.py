@@ -40,6 +40,14 @@ def pays_for_corrected_rows(difference: Difference) -> bool:
     return is_upgrade and bool(is_narrow and calculates)
 
 
+def rejects_untyped_cells(difference: Difference) -> bool:
+    """Match a new error about the numerals or the empty cells of an untyped CSV column."""
+    return difference.old is None and bool(
+        re.match(r"BadKeyError .*(compared as text|empty cells)", difference.new or "")
+    )
+
+
 ACCEPTED = [
+    Accepted("0.12.0", "numerals or dates in text, if text order differs", rejects_untyped_cells),
     Accepted("0.6.0", "narrow numbers that could overflow", pays_for_corrected_rows),
 ]

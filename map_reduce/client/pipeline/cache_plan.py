@@ -228,7 +228,7 @@ class PipelineCache:
             tokens,
             ". ".join(sentences) or ("" if self._calls else self._describe_no_reuse()),
             tuple(stages),
-            files,
+            files=files,
         )
 
     def describe_expected_reuse(self, slots: int) -> list[str]:

@@ -39,7 +39,14 @@ def list_paths(values: Sequence[Any]) -> list[str]:
                 paths[text] = None
         else:
             paths[os.fsdecode(value)] = None
-    return [*paths]
+    return [*filter(_is_valid, paths)]
+
+
+def _is_valid(path: str) -> bool:
+    try:
+        return b"\0" not in os.fsencode(path)
+    except UnicodeError:
+        return False
 
 
 def _exists(path: str) -> bool:

@@ -46,6 +46,9 @@ _SIGNS = re.compile(
 They belong to no language, so chardet's ranking of a text without other characters is arbitrary.
 """
 
+_LATIN_LETTERS = "ÄÉÖÜßäéöü".encode(_WESTERN)
+"""The letters that all Latin code pages share. A text with no others has only one reading."""
+
 _UTF_8 = re.compile(
     rb"[\xc2-\xc5\xce-\xd1\xd7-\xd9\xe0-\xf4](?:(?<=[\xc2-\xd9])[\x80-\xbf]"
     rb"|(?![\x85\xa0][\x94\xa0\xbb])[\x80-\xbf]{2})"
@@ -100,7 +103,7 @@ def _find_utf_8(data: bytes, code_page: str) -> re.Match[bytes] | None:
 
 def _choose_code_page(text: bytes) -> str:
     """Return the code page of lines that are not UTF-8, or "" if there is too little evidence."""
-    if _SIGNS.sub(b"", text).isascii():
+    if _SIGNS.sub(b"", text).translate(None, _LATIN_LETTERS).isascii():
         return _WESTERN
     # Imported lazily, because it takes 0.1 s, and few files need it.
     import chardet

@@ -867,5 +867,5 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
-def test_empty_rows_in_typed_csv_are_counted_as_in_old_release(versions: Versions) -> None:
-    assert [versions.script(version, COUNT_TYPED_ROWS) for version in ("0.4.0", None)] == ["3", "3"]
+def test_padding_that_an_old_release_has_cached_as_rows_is_skipped(versions: Versions) -> None:
+    assert [versions.script(version, COUNT_TYPED_ROWS) for version in ("0.4.0", None)] == ["3", "1"]

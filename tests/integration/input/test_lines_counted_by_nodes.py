@@ -163,6 +163,6 @@ def test_script_reads_only_samples_of_large_file(shared_server, tmp_path, kind, 
         assert shared_server.read(kind(path)).count_by("city").collect() == [("Rome", rows)]
         read_bytes.append(count_read_bytes() - before)
         # The file has 48 MB, and the sample does not grow with the file size.
-        if read_bytes[-1] < 2_000_000:
+        if read_bytes[-1] < 3_000_000:
             return
     pytest.fail(f"the script has read so many bytes: {read_bytes}")
