@@ -212,7 +212,7 @@ class Query:
         function = self._map or self._key or self._value
         has_fields = self._map_takes_only_record if self._map else function is not None
         if not has_fields or (isinstance(function, Inline) and function.returns_string):
-            return items.sort(steps.key_of if of_pairs else lambda item: item)
+            return items.sort(steps.key_of if of_pairs else steps.whole_item)
         mark = self.notation.decimal or self.notation.recognised
         return items.sort(steps.NumeralsInOrder("," if mark == "," else ".", of_pairs))
 

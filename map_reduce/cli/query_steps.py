@@ -126,6 +126,11 @@ def without_key(pair: Any) -> tuple[Any, Any]:
     return NO_KEY, value
 
 
+def whole_item(item: Any) -> Any:
+    """Return the item itself. As a sort key, this confirms text order."""
+    return item
+
+
 def key_of(pair: Any) -> Any:
     """Return the key of a pair."""
     return pair[0]
