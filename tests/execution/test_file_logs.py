@@ -204,4 +204,5 @@ def test_paths_are_found_in_any_container():
         [*rows, {"file": Path(path)}, *rows],
     ):
         assert list_paths([item]) == [path]
+    assert list_paths(["/home", "/tmp/"]) == []
     assert list_paths([["in", "/tmp", "/", "..", "a@b.org", "https://b.org/a", "a\0.b"]]) == []

@@ -53,7 +53,7 @@ def keyed(how, is_left, key="k", packs=False):
 def broadcast(folder, operation, pairs, items, packs=False):
     path = store_pairs(folder / "side", pairs[:3], pairs[3:])
     probe, lookup, check = BroadcastJoin(operation, operation.key, path, packs).start_task(
-        operation
+        operation, has_all_records=True
     )
     end = operation.label, fusion.AS_PAIRS
     chain = fusion.probe(probe, lookup, *end) if lookup else fusion.expand(probe, *end)

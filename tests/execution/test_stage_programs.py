@@ -330,6 +330,7 @@ def test_broadcast_join_checks_keys_and_flushes_later_batches_at_the_end(path):
             probing,
             outputs={1: store_pairs(path, [("a", 0)])},
             trace_step=trace,
+            has_all_records=True,
         )
         assert run_map(functions, [("b",)] * 300) == [("b",)] * 300
         with pytest.raises(UserCodeFailure, match="numbers on the left side"):

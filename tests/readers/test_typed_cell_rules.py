@@ -283,7 +283,7 @@ def test_partition_folders_are_filtered_and_typed():
         "c ": "x ",
         "d": 0,
     }
-    assert partitions.parse_partition_columns(path, ["a", "b"], ["b"]) == {"a": "-1"}
+    assert partitions.parse_partition_columns(path, ["a", "b"], ["b"]) == {"a": -1}
     assert partitions.parse_partition_columns(path, (), ()) == {}
     assert partitions.find_raw_partition_values(path)["c "] == "x "
 

@@ -250,5 +250,6 @@ def test_each_local_cluster_node_gets_own_metrics_port(monkeypatch: pytest.Monke
     monkeypatch.setattr(local_cluster, "NodeLaunch", launch)
     first = Address("127.0.0.1", 9100)
     cluster: Any = SimpleNamespace(_metrics=first, _slots=1, _output=None, _processes=[])
+    cluster._gpus = [()] * 3
     launched: Any = LocalCluster._launch(cluster, 2, 0)
     assert launched.settings["MR_METRICS_ADDRESS"] == "127.0.0.1:9102"

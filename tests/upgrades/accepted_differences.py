@@ -37,7 +37,7 @@ def pays_for_corrected_rows(difference: Difference) -> bool:
     is_narrow = re.search(r"pa\.(u?int(8|16|32)|float32)", program)
     calculates = re.search(r'Parquet\("out/\d+/saved(.|\n)*map_batches', program)
     is_upgrade = (difference.run, difference.subject) == (UPGRADED_RUN, "paid calls")
-    return is_upgrade and bool(is_narrow and calculates)
+    return is_upgrade and difference.old is not None and bool(is_narrow and calculates)
 
 
 def rejects_untyped_cells(difference: Difference) -> bool:

@@ -72,7 +72,7 @@ def compare(
         for difference in find_differences(old_runs, fresh.result() | upgraded):
             if new is None and not is_promised(version, difference):
                 continue
-            is_accepted = any(accepts(one, difference) for one in rules[old])
+            is_accepted = any(one.rule(difference) for one in rules[old])
             (comparison.accepted if is_accepted else comparison.breaks).append(difference)
         comparisons.append(comparison)
     return comparisons
@@ -86,10 +86,6 @@ def is_promised(old: tuple[int, ...], difference: Difference) -> bool:
     """Return whether this code must behave like that version. Old ones only have paid results."""
     is_about_calls = difference.subject == "paid calls" or difference.old is None
     return old >= parse_version(LAST_RELEASE) or (difference.run == UPGRADED_RUN and is_about_calls)
-
-
-def accepts(accepted: Accepted, difference: Difference) -> bool:
-    return difference.old is not None and accepted.rule(difference)
 
 
 def describe_breaks(comparison: Comparison, new: str | None) -> str:

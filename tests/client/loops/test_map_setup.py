@@ -91,6 +91,7 @@ def test_loop_without_limits_sends_batches(fakes):
         has_default=False,
         avoided={"avoided"},
         untaken_bytes_max=map_loop.WAITING_BYTES_MAX,
+        joins_gpu_group=True,
     )
     with pytest.raises(InputChangedError, match="was changed during the loop"):
         loop.items.on_end(2)
