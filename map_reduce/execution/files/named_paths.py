@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,9 +17,7 @@ from map_reduce.pickling.ownership import is_user_class
 
 PATH_CHARACTERS_MAX = 1024
 
-_SYSTEM_FOLDERS = frozenset(
-    f"/{name}" for name in ["bin", "dev", "etc", "home", "lib", "media", "opt", "proc", "root", "run", "sys", "tmp", "usr", "var"]
-)
+_SYSTEM_FOLDER = re.compile("/(bin|dev|etc|home|lib|media|opt|proc|root|run|sys|tmp|usr|var)/?")
 """Such a string is the key of a web log far more often than an input, and it can be huge."""
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
@@ -35,13 +34,13 @@ def list_paths(values: Sequence[Any]) -> list[str]:
     for value, is_whole in _iter_texts(values):
         if isinstance(value, str):
             text = str.__str__(value)
-            if text.rstrip("/") in _SYSTEM_FOLDERS:
-                continue
             is_name = is_whole or "." in text or "/" in text[1:] or os.sep in text[1:]
             is_short = len(text) <= PATH_CHARACTERS_MAX and "\n" not in text
             if not (is_name and is_short and text.strip("./")) or text in checked:
                 continue
             checked.add(text)
+            if _SYSTEM_FOLDER.fullmatch(text):
+                continue
             if _exists(text) or ((folder := os.path.dirname(text)).strip("/") and _exists(folder)):
                 paths[text] = None
         else:
