@@ -208,6 +208,10 @@ def test_crashing_batch_of_calls_counts_by_its_items(read, function, per_item, s
         numbers = read(range(20), options=Options(on_bad_record=rule, seed=seed))
         return numbers.map_batches(on_batches(function), size=5, concurrency=2, per_item=per_item)
 
+    if per_item and function is needs_memory:
+        # Such a batch is searched for its bad item.
+        assert start("skip:1").collect() == [n for n in range(20) if n != 4]
+        return
     for rule in ("skip:5", "skip:25%"):
         handle = start(rule).start()
         assert (handle.result(), handle.skipped_total) == ([*range(5, 20)], 5)

@@ -405,13 +405,16 @@ def test_code_in_server_hints_gives_expected_results(inline_server, tmp_path, na
     [result], items, variables = SERVER_CASES[names]
     (tmp_path / "data").mkdir()
     FRAME.to_csv(tmp_path / "data.csv", index=False)
-    FRAME.to_json(tmp_path / "data/a.jsonl.gz", orient="records", lines=True)
     FRAME.to_parquet(tmp_path / "data/a.parquet")
     FRAME.to_excel(tmp_path / "data.xlsx", index=False)
     (tmp_path / "data.txt").write_text("a\n\nb\n")
     scope = {kind.__name__: kind for kind in (Csv, Excel, JsonLines, Parquet)}
     scope |= {"items": items, **variables}
     for hint in find_hints(SERVER_METHOD_HINTS, names):
+        # A folder of Parquet files must not contain other tables.
+        (tmp_path / "data/a.jsonl.gz").unlink(missing_ok=True)
+        if "JsonLines" in hint:
+            FRAME.to_json(tmp_path / "data/a.jsonl.gz", orient="records", lines=True)
         code = hint.replace('"data', f'"{tmp_path.as_posix()}/data')
         assert plain(result) == list(eval(code, {**scope, "server": inline_server})), hint
 
