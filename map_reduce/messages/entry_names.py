@@ -30,8 +30,10 @@ _RESULT_FILE = re.compile(
 _JOURNAL = re.compile(r"\d+-\d+-[0-9a-f]+")
 _MEMBER = re.compile(r"[0-9a-f]{32,}")
 
-NEW_RESULTS_MARK = "0b0b0b"
-"""Starts ``ResultFileName.unique`` if release 0.11.0 or later has computed all of the results."""
+NEW_RESULTS_MARK = "0c0c0c"
+"""Starts ``ResultFileName.unique`` if all results record their files, as they do since 0.12.0."""
+
+_MARK_OF_0_11 = "0b0b0b"
 
 LAST_RUN_NOTE = "last-run"
 MADE_BY_NOTE = "made-by"
@@ -172,11 +174,21 @@ def call_results_age(name: str) -> int:
     return journal_records(name)[0]
 
 
+def get_release_mark(name: str) -> str:
+    """Return the mark of an entry's oldest results, or "" up to 0.10.0. Later marks sort higher."""
+    parsed = ResultFileName.parse(name)
+    mark = parsed.unique[: len(NEW_RESULTS_MARK)] if parsed else ""
+    return mark if mark in (_MARK_OF_0_11, NEW_RESULTS_MARK) else ""
+
+
 def has_old_call_results(name: str) -> bool:
     """Return whether an entry contains call results that a release up to 0.10.0 stored."""
-    if parsed := ResultFileName.parse(name):
-        return not parsed.unique.startswith(NEW_RESULTS_MARK)
-    return holds_call_results(name)
+    return holds_call_results(name) and not get_release_mark(name)
+
+
+def has_unrecorded_files(name: str) -> bool:
+    """Return whether an entry contains call results that do not record their files."""
+    return holds_call_results(name) and get_release_mark(name) != NEW_RESULTS_MARK
 
 
 def entry_kind(name: str) -> EntryKind:

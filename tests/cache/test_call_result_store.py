@@ -53,6 +53,7 @@ from map_reduce.messages.entry_names import (
     NEW_RESULTS_MARK,
     ResultFileName,
     has_old_call_results,
+    has_unrecorded_files,
 )
 
 
@@ -225,16 +226,19 @@ class TestMerging:
         assert [ResultFileName.parse(name).is_of_0_3 for name in os.listdir(folder)] == [True]
         assert found(store, 2) == [0, 1]
 
-    @pytest.mark.parametrize("has_old_part", [False, True])
-    def test_merged_file_is_old_if_any_part_is_old(
-        self, store, add, folder, tmp_path, has_old_part
+    @pytest.mark.parametrize(
+        ("mark", "is_old", "is_unrecorded"),
+        [("123456", True, True), ("0b0b0b", False, True), (NEW_RESULTS_MARK, False, False)],
+    )
+    def test_merged_file_is_as_old_as_its_oldest_part(
+        self, store, add, folder, tmp_path, mark, is_old, is_unrecorded
     ):
         add(store, *singles(2))
-        if has_old_part:
-            part = max(folder.iterdir())
-            part.rename(folder / part.name.replace(f".{NEW_RESULTS_MARK}", ".123456"))
+        part = max(folder.iterdir())
+        part.rename(folder / part.name.replace(f".{NEW_RESULTS_MARK}", f".{mark}"))
         assert merge_all(store, tmp_path)
-        assert [*map(has_old_call_results, os.listdir(folder))] == [has_old_part]
+        [name] = os.listdir(folder)
+        assert (has_old_call_results(name), has_unrecorded_files(name)) == (is_old, is_unrecorded)
 
     def test_merge_interrupted_at_any_point_loses_no_results(
         self, store, add, folder, tmp_path, monkeypatch

@@ -17,10 +17,9 @@ from map_reduce.cache.call_results.files import FileBuilder, max_result_file_siz
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.entry_names import (
-    NEW_RESULTS_MARK,
     ResultFileName,
     call_results_age,
-    has_old_call_results,
+    get_release_mark,
     holds_automatic_results,
 )
 
@@ -99,7 +98,7 @@ class Merger:
             log.info("cannot merge cached call results: %s", error)
             return False
         names = [part.name for part in parts]
-        mark = "" if any(map(has_old_call_results, names)) else NEW_RESULTS_MARK
+        mark = min(map(get_release_mark, names))
         name = ResultFileName(
             min(map(call_results_age, names)),
             len(builder),

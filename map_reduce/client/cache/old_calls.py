@@ -1,4 +1,4 @@
-"""Stops a step with call limits before it reuses a wrong result, or repeats an outdated one."""
+"""Stops a step before it reuses a wrong call result, or repeats an outdated one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from map_reduce.cache.store import EntryOwner
+from map_reduce.calls import CallPolicy
+from map_reduce.client.cache.call_files import choose_file_rules
 from map_reduce.client.cache.call_keys import CachedCalls
+from map_reduce.client.cache.costly_functions import can_access_files
 from map_reduce.client.cache.last_run import FeedRun, save_run_metadata
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.outdated_work import format_clear_command, outdated_work_error
@@ -14,13 +17,18 @@ from map_reduce.client.cache.renamed_functions import CODE_DIGITS
 from map_reduce.errors import ConfigError
 from map_reduce.fingerprints.walk import SHARING_PART
 from map_reduce.messages import CacheEntry, derive_key
-from map_reduce.messages.entry_names import MADE_BY_NOTE, has_old_call_results
+from map_reduce.messages.entry_names import MADE_BY_NOTE, has_unrecorded_files
 from map_reduce.messages.epoch import is_outdated
 from map_reduce.shipping.script import running_commands
 
 
 def check_old_calls(
-    lookup: CacheLookup, calls: CachedCalls, function: Any, name: str, job_id: str
+    lookup: CacheLookup,
+    calls: CachedCalls,
+    function: Any,
+    policy: CallPolicy,
+    name: str,
+    job_id: str,
 ) -> None:
     """Raise ConfigError if the old results under a function's key need a decision by the user.
 
@@ -35,18 +43,20 @@ def check_old_calls(
         raise outdated_work_error(lookup.session, name)
     if running_commands():
         _check_command_state(lookup, calls, function, name)
-    if not (old := [entry for entry in entries if has_old_call_results(entry.name)]):
+    if not (old := [entry for entry in entries if has_unrecorded_files(entry.name)]):
         return
-    from map_reduce.migrations.wrong_call_results import describe_fault
+    from map_reduce.migrations.wrong_call_results import iter_faults
 
-    note_key = derive_key("accepted results", key)
-    if not (fault := describe_fault(function)) or store.find([note_key]):
-        return
-    code = note_key[:CODE_DIGITS]
-    if code in lookup.cache.take_over:
-        save_run_metadata(store, EntryOwner(job_id, lookup.job_name), note_key, MADE_BY_NOTE, fault)
-        return
-    raise _wrong_results_error(lookup, old, name, fault, code)
+    rules = choose_file_rules(lookup, policy)
+    has_io = can_access_files([function])
+    owner = EntryOwner(job_id, lookup.job_name)
+    for fault, identity in iter_faults(function, [entry.name for entry in old], rules, has_io):
+        note_key = derive_key("accepted results", key, *identity)
+        code = note_key[:CODE_DIGITS]
+        if code in lookup.cache.take_over:
+            save_run_metadata(store, owner, note_key, MADE_BY_NOTE, fault)
+        elif not store.find([note_key]):
+            raise _wrong_results_error(lookup, old, name, fault, code)
 
 
 def _check_command_state(lookup: CacheLookup, calls: CachedCalls, function: Any, name: str) -> None:

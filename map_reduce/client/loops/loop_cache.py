@@ -86,7 +86,7 @@ class LoopCache:
         run_id = os.urandom(32).hex()
         lookup = CacheLookup(session, job.name, job.options)
         calls = describe_loop(loop, policy.version, lookup)
-        check_old_calls(lookup, calls, loop.function, loop.label.text, run_id)
+        check_old_calls(lookup, calls, loop.function, policy, loop.label.text, run_id)
         check_shared_files(lookup, calls.key, policy, loop.label.text)
         self.evictions = EvictionWatch(store, session)
         lookup.record_run(lookup.look_up([]), run_id, [calls.code])

@@ -173,7 +173,9 @@ class PipelineCache:
         """
         for number, calls in self._calls.items():
             call = self._get_call(number)
-            check_old_calls(self._lookup, calls, call.function, call.label.text, job_id)
+            check_old_calls(
+                self._lookup, calls, call.function, call.policy, call.label.text, job_id
+            )
             check_shared_files(self._lookup, calls.key, call.policy, call.label.text)
         sources = _group_splits_by_source(split_input)
         tokens = self._tokens(split_input)

@@ -112,7 +112,7 @@ def _plan_cache(
     from map_reduce.client.cache.call_files import check_shared_files
     from map_reduce.client.cache.old_calls import check_old_calls
 
-    check_old_calls(lookup, calls, function, "the map function", job_id)
+    check_old_calls(lookup, calls, function, policy, "the map function", job_id)
     check_shared_files(lookup, calls.key, policy, "the map function")
     lookup.record_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}

@@ -282,7 +282,9 @@ class JobScheduler:
         # lost. That is harmless if the node is the script itself, and no cache outlives the script.
         is_embedded = math.isinf(limits.allowance_lease_s) and limits.reaches_attempts
         is_journaled = stage.calls is not None and is_embedded and spec.cache is None
-        self.divider = TaskDivider(self.ledger, is_journaled=is_journaled)
+        self.divider = TaskDivider(
+            self.ledger, is_journaled=is_journaled, is_cached=spec.cache is not None
+        )
         self.stream = PartStream(self.ledger, self.divider) if stage.streams else None
         # The job's outcome, once decided. It may not have been written yet.
         self.ending: JobEnd | None = None

@@ -62,11 +62,15 @@ class TaskDivider:
 
     Args:
         is_journaled: whether a repeated task never repeats a finished call.
+        is_cached: whether each task stores its output in the cache.
     """
 
-    def __init__(self, ledger: Ledger, *, is_journaled: bool = False) -> None:
+    def __init__(
+        self, ledger: Ledger, *, is_journaled: bool = False, is_cached: bool = False
+    ) -> None:
         self.sizer = TaskSizer()
         self._is_journaled = is_journaled
+        self._is_cached = is_cached
         self._ledger = ledger
         # Slow records are divided into tasks whose lengths are multiples of this number.
         self._granularity = max(1, ledger.stage.records_at_a_time)
@@ -116,6 +120,7 @@ class TaskDivider:
             streams=streams,
             can_be_long=can_be_long,
             can_grow=can_grow,
+            is_cached=self._is_cached and can_grow,
         )
         self.shorten(task, records, queue)
 

@@ -92,6 +92,10 @@ stage and a file to the saved result.
 """
 
 
+CACHED_TASK_S = 0.25
+"""Preferred duration of a task that stores a cache entry, which costs a ring 5 ms of CPU time."""
+
+
 RECORD_TIME_MARGIN = 4.0
 """An attempt tolerates records that take up to this multiple of the expected time."""
 
@@ -144,6 +148,7 @@ class TaskSizer:
         streams: bool = False,
         can_be_long: bool = False,
         can_grow: bool = False,
+        is_cached: bool = False,
     ) -> int:
         """Return how many of a task's ``length`` records to assign to the next attempt.
 
@@ -151,6 +156,7 @@ class TaskSizer:
             remaining: the number of records in all pending tasks, including this one.
             can_be_long: whether :data:`JOURNALED_TASK_S` applies.
             can_grow: whether :data:`GROWN_SEEK_FRACTION` applies.
+            is_cached: whether :data:`CACHED_TASK_S` applies.
         """
         if not self.has_slow_records:
             return length
@@ -158,6 +164,8 @@ class TaskSizer:
         part = math.ceil(remaining / max(PARTS, PARTS_PER_SLOT * slots))
         # A longer task must leave enough records to keep all slots busy.
         balanced = remaining // (2 * slots)
+        if is_cached:
+            part = max(part, min(balanced, int(CACHED_TASK_S / self.record_s)))
         if streams:
             part = min(part, int(STREAMED_TASK_S / self.record_s))
         elif can_be_long and 2 * self.record_s <= task_s:

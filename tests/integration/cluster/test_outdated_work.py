@@ -62,7 +62,17 @@ def is_keyword(item):
 def is_none(item):
     return called(item) is None and KEYWORD
 
+def prompt(item):
+    return called(item) * open("prompt.txt").read()
+
+def document(item):
+    return open(f"{called(item)}.md").read()
+
 CASES = {
+    "prompt": lambda: read([1]).map(prompt, retry=1).collect(),
+    "prompt, version": lambda: read([1]).map(prompt, version="1").collect(),
+    "column": lambda: read([{"n": 1}]).with_column("text", document, "n").collect(),
+    "cheap column": lambda: read([{"n": 1}]).with_column("m", lambda n: n + 1, "n").collect(),
     "step": lambda: read([1, 2]).map(called).sort().collect(),
     "version": lambda: read([1, 2], Options(cache=Cache(version="1"))).map(called).collect(),
     "by item": by_item,
@@ -216,6 +226,33 @@ def test_paid_results_that_can_be_wrong_stop_the_run_until_kept_or_cleared(versi
         patch.setenv("CODES", " ".join(codes))
         assert run(versions, None, CONSTANTS) == without_calls(then) | {cleared: then[cleared]}
     assert run(versions, None, CONSTANTS) == without_calls(then)
+
+
+def test_old_results_without_file_states_are_not_served_after_an_edit(versions, monkeypatch):
+    def run_with_code(name):
+        error, calls = run(versions, None, [name])[name]
+        assert ("do not record their files" in error, calls) == (True, 0)
+        with monkeypatch.context() as patch:
+            patch.setenv("CODES", re.findall(r'take_over="(\w+)"', error)[0])
+            return run(versions, None, [name])[name]
+
+    prompt, document = versions.home / "prompt.txt", versions.home / "1.md"
+    prompt.write_text("old")
+    document.write_text("old")
+    unaffected = ["prompt, version", "cheap column"]
+    then = run(versions, "0.11.0", ["prompt", "column", *unaffected])
+    versions.clear_outdated()
+    assert run(versions, None, ["prompt"]) == {"prompt": [["old"], 0]}
+
+    for text in "new", "newer":
+        prompt.write_text(text)
+        assert run_with_code("prompt") == [["old"], 0]
+        assert run(versions, None, ["prompt"]) == {"prompt": [["old"], 0]}
+    assert run(versions, None, unaffected) == without_calls({one: then[one] for one in unaffected})
+
+    document.write_text("new")
+    run_suggested_command(versions, run(versions, None, ["column"])["column"][0], monkeypatch)
+    assert run(versions, None, ["column"]) == {"column": [[{"n": 1, "text": "new"}], 1]}
 
 
 def test_paid_results_of_0_11_0_are_reused_unless_their_origin_was_invented(versions):

@@ -394,6 +394,13 @@ def test_tasks_of_cheap_records_grow_within_limits(record_s, record_bytes, slots
     assert sizer.records(400, 400, slots, can_grow=True) == pytest.approx(records, abs=1)
 
 
+@pytest.mark.parametrize(("remaining", "records"), [(400, 12), (60, 5), (6, 1)])
+def test_cached_tasks_are_longer_while_all_slots_stay_busy(remaining, records):
+    sizer = TaskSizer()
+    sizer.record_released_records(0.02, read_s=0.0)
+    assert sizer.records(remaining, remaining, 6, is_cached=True) == records
+
+
 def test_tasks_grow_if_seeking_to_first_record_is_slow():
     sizer = TaskSizer()
     sizer.record_released_records(record_s=0.005, read_s=0.0)
