@@ -293,6 +293,10 @@ class FolderStore:
             discard_file(part)
         self._space.record_merge(sizes, HEADER_BYTES + path.stat().st_size)
 
+    def delete(self, entries: Sequence[CacheEntry]) -> None:
+        for entry in entries:
+            discard_file(self._path_of(entry))
+
     def limit_bytes(self) -> int:
         return self._limit_bytes
 

@@ -190,6 +190,9 @@ class RingStore:
                 discard_file(path)
         return True
 
+    def delete(self, entries: Sequence[CacheEntry]) -> None:
+        self._requests.delete_entries([one.ref.name for one in entries if one.ref is not None])
+
     def limit_bytes(self) -> int:
         if self._limit_bytes is None and (states := self._request_states().values()):
             self._limit_bytes = min(state.limit_mb for state in states) << 20

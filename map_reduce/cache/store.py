@@ -113,6 +113,9 @@ class CacheStore(Protocol):
         In a ring, a node that was offline can bring a deleted entry back.
         """
 
+    def delete(self, entries: Sequence[CacheEntry]) -> None:
+        """Delete entries. In a ring, a node that was offline can bring one back."""
+
     def limit_bytes(self) -> int:
         """Return the cache size at which eviction starts."""
 

@@ -125,6 +125,9 @@ def _read_status(path: str) -> _Status | None:
         status = os.stat(path)
     except (OSError, ValueError):
         return None
+    # SQLite's write-ahead log exists while any process is connected, even if that only reads.
+    if not status.st_size and path.endswith("-wal"):
+        return None
     if stat.S_ISREG(status.st_mode):
         return _Status(None, status.st_size, status.st_mtime_ns, changed_at_ns(status))
     if not stat.S_ISDIR(status.st_mode):

@@ -5,18 +5,13 @@ The results can have been paid for, so only the user can decide to discard them.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any
 
 from map_reduce.analysis.bytecode import has_identity_test, inner_code
 from map_reduce.execution.files.function_code import FunctionCode
-from map_reduce.fingerprints.file_states import is_changed_since, read_state
 from map_reduce.fingerprints.walk import Walk
-from map_reduce.messages.call_cache import FileRole, FileState
-from map_reduce.messages.calls import FileRules
-from map_reduce.messages.entry_names import call_results_age, has_old_call_results
 from map_reduce.pickling.installed_constants import find_family
 from map_reduce.shipping.function_state import list_user_code
 from map_reduce.shipping.script import running_commands
@@ -25,50 +20,28 @@ MEMBERS_MAX = 256
 """Maximum number of a named container's members that are inspected."""
 
 
-class Fault(NamedTuple):
-    """A reason why old results can be wrong. The user accepts each ``identity`` once."""
-
-    text: str
-    identity: tuple[str, ...] = ()
-
-
-def iter_faults(
-    function: Any, names: Sequence[str], rules: FileRules, can_access_files: bool
-) -> Iterator[Fault]:
-    """Yield the faults of a function's results, which are in the entries ``names``."""
-    if any(map(has_old_call_results, names)) and _tests_constant(function):
-        yield Fault(
+def describe_constant_test(function: Any) -> str:
+    """Return why a function's results from 0.10.0 or earlier can be wrong, or ""."""
+    codes, values = list_user_code(function)
+    has_test = any(has_identity_test(part) for code in codes for part in inner_code(code))
+    if has_test and any(find_family(one, with_unhashable=True) for one in _iter_objects(values)):
+        return (
             "it can test a constant of an installed package with `is`. Up to map-reduce 0.10.0, "
             "workers got a copy of the constant, so the test was false"
         )
-    stored_at_ns = 1000 * min(map(call_results_age, names))
-    changed = [] if rules.has_version else _list_changed_files(function, stored_at_ns)
-    unrecorded = "Results of map-reduce 0.11.0 and earlier do not record their files"
-    if changed:
-        path = os.fsdecode(changed[0].path)
-        contents = tuple((state.content or state.stamp).hex() for state in changed)
-        yield Fault(f"{path!r} has been written since they were stored. {unrecorded}", contents)
-    # With call limits, those releases have already checked the files that an item names.
-    if can_access_files and not rules.is_paid:
-        yield Fault(
-            f"its function can read files. {unrecorded}, so they can be outdated, now or after a "
-            "later edit",
-            ("files",),
-        )
+    return ""
 
 
-def _tests_constant(function: Any) -> bool:
-    codes, values = list_user_code(function)
-    has_test = any(has_identity_test(part) for code in codes for part in inner_code(code))
-    return has_test and any(find_family(one, with_unhashable=True) for one in _iter_objects(values))
-
-
-def _list_changed_files(function: Any, since_ns: int) -> list[FileState]:
-    """Return the states of the files that a function or its set-ups name, if they are newer."""
+def describe_unrecorded_files(function: Any) -> str:
+    """Return why a function's results from 0.11.0 or earlier can be outdated, or ""."""
     code = FunctionCode(function)
     codes = [code, *(FunctionCode(one.__wrapped__, is_set_up=True) for one in code.set_ups)]
-    paths = sorted({path for one in codes for path in one.list_paths()})
-    return [read_state(path, FileRole.OTHER) for path in paths if is_changed_since(path, since_ns)]
+    if any(one.has_reading_line() or one.list_paths() or one.list_folders() for one in codes):
+        return (
+            "it can read files. Up to map-reduce 0.11.0, results did not record their files, so no "
+            "change of one is noticed, now or later"
+        )
+    return ""
 
 
 def describe_missed_state(function: Any) -> str:

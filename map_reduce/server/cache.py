@@ -143,6 +143,9 @@ class LazyCache:
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
         return self._get_store().replace(parts, name, path)
 
+    def delete(self, entries: Sequence[CacheEntry]) -> None:
+        self._get_store().delete(entries)
+
     def limit_bytes(self) -> int:
         return self._get_store().limit_bytes()
 

@@ -7,17 +7,15 @@ from typing import Any
 
 from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
-from map_reduce.client.cache.call_files import choose_file_rules
 from map_reduce.client.cache.call_keys import CachedCalls
-from map_reduce.client.cache.costly_functions import can_access_files
 from map_reduce.client.cache.last_run import FeedRun, save_run_metadata
 from map_reduce.client.cache.lookup import CacheLookup
-from map_reduce.client.cache.outdated_work import format_clear_command, outdated_work_error
+from map_reduce.client.cache.outdated_work import outdated_work_error
 from map_reduce.client.cache.renamed_functions import CODE_DIGITS
 from map_reduce.errors import ConfigError
 from map_reduce.fingerprints.walk import SHARING_PART
 from map_reduce.messages import CacheEntry, derive_key
-from map_reduce.messages.entry_names import MADE_BY_NOTE, has_unrecorded_files
+from map_reduce.messages.entry_names import MADE_BY_NOTE, has_old_call_results, has_unrecorded_files
 from map_reduce.messages.epoch import is_outdated
 from map_reduce.shipping.script import running_commands
 
@@ -43,20 +41,23 @@ def check_old_calls(
         raise outdated_work_error(lookup.session, name)
     if running_commands():
         _check_command_state(lookup, calls, function, name)
-    if not (old := [entry for entry in entries if has_unrecorded_files(entry.name)]):
+    if not (unrecorded := [entry for entry in entries if has_unrecorded_files(entry.name)]):
         return
-    from map_reduce.migrations.wrong_call_results import iter_faults
+    from map_reduce.migrations import wrong_call_results
 
-    rules = choose_file_rules(lookup, policy)
-    has_io = can_access_files([function])
-    owner = EntryOwner(job_id, lookup.job_name)
-    for fault, identity in iter_faults(function, [entry.name for entry in old], rules, has_io):
-        note_key = derive_key("accepted results", key, *identity)
-        code = note_key[:CODE_DIGITS]
-        if code in lookup.cache.take_over:
+    def check(old: Sequence[CacheEntry], fault: str, note_key: str) -> None:
+        is_open = old and fault and not store.find([note_key])
+        if is_open and _apply_choice(lookup, old, name, fault, note_key):
+            owner = EntryOwner(job_id, lookup.job_name)
             save_run_metadata(store, owner, note_key, MADE_BY_NOTE, fault)
-        elif not store.find([note_key]):
-            raise _wrong_results_error(lookup, old, name, fault, code)
+
+    # A version keeps results, and declared files were the documented way to track them.
+    if not (policy.version is not None or lookup.cache.version is not None or lookup.cache.files):
+        fault = wrong_call_results.describe_unrecorded_files(function)
+        check(unrecorded, fault, derive_key("accepted files", key))
+    old = [entry for entry in store.find([key]).get(key, ()) if has_old_call_results(entry.name)]
+    fault = wrong_call_results.describe_constant_test(function)
+    check(old, fault, derive_key("accepted results", key))
 
 
 def _check_command_state(lookup: CacheLookup, calls: CachedCalls, function: Any, name: str) -> None:
@@ -66,12 +67,10 @@ def _check_command_state(lookup: CacheLookup, calls: CachedCalls, function: Any,
         return
     stored = lookup.store.find({calls.key, *last.keys})
     old = [entry for key in last.keys for entry in stored.get(key, ())]
-    code = ""
-    if calls.key in last.keys:
+    if can_keep := calls.key in last.keys:
         # The key covers the state, unless a version replaces it. Inline calls have always seen it.
-        code = derive_key("accepted command state", calls.key)[:CODE_DIGITS]
         has_version = calls.fingerprint.name is not None
-        is_affected = has_version and not lookup.is_inline and code not in lookup.cache.take_over
+        is_affected = has_version and not lookup.is_inline
     else:
         # If a part has changed, the calls would be repeated anyway.
         now = FeedRun.of(calls.feed).parts
@@ -82,22 +81,36 @@ def _check_command_state(lookup: CacheLookup, calls: CachedCalls, function: Any,
         from map_reduce.migrations.wrong_call_results import describe_missed_state
 
         if fault := describe_missed_state(function):
-            raise _wrong_results_error(lookup, old, name, fault, code)
+            digest = derive_key("accepted command state", calls.key)
+            _apply_choice(lookup, old, name, fault, digest, can_keep=can_keep)
 
 
-def _wrong_results_error(
-    lookup: CacheLookup, old: Sequence[CacheEntry], name: str, fault: str, code: str
-) -> ConfigError:
-    """Return the error for old results. ``code`` is empty if this run cannot take them over."""
-    # Jobs share their results, so these can be listed under other names.
-    labels = sorted({*lookup.store.read_labels(old).values()}) or [lookup.job_name]
-    commands = " and ".join(f"`{format_clear_command(lookup.session, one)}`" for one in labels)
-    offer = (
-        f'. To keep the results, pass options=Options(cache=Cache(take_over="{code}")) in one run, '
-        "or --take-over in the shell"
-    )
-    return ConfigError(
-        f"{name} has cached results that can be wrong, because {fault}. To make the calls again, "
-        f"give the step a new version, or run {commands}, which deletes all results of that job"
-        f"{offer if code else ''}"
+def _apply_choice(
+    lookup: CacheLookup,
+    old: Sequence[CacheEntry],
+    name: str,
+    fault: str,
+    digest: str,
+    *,
+    can_keep: bool = True,
+) -> bool:
+    """Return True if the user keeps old results. Delete them if the user wants new calls.
+
+    Args:
+        digest: the source of the ``take_over`` codes.
+
+    Raises:
+        ConfigError: the user has not chosen yet.
+    """
+    keep, repeat = digest[:CODE_DIGITS], digest[-CODE_DIGITS:]
+    if repeat in lookup.cache.take_over:
+        lookup.store.delete(old)
+        return False
+    if can_keep and keep in lookup.cache.take_over:
+        return True
+    keeping = f'To keep them, add take_over="{keep}" to your Cache(…) for one run. '
+    raise ConfigError(
+        f"{name} has cached results that can be wrong, because {fault}. "
+        f"{keeping if can_keep else ''}To delete this step's results and make its calls again, add "
+        f'take_over="{repeat}" to your Cache(…). In the shell, the flag is --take-over'
     )

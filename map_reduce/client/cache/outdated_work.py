@@ -32,16 +32,16 @@ def outdated_work_error(session: Session, name: str) -> ConfigError:
     return ConfigError(
         "the cache has outdated entries from an earlier release of map-reduce. They can hold "
         f"results that have been corrected since, so {name} cannot reuse them and might repeat "
-        f"costly work. To accept that, run `{format_clear_command(session, '--outdated')}`, and "
+        f"costly work. To accept that, run `{_format_clear_command(session)}`, and "
         "start this run again. The command keeps all results of steps with call limits. But such "
         "a step is called again if earlier steps now give it other items or batches, as with live "
         "data; calls_max= limits those calls"
     )
 
 
-def format_clear_command(session: Session, *arguments: str) -> str:
-    """Return a ``map-reduce cache clear`` command that selects the session's cache in any shell."""
-    words = ["map-reduce", "cache", "clear", *arguments]
+def _format_clear_command(session: Session) -> str:
+    """Return a command that clears the outdated entries of the session's cache, in any shell."""
+    words = ["map-reduce", "cache", "clear", "--outdated"]
     # A shared folder outlasts its cluster, as under Slurm, so it is named directly.
     shared = session.cluster.shared_cache_folder
     if not (session.is_embedded or shared):

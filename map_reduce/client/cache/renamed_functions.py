@@ -234,8 +234,8 @@ def _format_reuse_suggestion(name: Name, others: Sequence[Namesake]) -> str:
         differences.setdefault(code, found)
     offers = " ".join(
         f"Since {'they' if number == 0 else 'others'} were stored, "
-        f"{'; '.join(differences[code]) or _UNKNOWN_CHANGE}. If they are still right, pass "
-        f'options=Options(cache=Cache(take_over="{code}")) in one run, or --take-over in the shell.'
+        f"{'; '.join(differences[code]) or _UNKNOWN_CHANGE}. If they are still right, add "
+        f'take_over="{code}" to your Cache(…) for one run, or pass --take-over in the shell.'
         for number, code in enumerate([*differences][:OFFERS_MAX])
     )
     return redact(

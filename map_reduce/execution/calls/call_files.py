@@ -52,6 +52,8 @@ class CallFileRecorder:
         if list_paths(values):
             # Digesting a large file would block the other calls.
             await asyncio.to_thread(log.add_item, values)
+        if paths := self._earlier.built.find(values):
+            await asyncio.to_thread(log.add_built_paths, paths)
         return log
 
     @contextmanager

@@ -157,8 +157,8 @@ class FileCheck:
         keep, repeat = (self._derive_code(choice, offered_ms) for choice in _CHOICES)
         text = (
             f"{describe_change(changed[0])}, so cached results can be outdated. A step with call "
-            "limits repeats them only with your consent. If they are still right, keep them: pass "
-            f'options=Options(cache=Cache(take_over="{keep}")) in one run, or --take-over in the '
+            "limits repeats them only with your consent. If they are still right, keep them: add "
+            f'take_over="{keep}" to your Cache(…) for one run, or pass --take-over in the '
             f'shell. To repeat the calls whose files have changed, pass take_over="{repeat}" '
             "instead. If you restore the file, the results are reused"
         )

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from types import CodeType
 
+from map_reduce.execution.files.built_paths import BuiltPaths
 from map_reduce.execution.files.function_code import FunctionCode, assigns_shared_variable
 from map_reduce.fingerprints.file_states import UNTRUSTED, read_state
 from map_reduce.messages.call_cache import FileRole, FileState
@@ -67,6 +68,7 @@ class EarlierReads:
         function: without it, only the reads that are passed to :meth:`exchange` are known.
 
     Attributes:
+        built: finds the paths that the function builds from its items.
         set_ups: the ``per_worker`` functions that the function can call.
         kept_set_ups: those whose values it can keep, so that a later call does not fetch them.
     """
@@ -87,6 +89,7 @@ class EarlierReads:
             for memo in code.memos
             for inner in FunctionCode(memo).functions[:1]
         }
+        self.built = BuiltPaths(code)
         self.set_ups = code.set_ups
         self.kept_set_ups = FunctionCode((*loaders, *code.memos)).set_ups
         # The script can have run this code for an earlier job, whose files no longer matter.

@@ -16,6 +16,7 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from itertools import chain
 from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
@@ -62,6 +63,7 @@ class FileLog:
         self._bytes_max = bytes_max
         # These are all keyed by absolute paths. A listed folder's key ends with a separator.
         self._named: dict[str, FileState] = {}
+        self._built: dict[str, FileState] = {}
         self._returned: dict[str, str] = {}
         self._read: dict[str, FileState] = {}
         self._updated: set[str] = set()
@@ -92,6 +94,13 @@ class FileLog:
                 if key not in self._named and not self._is_written(key):
                     self._named[key] = self._read_state(path, FileRole.ITEM)
         return bool(paths)
+
+    def add_built_paths(self, paths: Iterable[str]) -> None:
+        """Record the results of ``BuiltPaths.find``, before the call."""
+        with paused():
+            for path in paths:
+                if (key := os.path.abspath(path)) not in self._built:
+                    self._built[key] = self._read_state(path, FileRole.OTHER)
 
     def list_item_states(self) -> list[FileState]:
         """Return the states that :meth:`add_item` has recorded."""
@@ -196,6 +205,9 @@ class FileLog:
         }
         for key, state in earlier.exchange(reads, self._is_output).items():
             self._read.setdefault(key, state)
+        earlier.built.forget_folders_of(chain(self._opened, self._written, self._named))
+        for key in filter(earlier.built.covers, self._built):
+            self._read.setdefault(key, self._built[key])
         for maker in earlier.set_ups:
             log = SET_UP_LOGS.get(maker)
             if log is not None and (log.is_used_unseen or maker in earlier.kept_set_ups):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from functools import cache, partial
@@ -39,6 +40,7 @@ JOINS_MAX = 10_000
 """Maximum number of combinations of a folder and a name that are tried."""
 
 _MEMO = type(cache(len))
+_READING_NAME = re.compile(r"open|load|imread|read_\w+")
 _WRITING_NAMES = frozenset(("makedirs", "mkdir", "touch", "write_text", "write_bytes"))
 _WRITING_MODES = frozenset(kind + rest for kind in "awx" for rest in ("", "b", "t", "+", "b+"))
 
@@ -93,6 +95,26 @@ class FunctionCode:
             if name not in outputs and not path.endswith(".log"):
                 paths.append(path)
         return paths
+
+    def list_folders(self) -> list[str]:
+        """Return the existing folders that the code names, even at the end of a query."""
+        names = self.texts - self._outputs
+        names |= {os.path.dirname(re.split("['\" ]", text)[-1]) for text in names}
+        names |= {os.path.join(folder, name) for folder in self._code_folders for name in names}
+        return [
+            name
+            for name in sorted(filter(os.path.isdir, names))
+            if not _is_general_folder(os.path.realpath(name))
+        ]
+
+    def has_reading_line(self) -> bool:
+        """Return whether the code calls something whose name suggests that it reads a file."""
+        codes = (part for one in self.functions for part in inner_code(one.__code__))
+        return any(
+            any(map(_READING_NAME.fullmatch, words)) and not _is_writing_line(words)
+            for code in codes
+            for words in _iter_lines(code)
+        )
 
     def list_base_names(self) -> set[str]:
         """Return the last component of each string that the code names."""
@@ -219,13 +241,15 @@ def _iter_literals(constants: Iterable[Any]) -> Iterator[str]:
 
 def _find_output_words(code: CodeType) -> set[str]:
     """Return the names and literals in the lines that write a file, or create a folder."""
-    lines = ({*_iter_literals(operands)} for operands in list_operands_by_line(code))
-    return {
-        word
-        for words in lines
-        if words & _WRITING_NAMES or ("open" in words and words & _WRITING_MODES)
-        for word in words
-    }
+    return {word for words in filter(_is_writing_line, _iter_lines(code)) for word in words}
+
+
+def _iter_lines(code: CodeType) -> Iterator[set[str]]:
+    return ({*_iter_literals(operands)} for operands in list_operands_by_line(code))
+
+
+def _is_writing_line(words: set[str]) -> bool:
+    return bool(words & _WRITING_NAMES or ("open" in words and words & _WRITING_MODES))
 
 
 def _is_general_folder(folder: str) -> bool:

@@ -31,7 +31,7 @@ def list_paths(values: Sequence[Any]) -> list[str]:
     """
     paths: dict[str, None] = {}
     checked = set()
-    for value, is_whole in _iter_texts(values):
+    for value, is_whole in iter_leaves(values, (str, PurePath, os.DirEntry)):
         if isinstance(value, str):
             text = str.__str__(value)
             is_name = is_whole or "." in text or "/" in text[1:] or os.sep in text[1:]
@@ -63,14 +63,14 @@ def _exists(path: str) -> bool:
         return False
 
 
-def _iter_texts(values: Sequence[Any]) -> Iterator[tuple[Any, bool]]:
-    """Yield each string and path object, and whether it is one of the values itself."""
+def iter_leaves(values: Sequence[Any], kinds: tuple[type, ...]) -> Iterator[tuple[Any, bool]]:
+    """Yield each object of some types, and whether it is one of the values itself."""
     found = [*values]
     seen: set[int] = set()
     # This is a breadth-first search, so the list grows during the loop.
     for number, value in enumerate(found):
         kind = type(value)
-        if issubclass(kind, (str, PurePath, os.DirEntry)):
+        if issubclass(kind, kinds):
             yield value, number < len(values)
         elif kind not in SCALARS and id(value) not in seen:
             seen.add(id(value))

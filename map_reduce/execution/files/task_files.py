@@ -101,7 +101,15 @@ class TaskFiles(FileLog):
                 self._job.watches[site] = PathWatch(), EarlierReads(root)
         watch, earlier = self._job.watches[site]
         self._earlier.add(earlier)
-        return watch.wrap(function, self, has_output=has_output, skip=skip)
+        watched = watch.wrap(function, self, has_output=has_output, skip=skip)
+
+        def call(*arguments: Any) -> Any:
+            with self._lock:
+                self.add_built_paths(earlier.built.find(arguments[skip:]))
+            return watched(*arguments)
+
+        vars(call)["__wrapped__"] = function
+        return call if earlier.built else watched
 
     def take_states(self, *, has_calls: bool) -> list[FileState]:
         """Return the states of the partial output that has just ended, and start the next one.

@@ -72,7 +72,7 @@ CASES = {
     "prompt": lambda: read([1]).map(prompt, retry=1).collect(),
     "prompt, version": lambda: read([1]).map(prompt, version="1").collect(),
     "column": lambda: read([{"n": 1}]).with_column("text", document, "n").collect(),
-    "cheap column": lambda: read([{"n": 1}]).with_column("m", lambda n: n + 1, "n").collect(),
+    "column without files": lambda: read([{"n": 1}]).with_column("m", called, "n").collect(),
     "step": lambda: read([1, 2]).map(called).sort().collect(),
     "version": lambda: read([1, 2], Options(cache=Cache(version="1"))).map(called).collect(),
     "by item": by_item,
@@ -220,39 +220,42 @@ def test_paid_results_that_can_be_wrong_stop_the_run_until_kept_or_cleared(versi
         assert calls == 0
 
     cleared = "constant, job"
-    run_suggested_command(versions, stopped.pop(cleared)[0], monkeypatch)
-    codes = (re.findall(r'take_over="(\w+)"', error)[0] for error, _ in stopped.values())
+    offers = {name: re.findall(r'take_over="(\w+)"', error) for name, (error, _) in stopped.items()}
+    codes = (repeat if name == cleared else keep for name, (keep, repeat) in offers.items())
     with monkeypatch.context() as patch:
         patch.setenv("CODES", " ".join(codes))
         assert run(versions, None, CONSTANTS) == without_calls(then) | {cleared: then[cleared]}
     assert run(versions, None, CONSTANTS) == without_calls(then)
 
 
-def test_old_results_without_file_states_are_not_served_after_an_edit(versions, monkeypatch):
-    def run_with_code(name):
-        error, calls = run(versions, None, [name])[name]
-        assert ("do not record their files" in error, calls) == (True, 0)
+@pytest.mark.parametrize("on_ring", [False, pytest.param(True, marks=pytest.mark.posix)])
+def test_old_results_without_file_states_are_kept_or_repeated_by_choice(
+    versions, on_ring, monkeypatch
+):
+    def start(version):
+        return versions.node(version, "--slots", "1") if on_ring else nullcontext("embedded")
+
+    def write(text):
+        for name in "prompt.txt", "1.md":
+            (versions.home / name).write_text(text)
+
+    write("old")
+    readers, others = ["prompt", "column"], ["prompt, version", "column without files"]
+    with start("0.11.0") as address:
+        then = run(versions, "0.11.0", readers + others, address)
+    write("new")
+    with start(None) as address:
+        flags = ["--address", address] if on_ring else []
+        versions.run(None, "-m", "map_reduce", "cache", "clear", "--outdated", *flags)
+        stopped = run(versions, None, readers + others, address)
+        errors = [stopped.pop(name)[0] for name in readers]
+        assert stopped == without_calls({name: then[name] for name in others})
+        (keep, _), (_, repeat) = (re.findall(r'take_over="(\w+)"', error) for error in errors)
+        expected = without_calls(then) | {"column": [[{"n": 1, "text": "new"}], 1]}
         with monkeypatch.context() as patch:
-            patch.setenv("CODES", re.findall(r'take_over="(\w+)"', error)[0])
-            return run(versions, None, [name])[name]
-
-    prompt, document = versions.home / "prompt.txt", versions.home / "1.md"
-    prompt.write_text("old")
-    document.write_text("old")
-    unaffected = ["prompt, version", "cheap column"]
-    then = run(versions, "0.11.0", ["prompt", "column", *unaffected])
-    versions.clear_outdated()
-    assert run(versions, None, ["prompt"]) == {"prompt": [["old"], 0]}
-
-    for text in "new", "newer":
-        prompt.write_text(text)
-        assert run_with_code("prompt") == [["old"], 0]
-        assert run(versions, None, ["prompt"]) == {"prompt": [["old"], 0]}
-    assert run(versions, None, unaffected) == without_calls({one: then[one] for one in unaffected})
-
-    document.write_text("new")
-    run_suggested_command(versions, run(versions, None, ["column"])["column"][0], monkeypatch)
-    assert run(versions, None, ["column"]) == {"column": [[{"n": 1, "text": "new"}], 1]}
+            patch.setenv("CODES", f"{keep} {repeat}")
+            assert run(versions, None, readers + others, address) == expected
+        assert run(versions, None, readers + others, address) == without_calls(expected)
 
 
 def test_paid_results_of_0_11_0_are_reused_unless_their_origin_was_invented(versions):

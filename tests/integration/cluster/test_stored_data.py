@@ -64,7 +64,6 @@ from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Retry, ServerI
 from map_reduce import Skip, TextRecords, WholeFiles
 from map_reduce import counter, maps, origin, per_worker, reducers
 from map_reduce.cli import main
-from map_reduce.errors import ConfigError
 
 LOG = os.path.abspath("calls.log")
 CACHE, PAID = Options(cache=True), Options(cache=Cache(version="1"))
@@ -232,21 +231,10 @@ def ask_many(texts):
 async def ask_many_later(texts):
     return ask_many(texts)
 
-def keep_column(file, name, function, *columns, **arguments):
-    """Add a column, and agree to keep old results that do not record their files."""
-    def run(options):
-        rows = server.read(Csv(file), options=options)
-        return rows.with_column(name, function, *columns, **arguments).collect()
-    try:
-        return run(CACHE)
-    except ConfigError as error:
-        [code] = re.findall(r'take_over="([0-9a-f]+)"', str(error))
-        return run(Options(cache=Cache(take_over=code)))
-
 def steps_since_0_7_0():
     sales = server.read(Csv("sales.csv"), options=CACHE)
-    yield "column, calls", keep_column("sales.csv", "name", ask, "city", "amount")
-    yield "async column, calls", keep_column("sales.csv", "size", ask_later, "city")
+    yield "column, calls", sales.with_column("name", ask, "city", "amount").collect()
+    yield "async column, calls", sales.with_column("size", ask_later, "city").collect()
     for function in ask_many, ask_many_later:
         batched = sales.with_column("name", function, "city", batch_size=2, dedupe=True)
         yield f"column by {function.__name__}, calls", batched.collect()
@@ -389,9 +377,10 @@ def wrappers():
         file.write("id,day\\n" + "".join(f"{number},{number % 9}\\n" for number in range(250)))
     packed = server.read(Csv("many.csv")).sort("day").start()
     yield "packed rows", job(packed, lambda _, row: [(called(row)["day"], 1)], add)
+    cities = server.read(Csv("cities.csv"), options=CACHE)
     for function, size in (ask_both, None), (ask_pairs, 2), (ask_pairs_later, 2):
-        named = keep_column("cities.csv", "name", function, "city", "country", batch_size=size)
-        yield f"{function.__name__}, calls", named
+        named = cities.with_column("name", function, "city", "country", batch_size=size)
+        yield f"{function.__name__}, calls", named.collect()
     words = server.read(["a", "a"], options=CACHE)
     yield "equal items with a default, calls", words.map(ask, dedupe=True, default="").collect()
 

@@ -297,7 +297,7 @@ def call(server, rate, version, **cache):
         print(*server.map(prices.price, [2], retry=1, version=version, options=options))
     except ConfigError as error:
         print("stopped" if "changes shop.prices.RATES" in str(error) else error)
-        return re.findall('take_over="(.*)"', str(error))
+        return re.findall('take_over="([0-9a-f]+)"', str(error))
 def main():
     version = sys.argv[1] or None
     with ServerInterface("embedded", slots=1, quiet=True) as server:
@@ -317,7 +317,7 @@ def main():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("version", "lines", "calls"), [("", "2 stopped 2 10", "xx"), ("1", "2 stopped 2 2", "x")]
+    ("version", "lines", "calls"), [("", "2 stopped 10 10", "xx"), ("1", "2 stopped 2 2", "x")]
 )
 def test_calls_that_missed_command_state_need_a_decision(version, lines, calls, tmp_path):
     write(tmp_path, PAID)

@@ -309,6 +309,7 @@ class ItemMemo:
             found = self._find(call, digest, lookup, expands=expands)
         if found is not None:
             return found[0]
+        call.files.add_built_paths(self._earlier.built.find(values))
         # The list has the only reference, so that any other shows that the result is shared.
         held = [call.run(function, *arguments)]
         if has_state:
