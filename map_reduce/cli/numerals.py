@@ -42,7 +42,6 @@ class Numerals:
     where: str
     parse: Callable[[Any], Any]
     is_strict: bool = False
-    advice: str = "Wrap each value in num(…) to use its number, or in str(…) to use its text"
 
     def add(self, *values: Any) -> Any:
         """Add the terms of ``a + b + …``. Codes may have been meant to be concatenated."""
@@ -130,7 +129,7 @@ class Numerals:
     def _make_error(self, values: Sequence[Any]) -> FunctionError:
         return FunctionError(
             f"{self.where}: the values {shown([*values])} give one result as numbers, and another "
-            f"as text. {self.advice}"
+            "as text. Wrap each value in num(…) to use its number, or in str(…) to use its text"
         )
 
 

@@ -80,8 +80,6 @@ class Query:
             notation = notation._replace(separator=self._map.separator)
             if self._map.is_number and not self._map.decimal:
                 self._map = self._map.with_decimal(notation.recognised)
-            if self._map.value is not None and not self._map.is_number:
-                self._check_rankings(self._map.value, notation)
         self.notation = notation
         self._convert = self._choose_conversion()
         self._filters = [
@@ -311,27 +309,6 @@ class Query:
         is_text = isinstance(function, Inline) and function.returns_string_value
         convert = self._convert or (str if is_text else None)
         return pairs.flat_map(steps.WithNumber(convert, counter, **options))
-
-    def _check_rankings(self, field: int | str, notation: Notation) -> None:
-        """Wrap reducers such as ``max``, so that they do not compare numbers as strings."""
-        advice = (
-            f"To compare numbers, write number={field!r} instead of value={field!r}. To compare "
-            "text, write --reduce 'max(values, key=str)', or the same with min or sorted"
-        )
-        where = f"--map {self._options.map!r}"
-        checks = Numerals(where, notation.to_number_or_text, is_strict=True, advice=advice)
-        wrapped = {
-            name: steps.RankingOfTexts(part, checks)
-            for name, part in self._reducers.items()
-            if isinstance(part, reducers.Reducer)
-            and _is_comparing_reducer(part)
-            and not _is_arithmetic(part)
-        }
-        if wrapped:
-            checked: Any = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
-            # Cache keys are derived from the original reducer.
-            checked.unchecked = self._reduce
-            self.functions["reduce"] = checked
 
     def _add_key_value_steps(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Add the steps that extract ``--key`` and ``--value`` from the records."""

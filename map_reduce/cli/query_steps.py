@@ -234,35 +234,6 @@ def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
     return key, aggregates[0] if names == ("",) else dict(zip(names, aggregates, strict=True))
 
 
-class RankingOfTexts(Reducer):
-    """Wraps a reducer such as ``max``, and rejects strings that rank differently as numbers."""
-
-    def __init__(self, ranking: Reducer, checks: Numerals) -> None:
-        super().__init__(ranking.name)
-        self._ranking = ranking
-        self._checks = checks
-
-    def __reduce__(self) -> Any:
-        return RankingOfTexts, (self._ranking, self._checks)
-
-    def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        values = as_list(expand_left(as_list(values)))
-        for batch in in_batches(values):
-            self._check(batch)
-        return self._ranking(key, values)
-
-    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        # An error leaves the values uncombined, so the final call raises it again.
-        self._check([*expand_left(values)])
-        return self._ranking.combine(key, values)
-
-    def _check(self, values: Sequence[Any]) -> None:
-        if len(texts := {value for value in values if type(value) is str}) > 1:
-            # The sorting makes ties, such as "1" and "1.0", independent of the set's order.
-            ordered = sorted(texts, reverse=self.name == "max")
-            self._checks.order({"min": min, "max": max}.get(self.name, sorted), ordered)
-
-
 def _is_missing(value: Any) -> bool:
     if isinstance(value, str):
         return value.strip() in MISSING

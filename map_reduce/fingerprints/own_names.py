@@ -30,7 +30,7 @@ _NAMES_BY_SPELLING = {
     "calls": "Retry",
     "cli.expressions": "Inline Notation",
     "cli.query_steps": (
-        "AwaitedWithRecordKey HalfOfPairs ItemsOf KeyAndValue NumeralsInOrder RankingOfTexts "
+        "AwaitedWithRecordKey HalfOfPairs ItemsOf KeyAndValue NumeralsInOrder "
         "WithNumber WithRecordKey counted_in_total counted_pair in_total key_of row_as_pair "
         "summed_pair value_of without_key"
     ),

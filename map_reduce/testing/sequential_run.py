@@ -10,6 +10,7 @@ from map_reduce.client.inputs.inference import with_columns
 from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.maps import column_names
+from map_reduce.reducers.text_order import with_order_checks
 from map_reduce.reducers import Reducer, as_reducer
 from map_reduce.testing.input_records import InputRecord, read_records, recognise_map
 from map_reduce.util.blocking import BlockingCaller
@@ -59,7 +60,7 @@ def run_loop(
     sort_values: bool | Callable[[Any], Any] = False,
 ) -> dict[Any, Any]:
     """Map, group and reduce the records in the current thread. See :func:`sequential`."""
-    function = as_reducer(reduce)
+    function = with_order_checks(as_reducer(reduce))
     if combine is reduce and isinstance(function, Reducer):
         # A built-in reducer's final result is not a value that it could reduce again.
         combine = None

@@ -37,7 +37,10 @@ _NAMED_DATE = re.compile(r"\d\d?-[A-Za-z]{3}-\d\d(\d\d)?")
 
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
-_PLACEHOLDER = re.compile(UNKNOWN_VALUE)
+_PLACEHOLDER = re.compile(rf"{UNKNOWN_VALUE}|#[A-Z/0]+[!?]")
+"""Matches missing values, and the errors of a spreadsheet, such as #DIV/0!."""
+
+_INFINITY = re.compile(r"(?ai)[-+]?inf(inity)?")
 _DIGITS_AS_ZERO = str.maketrans("123456789", "0" * 9)
 _WORD = "word"
 
@@ -78,6 +81,8 @@ def _read(cell: str) -> dict[str, Any]:
         return {form: day for form, day in days.items() if 0 < day[1] <= 12 and 0 < day[2] <= 31}
     if _NAMED_DATE.fullmatch(cell):
         return _read_named_date(cell)
+    if _INFINITY.fullmatch(cell):
+        return dict.fromkeys(".,", float(cell))
     cell = cell.removesuffix("%")
     # Two points without a comma are a version number or an IP address.
     is_numeral = _NUMERAL.fullmatch(cell) and ("," in cell or cell.count(".") < 2)
@@ -118,13 +123,14 @@ def check_ranking(
     count: int | None = None,
     *,
     reverse: bool = False,
-    skips_missing: bool = False,
+    reducer: str = "",
 ) -> None:
     """Raise AmbiguousKeysError if a column's values have another order than its strings.
 
     Args:
         count: how many of the first cells are in the result, or None for all.
-        skips_missing: whether a missing value would be omitted, instead of being the smallest.
+        reducer: the name of the reducer that ranks, if any. It would omit a missing value, which
+            is otherwise the smallest.
     """
     witnesses = find_witnesses(cells)
     if any(map(is_word, witnesses)):
@@ -132,13 +138,14 @@ def check_ranking(
     texts = sorted({*witnesses}, reverse=reverse)
     readings = {text: _read(text) for text in texts if not _PLACEHOLDER.fullmatch(text)}
     # Outside a named column, a string such as "12,34" is more probably a pair of ids.
-    if not isinstance(name, str) and all(re.fullmatch(r"\d+,\d+", text) for text in readings):
+    is_named = reducer or isinstance(name, str)
+    if not is_named and all(re.fullmatch(r"\d+,\d+", text) for text in readings):
         return
     for notation in _list_notations(readings.values()):
         ranks = {
             value: at for at, value in enumerate(sorted(r[notation] for r in readings.values()))
         }
-        missing = math.inf if skips_missing and not reverse else -math.inf
+        missing = math.inf if reducer and not reverse else -math.inf
         sign = -1 if reverse else 1
         ranked = [
             (sign * (ranks[readings[text][notation]] if text in readings else missing), text)
@@ -148,7 +155,7 @@ def check_ranking(
         for (rank, text), (best, other) in zip(ranked[:count], best_from, strict=False):
             if best < rank:
                 low, high = sorted((text, other))
-                raise AmbiguousKeysError(_describe(low, high, name, notation, readings))
+                raise AmbiguousKeysError(_describe(low, high, name, notation, readings, reducer))
 
 
 def _list_notations(readings: Iterable[dict[str, Any]]) -> Iterator[str]:
@@ -159,7 +166,7 @@ def _list_notations(readings: Iterable[dict[str, Any]]) -> Iterator[str]:
 
 
 def _describe(
-    low: str, high: str, name: str | int | None, notation: str, readings: dict[str, dict[str, Any]]
+    low: str, high: str, name: str | int | None, notation: str, readings: dict[str, dict[str, Any]], reducer: str
 ) -> str:
     is_date = "%" in notation
     if is_date:
@@ -170,11 +177,19 @@ def _describe(
         kind = "int" if all(type(one[notation]) is int for one in readings.values()) else "float"
     typed = suggest_type(name, kind)
     if not isinstance(name, str):
+        subject = "items" if name is None else "keys"
+        place = "in a map or in types="
+        confirmation = f"a function such as {suggest_function(name)}"
+        if reducer:
+            subject = f"values of reducers.{reducer}"
+            place += ", or write number= instead of value= in fields(…)" * (not is_date)
+            confirmation = f"key=str to reducers.{reducer}"
+        if reducer in ("min", "max"):
+            confirmation = f"the function lambda key, values: {reducer}(values, key=str)"
         return (
-            f"the {'items' if name is None else 'keys'} are compared as text, so {high!r} ranks "
-            f"above {low!r}. To compare them as {'dates' if is_date else 'numbers'}, convert them "
-            f"with {kind}, in a map or in types=. For text order, pass a function such as "
-            f"{suggest_function(name)}"
+            f"the {subject} are compared as text, so {high!r} ranks above {low!r}. To compare them "
+            f"as {'dates' if is_date else 'numbers'}, convert them with {kind}, {place}. For text "
+            f"order, pass {confirmation}"
         )
     if placeholders := [text for text in (low, high) if text and text not in readings]:
         typed = f"{typed[:-1]}, missing={placeholders!r})"

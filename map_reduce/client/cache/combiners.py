@@ -62,9 +62,6 @@ def describe_combining(
         combiner = reduce
     else:
         combiner = combine
-    if is_builtin:
-        # The checks that the command line adds to a reducer do not change any values.
-        combiner = getattr(combiner, "unchecked", combiner)
     fingerprint = fingerprint_code(
         {"combine": combiner}, Cache(version=cache.version), is_inline=is_inline
     )
