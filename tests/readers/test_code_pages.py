@@ -26,6 +26,8 @@ def to_csv(names):
     [
         ("Köln|Zürich|São Paulo", "cp1252"),
         ("£5|20 °C|12 €|it\u2019s \u2013 “new”", "cp1252"),
+        ("Íñigo Muñoz|Óscar Peña|Andrés Cárdenas|Jesús Marín", "cp1252"),
+        ("Niccolò Cantù|Mosè Calò|Totò Lanzà", "cp1252"),
         (CZECH, "cp1250"),
         (RUSSIAN, "cp1251"),
         ("Ayşe Yılmaz|Çağrı Doğan|Işıl Aydın", "cp1254"),

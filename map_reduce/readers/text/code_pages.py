@@ -27,6 +27,9 @@ LEAD_MIN = 2
 CONFIDENCE_MIN = 0.02
 """Minimum confidence for a code page other than cp1252. Tables score much lower than prose."""
 
+BYTES_MIN = 3
+"""Minimum number of non-ASCII bytes for a code page other than cp1252. Fewer can be damage."""
+
 _WESTERN = "cp1252"
 
 _DOUBLE_BYTE = ("cp932", "gb18030", "cp949", "cp950")
@@ -36,18 +39,16 @@ _WINDOWS = (*(f"cp{number}" for number in (874, *range(1250, 1259))), *_DOUBLE_B
 _RIVALS = ("cp850", "cp852", "cp866", "mac-roman", "iso8859-2", "koi8-r", "euc_jis_2004")
 """Encodings that are ranked but never chosen, so that their text is not taken for a code page's."""
 
-_SIGNS = re.compile(
-    rb"[\x80\x92\xa0\xa7\xa9\xae\xb0\xb2\xb5]"
+_USUAL_WESTERN = re.compile(
+    rb"[\x80\x92\xa0\xa7\xa9\xae\xb0\xb2\xb5%b]"
     rb"|(?<![A-Za-z])[\x84\x93\x96\x97]|[\x85\x93\x94\x99](?![A-Za-z])"
-    rb"|(?<![A-Za-z])[\xa3\xbd](?![A-Za-z])"
+    rb"|(?<![A-Za-z])[\xa3\xbd](?![A-Za-z])" % "ÁÄÉÍÑÓÖÚÜßàáäèéìíñòóöùúü".encode(_WESTERN)
 )
-"""Matches cp1252's signs, such as €, °, £ and curly quotes, where they cannot be part of a word.
+"""Matches cp1252's signs, such as € and curly quotes, and the usual letters of Western names.
 
-They belong to no language, so chardet's ranking of a text without other characters is arbitrary.
+chardet's ranking of a text without other characters is arbitrary: it takes £ for Thai, and Spanish
+names for Hungarian. So such a text is cp1252, or an error if another code page clearly leads.
 """
-
-_LATIN_LETTERS = "ÄÉÖÜßäéöü".encode(_WESTERN)
-"""The letters that all Latin code pages share. A text with no others has only one reading."""
 
 _UTF_8 = re.compile(
     rb"[\xc2-\xc5\xce-\xd1\xd7-\xd9\xe0-\xf4](?:(?<=[\xc2-\xd9])[\x80-\xbf]"
@@ -103,13 +104,12 @@ def _find_utf_8(data: bytes, code_page: str) -> re.Match[bytes] | None:
 
 def _choose_code_page(text: bytes) -> str:
     """Return the code page of lines that are not UTF-8, or "" if there is too little evidence."""
-    if _SIGNS.sub(b"", text).translate(None, _LATIN_LETTERS).isascii():
-        return _WESTERN
     # Imported lazily, because it takes 0.1 s, and few files need it.
     import chardet
 
     ranking = chardet.detect_all(
-        text,
+        # Numbers and repeated words would outweigh the evidence.
+        b" ".join(dict.fromkeys(re.findall(rb"[^\d,\s]+", text))),
         ignore_threshold=True,
         include_encodings=(*_WINDOWS, *_RIVALS),
         compat_names=False,
@@ -132,10 +132,14 @@ def _choose_code_page(text: bytes) -> str:
         for reading, confidence in confidences.items()
         if reading in code_pages and "\ufffd" not in reading
     ]
-    if dict(valid).get(_WESTERN, 0.0) > WESTERN_RATIO_MIN * best:
+    western = dict(valid).get(_WESTERN, 0.0)
+    if western > WESTERN_RATIO_MIN * best:
         return _WESTERN
     (code_page, first), (_, second), *_ = *valid, ("", 0.0), ("", 0.0)
+    if _USUAL_WESTERN.sub(b"", text).isascii():
+        return _WESTERN if first < max(CONFIDENCE_MIN, LEAD_MIN * western) else ""
     if code_page in _DOUBLE_BYTE:
         # Japanese names in EUC-JP rank a little higher as Chinese.
         second = [*confidences.values(), 0.0][1]
-    return code_page if first >= max(best, CONFIDENCE_MIN, LEAD_MIN * second) else ""
+    is_clear = first >= max(best, CONFIDENCE_MIN, LEAD_MIN * second)
+    return code_page if is_clear and len(re.findall(rb"[\x80-\xff]", text)) >= BYTES_MIN else ""
