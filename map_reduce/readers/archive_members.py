@@ -69,7 +69,7 @@ def _members_with_data(
         if _MACOS_FOLDER in parts or is_system_file(own_name):
             continue
         if stream is None:
-            choice.record_skipped(name, _LINK)
+            choice.record_skipped(name, _LINK, can_be_table=not is_hidden)
         elif any(part in _TOOL_FOLDERS for part in parts):
             choice.record_skipped(name, "in a tool's folder")
         elif (head := _read_head(stream)) == b"":

@@ -24,6 +24,7 @@ _is_number = re.compile(r"(?i)\W{0,3}\d[\d.,'\s]*(e[+-]?\d+)?\s*\W?").fullmatch
 _is_number_or_date = re.compile(r"\W{0,3}\d[-+\d.,:/ TZeE]*\W?").fullmatch
 _is_year = re.compile(r"(19|20)\d\d").fullmatch
 _is_unit = re.compile(r"(?!\W*\d).{1,20}").fullmatch
+_is_unit_label = re.compile(r"(?i)units?:?|[(\[].*[)\]]").fullmatch
 _is_unknown = re.compile(UNKNOWN_VALUE).fullmatch
 _digit_pattern = partial(re.compile(r"\d+").sub, "0")
 
@@ -197,10 +198,11 @@ def _has_names(first: list[str], others: list[list[str]]) -> bool:
 
 
 def _has_units(first: list[str], others: list[list[str]]) -> bool:
-    """Return whether ``first`` looks like a row of units, with words only in numeric columns."""
+    """Return whether ``first`` looks like a row of units, with words in the numeric columns."""
     if len(others) < 2 or not all(map(_is_unit, filter(None, first))):
         return False
     cells = [*zip(first, _find_numeric_columns(others), strict=True)]
-    if any(cell.strip(" -") for cell, is_numeric in cells if not is_numeric):
-        return False
-    return not all(_is_unknown(cell) for cell, is_numeric in cells if is_numeric)
+    units = {cell for cell, is_numeric in cells if is_numeric and not _is_unknown(cell)}
+    labels = [cell for cell, is_numeric in cells if not is_numeric and cell.strip(" -")]
+    # A row of data can have a name and one word for its missing numbers, as in Bob,absent,absent.
+    return len(units) > 1 or (bool(units) and all(map(_is_unit_label, labels)))

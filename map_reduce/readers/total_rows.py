@@ -29,6 +29,9 @@ _LABEL = re.compile(
     r"|totaal|итого|всего|合計|合计|总计|總計|합계"
 )
 _LABEL_START = re.compile(rf"(?:{_LABEL.pattern.removeprefix('(?i)')})\b", re.IGNORECASE)
+_LABEL_END = re.compile(rf"\b(?:{_LABEL.pattern.removeprefix('(?i)')})[ :]*$", re.IGNORECASE)
+"""Matches the end of a subtotal's label, such as "North Total"."""
+
 _STATISTIC = re.compile(r"(?i)average|avg|mean|median|count|min(imum)?|max(imum)?")
 
 
@@ -47,7 +50,21 @@ def check_no_total_row(rows: Sequence[Sequence[str]], source: str, reader: str) 
         is_statistic = _STATISTIC.fullmatch(next(filter(None, row), "").strip(" :"))
         if is_statistic or not any(map(_parse_numbers, row)):
             continue
-        if _is_total(row, rows[:-count]):
+        above = rows[:-count]
+        subtotals = [at for at in range(1, len(above)) if _is_subtotal(above[at])]
+        data = [other for other in above if not _is_subtotal(other)]
+        # The last row can be the subtotal of the last group, without a grand total.
+        group = above[subtotals[-1] + 1 :] if subtotals else ()
+        is_total = _is_total(row, data)
+        if subtotals and (is_total or _is_total(row, group)):
+            example = shortened(", ".join(above[subtotals[-1]]))
+            raise ambiguous_input(
+                f"{source} has rows that seem to be totals of other rows, such as "
+                f"{example!r} and {shortened(', '.join(row))!r}. "
+                f"To read all rows, pass {reader}(…, skip_last=0) or --skip-last 0. If they are "
+                "totals, also drop them with filter or --where"
+            )
+        if is_total:
             what = "it" if count == 1 else "it and the rows below it"
             raise ambiguous_input(
                 f"{source} ends with a row that seems to be the total of the others: "
@@ -58,8 +75,8 @@ def check_no_total_row(rows: Sequence[Sequence[str]], source: str, reader: str) 
         return
 
 
-def _has_label(row: Sequence[str]) -> bool:
-    return any(_LABEL.fullmatch(cell.strip(" :")) for cell in row)
+def _is_subtotal(row: Sequence[str]) -> bool:
+    return any(map(_LABEL_END.search, row)) and any(map(_parse_numbers, row))
 
 
 def _parse_numbers(cell: str) -> list[float]:
@@ -74,10 +91,8 @@ def _parse_numbers(cell: str) -> list[float]:
     return values and [values[0], values[-1]]
 
 
-def _is_total(row: Sequence[str], above: Sequence[Sequence[str]]) -> bool:
-    # Subtotals are not part of the sum.
-    data = [other for other in above if not _has_label(other)]
-    is_labelled = _has_label(row)
+def _is_total(row: Sequence[str], data: Sequence[Sequence[str]]) -> bool:
+    is_labelled = any(_LABEL.fullmatch(cell.strip(" :")) for cell in row)
     label_at = next((at for at, cell in enumerate(row) if _LABEL_START.match(cell.strip())), None)
     if label_at is None:
         has_text = any(cell and not _parse_numbers(cell) for cell in row)

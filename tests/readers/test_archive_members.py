@@ -115,6 +115,13 @@ def test_skipped_members_are_listed_in_a_warning(archive, read, name, data):
     assert read(Files(path, members="*.log")) == ["a"]
 
 
+def test_link_to_a_table_is_an_error_until_members_are_chosen(tmp_path, read):
+    path = write_tar(tmp_path / "a.tar.gz", {"a.csv": "n\n1\n", "b.csv": LINK})
+    with pytest.raises(InputUnreadableError, match=r"rows would be missing: 'b\.csv'.*members="):
+        read(Csv(path))
+    assert read(Csv(path, members="a.csv")) == [{"n": "1"}]
+
+
 def test_link_matching_members_pattern_is_skipped_with_warning(archive, read):
     with pytest.warns(MapReduceWarning, match=r"'b\.log' \(links"):
         assert read(Files(archive({"a.log": "a", "b.log": LINK}), members="*.log")) == ["a"]

@@ -150,6 +150,8 @@ TOTAL = "Total:,19,6"
     [
         ([HEADER, ",EUR,"], {}, "units", [3, 4]),
         (["", HEADER, "-,$,[d]"], {}, "units", [3, 4]),
+        ([HEADER, "name,EUR,d"], {}, "units", [3, 4]),
+        ([HEADER, "Unit,EUR,"], {}, "units", [3, 4]),
         (["Bath,1,2"], {}, "seem to be data", [3]),
         ([HEADER.upper()], {"header": HEADER.split(",")}, "repeats the names", [3]),
     ],
@@ -162,6 +164,27 @@ def test_hints_for_doubtful_first_rows_work(tmp_path, source, save, above, how, 
     for (names, lines), count in zip(hints, counts, strict=True):
         header = {"header": HEADER.split(",")} if names else {}
         assert len(records(source(path, skip_lines=int(lines), **header), tmp_path)) == count
+
+
+@both_formats
+def test_first_row_with_one_word_for_its_numbers_is_data(tmp_path, source, save):
+    path = save(tmp_path, [HEADER, "Bath,closed,closed", *ROWS])
+    assert len(records(source(path), tmp_path)) == 4
+
+
+@both_formats
+@pytest.mark.parametrize(
+    "rows",
+    [
+        ["a,1", "b,2", "Subtotal,3", "c,4", "d,1", "Subtotal,5"],
+        ["a,1", "b,2", "North Total,3", "c,4", "South Total,4", "Grand Total,7"],
+    ],
+)
+def test_subtotals_raise_until_they_are_confirmed(tmp_path, source, save, rows):
+    path = save(tmp_path, ["city,Total", *rows])
+    with pytest.raises(InputUnreadableError, match=r"totals of other rows.*skip_last=0.*filter"):
+        records(source(path), tmp_path)
+    assert len(records(source(path, skip_last=0), tmp_path)) == 6
 
 
 def test_hints_for_group_names_above_the_header_work(tmp_path):

@@ -49,9 +49,12 @@ class FileSelectionTracker:
         self._other_tables: list[str] = []
         self._has_table = False
 
-    def record_skipped(self, name: str, reason: str) -> None:
-        """Record a skipped file for the warning."""
+    def record_skipped(self, name: str, reason: str, *, can_be_table: bool = False) -> None:
+        """Record a skipped file for the warning, or for an error if it is named like a table."""
         self._skipped.setdefault(reason, []).append(name)
+        is_table = _infer_format(name) in ("csv", "jsonl") and not is_document(name)
+        if can_be_table and is_table and self._kind in _FORMATS:
+            self._other_tables.append(name)
 
     def accepts(self, name: str, *, is_hidden: bool = False) -> bool:
         """Return whether to read a file. Not for empty files, which need no warning."""
@@ -63,9 +66,7 @@ class FileSelectionTracker:
         if named in own:
             self._has_table = True
         elif named in foreign or is_document(name) or is_hidden or _MARKER.search(name):
-            self.record_skipped(name, "of another kind")
-            if named in ("csv", "jsonl") and not (is_hidden or is_document(name)):
-                self._other_tables.append(name)
+            self.record_skipped(name, "of another kind", can_be_table=not is_hidden)
             return False
         elif not is_archive_name(name):
             self._unknown.append(name)
@@ -91,7 +92,7 @@ class FileSelectionTracker:
         """
         if self._other_tables:
             raise ambiguous_input(
-                f"{where} also has tables of another format, whose rows would be missing: "
+                f"{where} also has links or tables of another format, whose rows would be missing: "
                 f"{_format_names(self._other_tables)}. {hint}"
             )
         # Spark writes JSON Lines files with the extension .json. Treat such files as tables if no
