@@ -20,7 +20,6 @@ from typing import Any
 
 from map_reduce.errors import InputTypeError, InputUnreadableError, shortened
 from map_reduce.util.native import compiled, kinds_of
-from map_reduce.util.user_warnings import warn
 
 BATCH_ROWS = 1 << 12
 
@@ -48,8 +47,8 @@ def open_if_stream(data: Any) -> Any:
     has_items = hasattr(kind, "__iter__") or hasattr(kind, "__getitem__") or is_frame(data)
     # The items of arro3 and nanoarrow objects cannot be pickled.
     if not has_items or _get_library_name(data) in ("arro3", "nanoarrow"):
-        return _warn_if_empty(_read_stream(data))
-    return _warn_if_empty(data) if isinstance(data, Iterator) else data
+        return _read_stream(data)
+    return data
 
 
 def _read_stream(stream: Any) -> Iterator[Any]:
@@ -74,22 +73,6 @@ def _read_stream(stream: Any) -> Iterator[Any]:
                     "this column or such rows where the stream is made"
                 )
             yield from rows_of(batch.schema.names, columns)
-
-
-def _warn_if_empty(items: Iterable[Any]) -> Iterator[Any]:
-    """Yield the items of an Arrow stream, and warn if there are none.
-
-    An exhausted stream is indistinguishable from the stream of an empty table.
-    """
-    is_empty = True
-    for item in items:
-        is_empty = False
-        yield item
-    if is_empty:
-        warn(
-            "the Arrow stream has no rows. If it has been read before, pass a new one, or reuse "
-            "the pipeline of the first read()"
-        )
 
 
 def lazy_frame_method(data: object) -> str:

@@ -16,7 +16,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from direct_reading import NO_WARNINGS, raises, warns_once
+from direct_reading import NO_WARNINGS, raises
 
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.readers import frames, placeholders
@@ -375,8 +375,7 @@ def test_only_streams_without_own_items_are_read_as_rows(monkeypatch):
         False,
     ]
     for empty in (ArrowStream(table[:0]), pa.RecordBatchReader.from_batches(table.schema, [])):
-        with warns_once("has no rows"):
-            assert [*frames.open_if_stream(empty)] == []
+        assert [*frames.open_if_stream(empty)] == []
     with raises("column 'd'"):
         list(frames.open_if_stream(ArrowStream(pa.table({"d": INVALID_DATES}))))
 

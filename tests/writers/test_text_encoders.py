@@ -10,7 +10,6 @@ from decimal import Decimal
 import pytest
 
 from map_reduce.errors import OutputError
-from map_reduce.util.user_warnings import logged_warnings
 from map_reduce.writers import aligned, csv_results, text
 from map_reduce.writers.csv_cells import csv_row_formatter, protect_formula
 from map_reduce.writers.csv_results import FileColumns
@@ -98,19 +97,6 @@ def test_unwritable_items_are_shown_with_the_reason(monkeypatch):
     ]:
         with pytest.raises(OutputError, match=reason):
             item_encoder(format)(item)
-
-
-def test_warning_needs_json_containers_in_all_of_the_first_strings():
-    encode_result, encode_item = text.json_encoders()
-    for values, warns in [
-        (['{"a": NaN}', " [1, 2]", '["a"]', "unchecked"], True),
-        (["[1, 2]", "[1, 2]", "text"], False),
-        *(([value], False) for value in ("12", "{}", "[1]", "[1, 2", '"[a,"', ["[1, 2]"], 1)),
-    ]:
-        for lines in ([*map(encode_item, values)], [encode_result("k", one) for one in values]):
-            with logged_warnings(raises=False) as log:
-                text.warn_if_encoded_twice(lines)
-            assert len(log.as_tuple()) == warns, lines
 
 
 def test_escaped_bytes_are_restored_and_other_surrogates_are_replaced():

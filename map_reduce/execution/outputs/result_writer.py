@@ -36,7 +36,7 @@ from map_reduce.system.files import open_for_writing
 from map_reduce.util.native import compiled
 from map_reduce.writers.formats import make_packer, split_format
 from map_reduce.writers.text import encode_lines as bytes_of_lines
-from map_reduce.writers.text import result_to_lines, warn_if_encoded_twice
+from map_reduce.writers.text import result_to_lines
 
 INLINE_BYTES_MAX = 64 << 10
 """Maximum size of an output that is sent inline in the attempt's outcome, instead of as a file."""
@@ -230,8 +230,6 @@ class TextWriter(ResultWriter):
             self._keys_of_texts = 0
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        if not self.encoded_bytes and self._format.startswith("json"):
-            warn_if_encoded_twice(values)
         return b"\n".join([*values, b""]) if type(values[0]) is bytes else bytes_of_lines(values)
 
     def _append(self, data: bytes) -> None:
