@@ -38,6 +38,7 @@ from map_reduce.util.written_numbers import (
     DecimalMarkError,
     parse_number,
     parse_plain_number,
+    report_currency,
 )
 
 __all__ = ["fields", "groups", "lines", "lower_words", "matches", "words"]
@@ -244,6 +245,8 @@ class MatchedGroups(_ConfiguredMap):
             return [(match.group(*self.fields), 1) for match in matched]
         pairs = [(match.group(*self.fields), match[self.value]) for match in matched]
         if self._is_number:
+            for _, text in pairs:
+                report_currency(text or "", f"the group {self.value!r}")
             return [(found, parse_number(text)) for found, text in pairs if text]
         return pairs
 
@@ -343,7 +346,7 @@ class Fields(_ConfiguredMap):
         get_key = _tuple_getter(places[: len(self.fields)])
         is_single, has_value, is_number = self.is_single, self.value is not None, self.is_number
         row_type = dict if has_names else list
-        mark, has_points = self.decimal, self.decimal in (UNKNOWN, ".")
+        has_points = self.decimal in (UNKNOWN, ".")
 
         def pick(key: Any, record: Any) -> MappedPairs:
             if type(record) is row_type:
@@ -356,7 +359,7 @@ class Fields(_ConfiguredMap):
                 value = parts[value_place] if has_value else 1
                 if is_number and type(value) is str:
                     if "." not in value or not has_points:
-                        value = int(value) if value.isdecimal() else parse_number(value, mark)
+                        value = int(value) if value.isdecimal() else self._to_number(value)
                     # x - x is NaN, and therefore true, only if x is not finite.
                     elif (value := float(value)) - value:
                         return self._pick_checked(key, record)
@@ -413,7 +416,9 @@ class Fields(_ConfiguredMap):
             return value
         try:
             if isinstance(value, str):
-                return parse_number(value, self.decimal)
+                number = parse_number(value, self.decimal)
+                report_currency(value, f"the field {self.value!r}")
+                return number
             is_bytes = isinstance(value, bytes | bytearray)
             return parse_plain_number(value) if is_bytes else _exact_number(value)
         except DecimalMarkError as error:

@@ -358,17 +358,21 @@ class _NumeralCallInserter(ast.NodeTransformer):
 
     def __init__(self, flag: str) -> None:
         self.operands: list[ast.expr] = []
-        self._is_value = flag == "value"
+        self._flag = flag
+        self._keys: list[ast.expr] = []
 
     def rewrite(self, tree: ast.expr) -> ast.expr:
-        rewritten: ast.expr = self.visit(copy.deepcopy(tree))
+        tree = copy.deepcopy(tree)
+        cells = tree.elts if isinstance(tree, ast.Tuple) else [tree]
+        self._keys = {"key": cells, "map": cells[:-1]}.get(self._flag, [])
+        rewritten: ast.expr = self.visit(tree)
         return rewritten
 
     def visit_BinOp(self, node: ast.BinOp) -> ast.AST:
         is_sum = isinstance(node.op, ast.Add)
         terms = _list_terms(node) if is_sum else [node.left, node.right]
         is_clear = any(map(_is_text, terms)) or all(map(_is_converted, terms))
-        if is_sum and not self._is_value and not any(map(_is_number, terms)):
+        if is_sum and self._flag != "value" and not any(map(_is_number, terms)):
             # Slices are usually concatenated on purpose, for example to build a key from a date.
             is_clear |= any(map(_is_slice, terms))
         if not is_sum and (is_clear or type(node.op) not in _OPERATORS):
@@ -378,7 +382,7 @@ class _NumeralCallInserter(ast.NodeTransformer):
             return reduce(lambda left, right: ast.BinOp(left, ast.Add(), right), terms)
         self.operands += copy.deepcopy(terms)
         if is_sum:
-            return _call("add", *terms)
+            return _call("add", ast.Constant(node in self._keys), *terms)
         return _call("calculate", ast.Constant(_OPERATORS[type(node.op)]), *terms)
 
     def visit_Compare(self, node: ast.Compare) -> ast.AST:

@@ -43,11 +43,11 @@ class Numerals:
     parse: Callable[[Any], Any]
     is_strict: bool = False
 
-    def add(self, *values: Any) -> Any:
-        """Add the terms of ``a + b + …``. Codes may have been meant to be concatenated."""
+    def add(self, is_key: bool, *values: Any) -> Any:
+        """Add the terms of ``a + b + …``. Codes and keys may be meant to be concatenated."""
         if (numbers := self.to_numbers(values)) is not None:
-            is_strict = self.is_strict or (_are_strings(values) and any(map(_CODE.match, values)))
-            return self._apply(_add, values, numbers, is_strict)
+            can_be_text = _are_strings(values) and (is_key or any(map(_CODE.match, values)))
+            return self._apply(_add, values, numbers, self.is_strict or can_be_text)
         if all(map(_is_missing, values)) and sum(map(bool, values)) > 1 and not self.is_strict:
             return math.nan
         return _add(*values)

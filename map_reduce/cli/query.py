@@ -20,7 +20,6 @@ from map_reduce.calls import is_async
 from map_reduce.cli import query_steps as steps
 from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation
 from map_reduce.cli.functions import REFERENCE, load_functions, load_record_function, split_reducers
-from map_reduce.cli.numerals import Numerals
 from map_reduce.cli.tables import Layout
 from map_reduce.errors import ConfigError, FunctionError, shortened
 from map_reduce.readers.detection.names import detect_format_from_name
@@ -199,17 +198,14 @@ class Query:
             items = self._apply_reducers(items)
         elif self._options.top is not None:
             items = self._read_values(items.map(steps.counted_pair))
-        return self._sort(items) if self._options.sort else items
+        return self.sort(items) if self._options.sort else items
 
-    def _sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
-        """Sort the items, ordering numeric fields by value.
-
-        Keys that a map function returns are sorted in the same way as in a job.
-        """
+    def sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
+        """Sort the items, ordering numeric fields and keys by value."""
         of_pairs = self.layout.value_names is not None
         function = self._map or self._key or self._value
-        has_fields = self._map_takes_only_record if self._map else function is not None
-        if not has_fields or (isinstance(function, Inline) and function.returns_string):
+        is_text = isinstance(function, Inline) and function.returns_string
+        if function is None or is_text:
             return items.sort(steps.key_of if of_pairs else steps.whole_item)
         mark = self.notation.decimal or self.notation.recognised
         return items.sort(steps.NumeralsInOrder("," if mark == "," else ".", of_pairs))

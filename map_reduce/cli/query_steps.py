@@ -5,16 +5,14 @@ from __future__ import annotations
 import inspect
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.cli.numerals import MISSING, Numerals
+from map_reduce.cli.numerals import MISSING
 from map_reduce.counters import counter, origin
 from map_reduce.errors import FunctionError
-from map_reduce.reducers import Reducer
-from map_reduce.reducers.batching import as_list, in_batches
-from map_reduce.reducers.ready_made import expand_left
+from map_reduce.util.written_numbers import report_currency
 
 NO_KEY = ()
 """The key of a total over all records. It is empty, so it adds no columns to the output."""
@@ -216,7 +214,10 @@ class WithNumber:
             return value
         if self.convert in (None, str):
             return None if _is_missing(value) else value
-        return read_number(self.convert, value)
+        number = read_number(self.convert, value)
+        if type(value) is str and isinstance(number, int | float):
+            report_currency(value, "--value or --map")
+        return number
 
 
 def read_number(convert: Any, value: Any) -> Any:

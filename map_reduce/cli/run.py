@@ -26,7 +26,6 @@ from map_reduce.cli.output import (
     write_summary,
 )
 from map_reduce.cli.query import Query
-from map_reduce.cli.query_steps import NumeralsInOrder
 from map_reduce.cli.run_input import apply_detected_decimal_mark, choose_input, load_query
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.submission import equal_job_policy
@@ -36,15 +35,11 @@ from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import format_cluster_flags
 from map_reduce.util.schema import UNKNOWN, Column, Schema
-from map_reduce.util.user_warnings import warn
 from map_reduce.writers.formats import look_up_format
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.handle import PipelineHandle
     from map_reduce.client.pipeline.pipeline import Pipeline
-
-KEYS_CHECKED = 1000
-"""Number of sorted keys that are inspected, to suggest a numeric order."""
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -189,7 +184,8 @@ def _start_job(
 ) -> JobHandle:
     functions = query.functions
     format = options.format or "jsonl"
-    tasks_save = options.output is not None and options.by is None
+    # The results of a sorted job pass through another step before they are saved.
+    tasks_save = options.output is not None and options.by is None and not options.sort
     return server.startup(
         files,
         functions["map"],
@@ -202,14 +198,19 @@ def _start_job(
     )
 
 
+def _start_pairs(results: Pipeline[Any], options: argparse.Namespace) -> PipelineHandle[Any]:
+    """Start a pipeline whose results are printed, or saved like those of a job."""
+    if options.output is None:
+        return results.start()
+    return results._start_as_job(options.format or "jsonl")
+
+
 def _start_pipeline(
     results: Pipeline[Any], query: Query, options: argparse.Namespace
 ) -> AbstractContextManager[PipelineHandle[Any]]:
-    if options.output is None:
-        return nullcontext(results.start())
+    if options.output is None or query.has_job_style_results:
+        return nullcontext(_start_pairs(results, options))
     format = options.format or "jsonl"
-    if query.has_job_style_results:
-        return nullcontext(results._start_as_job(format))
     convert = query.layout.to_row if options.partition_by else query.layout.converter(format)
     saving = choose_save_options(options)
     schema = _find_columns(results, query) if look_up_format(format).kind != "text" else UNKNOWN
@@ -260,15 +261,15 @@ def _wait_and_output_results(
         # Save the bad records first, because `| head` can terminate the command while it prints.
         if options.bad_records is not None:
             job.save_bad_records(options.bad_records)
+        output = job
+        if options.sort and query.is_plain_job:
+            output = _sort_by_value(server, job, query, options)
         if options.output is None:
-            results = iter(job.stream())
-            sorts_as_job = options.sort and query.has_job_style_results
-            first = list(islice(results, KEYS_CHECKED if sorts_as_job else 1))
-            if sorts_as_job:
-                _suggest_numeric_order([key for key, _ in first])
+            results = iter(output.stream())
+            first = list(islice(results, 1))
             printer.print(chain(first or query.results_for_empty_input(), results))
         else:
-            save_output(job, options, query.functions.get("by"))
+            save_output(output, options, query.functions.get("by"))
     except (MapError, ReduceError) as error:
         print(f"map-reduce: {error}", *query.expression_errors.values(), sep="\n", file=sys.stderr)
         if options.on_bad_record == "fail":
@@ -283,10 +284,23 @@ def _wait_and_output_results(
     return 0
 
 
-def _suggest_numeric_order(keys: list[Any]) -> None:
-    are_digits = all(type(key) is str and key.isdecimal() for key in keys)
-    if are_digits and keys != sorted(keys, key=NumeralsInOrder(".", of_pairs=False)):
-        warn("--sort orders a map function's strings as text. To sort numerically, use --key")
+def _sort_by_value(
+    server: ServerInterface,
+    job: JobHandle | PipelineHandle[Any],
+    query: Query,
+    options: argparse.Namespace,
+) -> JobHandle | PipelineHandle[Any]:
+    """Return a job's results with numerals in the order of their values. A job sorts them as text.
+
+    Raises:
+        BadKeyError: that changes the order, but ``--by`` needs the job itself.
+    """
+    job.wait()
+    pairs = server.read(job)
+    if options.by is None:
+        return _start_pairs(query.sort(pairs), options)
+    pairs.sort(0).start().wait()
+    return job
 
 
 def _retry_from_flags(options: argparse.Namespace) -> Retry | int | None:

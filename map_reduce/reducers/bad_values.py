@@ -1,49 +1,23 @@
-"""Lets a reducer skip single values instead of their whole key, if a run allows bad records."""
+"""Lets ``aggregate`` skip single rows instead of their whole key, if a run allows bad records."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from types import NoneType
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 from map_reduce.reducers.deviation import _Stdev
 from map_reduce.reducers.figures import Figure, FiguresReducer
 from map_reduce.reducers.number_types import NOT_ADDABLE
 from map_reduce.reducers.quantiles import Quantile
 from map_reduce.reducers.ready_made import COUNT, MultiValueResult, _SummingReducer
+from map_reduce.reducers.skipping import SKIPPED, ValueSkipper
 from map_reduce.util.native import kinds_of
-
-SKIPPED: Any = object()
-"""Sentinel that is returned in place of the result of a skipped key."""
 
 _ROW_COUNT = Figure("<rows>", COUNT, position=None, skips_none=False, column="")
 
 _ROWS = frozenset((tuple,))
-
-
-class ValueSkipper(Protocol):
-    """Receives the bad values of the key that is being reduced."""
-
-    def skip(self, item: Any, error: Exception) -> None:
-        """Report an item as a bad record. Raise if it cannot be skipped on its own."""
-
-    def call(self, function: Callable[[Any, Any], Any], first: Any, second: Any) -> Any:
-        """Call a user's function, and roll back its counters if it raises."""
-
-
-@runtime_checkable
-class SkipsValues(Protocol):
-    """A reduce function for which each value is an item that can be skipped."""
-
-    def reduce_good_values(self, key: Any, values: Any, skipper: ValueSkipper) -> Any:
-        """Reduce a key without its bad values. Raise if no value can be blamed.
-
-        Return :data:`SKIPPED` if all values were bad.
-        """
-
-    def count_items(self, values: Any) -> int:
-        """Return the number of items that are lost if a key with these values is skipped."""
 
 
 class SkippingFiguresReducer(FiguresReducer):

@@ -2,7 +2,7 @@
 
 A combiner keeps the witnesses of its strings (``util/text_ranking.py``) beside its result, so the
 final call has the same verdict as if it had all values. That module is imported lazily, because
-every worker imports this one.
+few groups have strings.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from map_reduce.reducers.batching import as_list, in_batches
+from map_reduce.reducers.batching import in_batches
 from map_reduce.reducers.dicts import _DictReducer
 from map_reduce.reducers.ready_made import (
     Left,
@@ -46,7 +46,6 @@ class CheckedRanking(Reducer):
         return CheckedRanking, (self.ranking,)
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        values = as_list(values)
         result = self.ranking(key, values)
         if self._are_suspect([result]):
             check_text_order(self.ranking, values)
@@ -80,7 +79,7 @@ def can_be_numerals(values: list[Any]) -> bool:
     return not all(map(is_word, {value for value in values if type(value) is str}))
 
 
-def check_text_order(ranking: Reducer, values: list[Any], column: str | None = None) -> None:
+def check_text_order(ranking: Reducer, values: Iterable[Any], column: str | None = None) -> None:
     """Raise AmbiguousKeysError if a group's result depends on the type of its strings."""
     from map_reduce.util.text_ranking import check_ranking, find_witnesses
 

@@ -10,8 +10,8 @@ from map_reduce.client.inputs.inference import with_columns
 from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.maps import column_names
-from map_reduce.reducers.text_order import with_order_checks
 from map_reduce.reducers import Reducer, as_reducer
+from map_reduce.reducers.text_order import with_order_checks
 from map_reduce.testing.input_records import InputRecord, read_records, recognise_map
 from map_reduce.util.blocking import BlockingCaller
 from map_reduce.util.ordering import in_order

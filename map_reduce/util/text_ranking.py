@@ -166,7 +166,12 @@ def _list_notations(readings: Iterable[dict[str, Any]]) -> Iterator[str]:
 
 
 def _describe(
-    low: str, high: str, name: str | int | None, notation: str, readings: dict[str, dict[str, Any]], reducer: str
+    low: str,
+    high: str,
+    name: str | int | None,
+    notation: str,
+    readings: dict[str, dict[str, Any]],
+    reducer: str,
 ) -> str:
     is_date = "%" in notation
     if is_date:

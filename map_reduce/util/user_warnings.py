@@ -10,6 +10,9 @@ the script as a :class:`MapReduceWarning` that points to the user's line::
 
 Warnings are deduplicated by *subject* within a run. If a thousand tasks find the same problem in a
 thousand files, the user sees only the first warning.
+
+A *finding* takes the same route, but is never shown as a warning. It serves a check that no task
+can decide alone, and that the script decides when the job has finished.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ WARNINGS_MAX = 20
 
 CHARACTERS_MAX = 1000
 
+_FINDING = "finding: "
+
 _INTERMEDIATE_PACKAGES = ("contextlib", "asyncio", "multiprocessing")
 """Packages whose stack frames can appear between the user's code and this library."""
 
@@ -50,7 +55,7 @@ class WarningLog:
     def add(self, subject: str, text: str) -> None:
         if subject not in self._texts:
             self._texts[subject] = text
-            if self._raises and subject not in self._issued:
+            if self._raises and subject not in self._issued and not is_finding(subject):
                 raise_warning(text)
 
     def as_tuple(self) -> Warnings:
@@ -86,10 +91,34 @@ def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
     log = _log.get()
     if _process_logs and (of_process or log is None):
         log = _process_logs[0]
-    if log is None:
-        raise_warning(text)
-    else:
+    if log is not None:
         log.add(subject or text, text)
+    elif not is_finding(subject):
+        raise_warning(text)
+
+
+def report_finding(check: str, kind: str, problem: str) -> None:
+    """Record a kind of value that a task has seen, for a check that allows only one kind.
+
+    Args:
+        problem: the error message if the job finds several kinds. "" passes the check instead.
+    """
+    warn(problem, subject=f"{_FINDING}{check}\t{kind}")
+
+
+def is_finding(subject: str) -> bool:
+    """Return whether a warning's subject is from :func:`report_finding`."""
+    return subject.startswith(_FINDING)
+
+
+def find_failed_check(warnings: Warnings) -> str:
+    """Return the error message that follows from a finished job's findings, or ""."""
+    checks: dict[str, list[str]] = {}
+    # A full list can have lost the finding that passes a check.
+    for subject, text in warnings if len(warnings) < WARNINGS_MAX else ():
+        if is_finding(subject):
+            checks.setdefault(subject.rpartition("\t")[0], []).append(text)
+    return next((texts[-1] for texts in checks.values() if len(texts) > 1 and all(texts)), "")
 
 
 def start_process_warning_log() -> None:

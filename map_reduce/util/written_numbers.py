@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Any, TypeVar, overload
 
+from map_reduce.util.user_warnings import report_finding
+
 Number = TypeVar("Number")
 
 UNKNOWN = ""
@@ -119,6 +121,18 @@ def parse_with_each_decimal_mark(
                 # The number is too large.
                 return {}
     return values
+
+
+def report_currency(text: str, column: object) -> None:
+    """Record the currency that a column's amount has lost, so that a job with several fails."""
+    for sign in find_currencies([text]):
+        report_finding(
+            f"currency of {column}",
+            sign,
+            f"the values of {column} have different currencies, such as {sign}, which a number "
+            "would lose. Convert them with your own function. To ignore the currencies in the "
+            "shell, wrap the value in num(…), as in --value 'num(f[2])'",
+        )
 
 
 def find_currencies(texts: Iterable[str]) -> Iterator[str]:

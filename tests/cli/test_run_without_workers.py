@@ -223,9 +223,8 @@ def test_flags_of_a_plain_job_become_its_options(submit):
         assert submit(flags)["options"] == Options(**{"cache": False} | fields), flags
 
 
-def test_plain_job_is_sorted_saved_and_released_as_requested(submit):
+def test_plain_job_is_saved_and_released_as_requested(submit):
     for flags, expected, calls in (
-        ("--sort", (True, False, ""), ["stream"]),
         ("--sort-values --head 1", (False, True, ""), ["stream", "release"]),
         ("--output o", (False, False, "jsonl"), ["save", "release"]),
         ("--output o --write-header", (False, False, "csv"), ["save", "release"]),

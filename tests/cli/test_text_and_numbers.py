@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import pickle
 from pathlib import Path
@@ -9,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from map_reduce.cli.expressions import Inline, Notation
-from map_reduce.cli.query import Query
 from map_reduce.errors import FunctionError
 
 ROW = {"a": "9", "b": "10", "c": "9.0", "de": "10,5", "code": "009", "none": "", "int": 9}
@@ -137,6 +137,7 @@ def _files(working_folder):
     Path("nulls.jsonl").write_text('{"n": null}\n{"n": "N/A"}\n' * 20)
     Path("lands.csv").write_text("c\nNA\nDE\nDE\n")
     Path("de.csv").write_text("a;b\n1,5;2,25\n1.200;0,5\n")
+    Path("money.csv").write_text("k,n\na,$10\nb,USD 5\na,€10\n", encoding="utf-8")
     Path("prose.txt").write_text("a line of text\nline\n")
 
 
@@ -195,6 +196,8 @@ def _files(working_folder):
             "7\n",
             ": 2",
         ),
+        ("money.csv --value 'num(row[\"n\"])' --reduce sum", "25\n", ""),
+        ('money.csv --where \'"€" not in row["n"]\' --value n --reduce sum', "15\n", ""),
         ("gaps.csv --value n --reduce first,sum", "\t17\n", ": 2\n"),
     ],
 )
@@ -213,6 +216,10 @@ def test_commands_print_expected_output_and_warnings(shell, arguments, expected,
         ("seats.csv --where 'row == \"2\"' --reduce count", 'row["row"]'),
         ("seats.jsonl --where 'line == \"A\"'", 'row["line"]'),
         ("lands.csv --value c --reduce count_distinct", "str("),
+        ("money.csv --value n --reduce sum", "different currencies"),
+        ("money.csv --value 'row[\"n\"]' --reduce max", "different currencies"),
+        ('money.csv --map \'fields("k", number="n")\' --reduce sum', "different currencies"),
+        ('seats.csv --key \'row["row"] + row["n"]\' --reduce count', "num("),
         ('seats.csv --map \'fields("row", value="n")\' --reduce max', "number="),
         ('seats.csv --map \'fields("row", value="n")\' --reduce count,max', "number="),
     ],
@@ -223,14 +230,35 @@ def test_ambiguous_command_fails_even_if_bad_records_are_skipped(shell, argument
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_files")
-@pytest.mark.parametrize(("column", "reduce"), [("k", "max"), ("k", "count,max")])
-def test_ranking_check_does_not_change_cache_keys(shell, monkeypatch, column, reduce):
-    command = f'gaps.csv --map \'fields("k", value="{column}")\' --reduce {reduce} --cache'
-    with monkeypatch.context() as without_check:
-        without_check.setattr(Query, "_check_rankings", lambda *_: None)
-        stored = shell(command)
-    assert shell(command) == stored
-    assert "mapped nothing" in shell.messages
+@pytest.mark.parametrize("flags", ["", "--where NF", "--retry 2", "--sort-values value"])
+def test_numerals_of_a_map_function_are_sorted_by_value(shell, flags):
+    command = f"seats.csv --map 'fields(\"n\")' --reduce count --sort {flags}"
+    assert shell(command) == "5\t1\n9\t1\n10\t1\n"
+    shell(f"{command} --output out.jsonl --single-file --mode overwrite")
+    assert [json.loads(line)[0] for line in Path("out.jsonl").read_text().splitlines()] == [
+        "5",
+        "9",
+        "10",
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_files")
+def test_sort_with_by_rejects_only_numerals_in_another_order(shell):
+    flags = "--reduce count --sort --by 'key[:0] + \"all\"' --output by"
+    assert "as text" in shell(f"seats.csv --map 'fields(\"n\")' {flags}", status=1)
+    shell(f"seats.csv --map 'fields(\"row\")' {flags}")
+    assert [path.read_text() for path in Path("by").glob("all*")] == ['["1", 1]\n["2", 2]\n']
+
+
+@pytest.mark.parametrize(("text", "flag"), [("{}", "key"), ("1, {}", "key"), ("{}, 1", "map")])
+def test_sum_of_numerals_in_a_key_needs_num_or_str(text, flag):
+    with pytest.raises(FunctionError, match=r"num.*str"):
+        evaluate(text.format('row["a"] + row["b"]'), flag=flag)
+    for wrap, key in (("num", "19"), ("str", "'910'")):
+        result = evaluate(text.format(f'{wrap}(row["a"]) + {wrap}(row["b"])'), flag=flag)
+        assert key in repr(result)
+    assert evaluate('row["a"] + row["b"] > 18', flag=flag) is True
 
 
 @pytest.mark.long

@@ -81,13 +81,6 @@ def test_numeric_strings_sort_by_value_among_other_strings():
     assert sorted(set(pairs), key=NumeralsInOrder(",", True)) == pairs
 
 
-def test_sorting_numbers_as_strings_triggers_warning(shell):
-    assert (
-        shell("months.csv --map 'fields(\"month\")' --reduce count --sort") == "1\t1\n10\t2\n2\t2\n"
-    )
-    assert "use --key" in shell.messages
-
-
 def test_csv_output_reports_number_of_escaped_formula_cells(shell):
     assert shell("formulas.csv --csv") == '"\'=k","n"\n\'=1+1,-4\n"a;=2",\'-inf\n'
     assert "changed 3 of the cells" in shell.messages

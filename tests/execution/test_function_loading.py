@@ -129,7 +129,7 @@ def test_builtin_reducers_add_their_combiners():
         (reducers.count, as_list, {}, as_list, False, False),
         (reducers.sum, None, {"save_as": "jsonl"}, reducers.sum.combine, True, True),
         (reducers.sum, as_list, {}, as_list, False, False),
-        (reducers.max, reducers.max, {}, reducers.max.combine, False, True),
+        (reducers.last, reducers.last, {}, reducers.last.combine, False, True),
         (reducers.max, reducers.max, {"sort_values": True}, None, False, False),
         (as_list, as_list, {"sort_values": True}, as_list, False, False),
         (reducers.collect, None, {}, None, False, False),

@@ -6,7 +6,7 @@ from types import MappingProxyType, SimpleNamespace
 
 import pytest
 from execution_runs import patch_everywhere
-from shuffle_fakes import collected_warnings, grouped, store_pairs, write_values
+from shuffle_fakes import grouped, store_pairs, write_values
 
 from map_reduce.errors import BadKeyError
 from map_reduce.execution.inputs.side_inputs import read_sample
@@ -199,13 +199,10 @@ def test_samples_supply_the_columns_of_a_shuffled_side(tmp_path):
     samples[1].write_bytes(writer.sample().inline)
     assert sum(weight for _, weight in read_sample(samples[1])) == 5
     for names in (["z"], []):
-        with collected_warnings() as texts:
-            join = ShuffledJoin(
-                plan.JoinGroups("outer", (1, 2), ((), names)), "kk", samples
-            ).start_task([False] * 2)
+        output = plan.JoinGroups("outer", (1, 2), ((), names))
+        join = ShuffledJoin(output, "kk", samples).start_task([False] * 2)
         [(left, right, blanks)] = join(1, [(joins.LEFT, "row", False)])
         assert (left, right, [*map(list, blanks)]) == ("row", None, [[*"badc"], names])
-        assert ["right side has no rows" in text for text in texts] == ([] if names else [True])
     write_values(writer, [dict.fromkeys(range(PART_COLUMNS_MAX))])
     assert len(writer.sample().columns) == 1
 

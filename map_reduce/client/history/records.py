@@ -50,6 +50,7 @@ from map_reduce.errors import (
 from map_reduce.messages import ENDED, Failure, Figures, JobStatus, PastJob, Progress, Tally
 from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
+from map_reduce.util.user_warnings import is_finding
 
 CANDIDATES_MAX = 1000
 """Maximum number of past jobs to fetch for an id prefix. An error message lists some of them."""
@@ -164,7 +165,7 @@ class JobRecord:
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
         if self.counters and self.state != "done":
             rows.append(("", "counters cover finished tasks; records include running tasks too"))
-        rows += [("warning", text) for _, text in self._tally.warnings]
+        rows += [("warning", text) for about, text in self._tally.warnings if not is_finding(about)]
         if self.skipped_total:
             noun = "record or key" if self.skipped_total == 1 else "records and keys"
             rows.append(("skipped", f"{self.skipped_total:,} {noun}"))

@@ -27,12 +27,17 @@ from map_reduce.client.reporting.progress_bar import print_line
 from map_reduce.client.reporting.task_output import print_stored_output_notice
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.client.results.fetch import fetch_result
-from map_reduce.errors import FunctionError, JobError, JobTimeoutError, MapReduceError
+from map_reduce.errors import BadKeyError, FunctionError, JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX
 from map_reduce.session.cluster import Session
-from map_reduce.util.user_warnings import get_collected_warnings, warn, warning_scope
+from map_reduce.util.user_warnings import (
+    find_failed_check,
+    get_collected_warnings,
+    warn,
+    warning_scope,
+)
 
 if TYPE_CHECKING:
     from map_reduce.client.explain import Explanation, JobReport
@@ -452,6 +457,9 @@ class JobControl(StoredInput):
             self._finish()
             raise to_exception(mention_unread_columns(status.failure, self._unread_columns))
         self._await_clean_ups(status.tally)
+        if problem := find_failed_check(status.tally.warnings):
+            self.release()
+            raise BadKeyError(problem)
         if warns and (status.tally.warnings or self.skipped_total):
             from map_reduce.client.reporting import job_warnings
 

@@ -9,6 +9,7 @@ from map_reduce.client.reporting.tracebacks import replace_cell_file_names
 from map_reduce.errors import shortened
 from map_reduce.messages.tally import EQUAL_ITEM_ERROR, Tally
 from map_reduce.util.plurals import format_count
+from map_reduce.util.user_warnings import is_finding
 
 EXAMPLE_CHARACTERS_MAX = 400
 
@@ -26,8 +27,9 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
     Args:
         flags: the command-line flags that select the job's cluster.
     """
+    warnings = [warning for warning in tally.warnings if not is_finding(warning[0])]
     if not (tally.records_skipped or tally.keys_skipped):
-        return list(tally.warnings)
+        return warnings
     text = (
         f"{_TOTAL_LOSS_PREFIXES.get(tally.total_loss, '')}{_count(tally)} "
         f"{_describe_outcome(tally)}. "
@@ -37,7 +39,7 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
         "For all: job.bad_records(), pipeline.start().bad_records(), "
         "or in the shell --bad-records FILE"
     )
-    return [(skipped_warning_subject(job_id), text), *tally.warnings]
+    return [(skipped_warning_subject(job_id), text), *warnings]
 
 
 def skipped_warning_subject(job_id: str) -> str:

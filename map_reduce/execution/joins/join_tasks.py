@@ -102,9 +102,7 @@ class BroadcastJoin:
         if self._is_compact and not self._is_merged:
             get_key = self._decode_matches(get_key)
         if operation.known:
-            blanks = side_columns.choose_blank_rows(
-                [self._blank] * 2, operation.known, operation.label
-            )
+            blanks = side_columns.choose_blank_rows([self._blank] * 2, operation.known)
             extra = (blanks,)
         probe = joins.make_probe(operation, self._table, get_key, extra, self._key_filter)
         if self._is_compact:
@@ -120,7 +118,7 @@ class BroadcastJoin:
             keeps_unmatched=operation.keeps_unmatched,
             keys=probed,
         )
-        return probe, lookup, partial(probed.check, is_last=has_all_records)
+        return probe, lookup, partial(probed.finish, operation.label, has_all_records)
 
     def _decode_matches(self, get_key: KeyFunction) -> KeyFunction:
         """Return a key function that also decodes the key's row in the table."""
@@ -180,5 +178,5 @@ class ShuffledJoin:
 
         if not output.known:
             return join
-        blanks = side_columns.choose_blank_rows(self._seen, output.known, output.label)
+        blanks = side_columns.choose_blank_rows(self._seen, output.known)
         return partial(side_columns.join_group_with_blank_rows, join, blanks)

@@ -1,7 +1,9 @@
 """Checks that the keys of a join's two sides fit together (``util/key_kinds.py``).
 
 In a shuffle join, the tasks that store the sides add their keys' traits to their samples. In a
-broadcast join, each task compares the keys that it probes with the traits of the table.
+broadcast join, each task compares the keys that it probes with the traits of the table. A
+conflict that depends on the absence of a trait needs all keys, so it becomes a finding
+(``util/user_warnings.py``), which any task with fitting keys overrules.
 """
 
 from __future__ import annotations
@@ -11,12 +13,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.execution.inputs.side_inputs import read_notes
+from map_reduce.plan.labels import StepLabel
 from map_reduce.util.key_kinds import (
     AmbiguousKeysError,
     KeyTraits,
     Traits,
     find_join_conflict,
 )
+from map_reduce.util.user_warnings import report_finding
 
 
 class _NotedTraits(NamedTuple):
@@ -65,16 +69,24 @@ class ProbedKeys:
         self._is_left = is_left
         self._is_whole_table = is_whole_table
 
-    def check(self, *, is_last: bool = False) -> None:
-        """Check and clear ``unchecked``. Raises AmbiguousKeysError.
-
-        Args:
-            is_last: whether all keys of the side have been probed, in this task alone.
-        """
+    def check(self) -> None:
+        """Check and clear ``unchecked``. Raises AmbiguousKeysError."""
         self._traits.add(self.unchecked)
         self.unchecked.clear()
-        if conflict := self._find_conflict(self._traits, is_last and self._is_whole_table):
+        if conflict := self._find_conflict(self._traits, is_complete=False):
             raise AmbiguousKeysError(conflict)
+
+    def finish(self, label: StepLabel, has_all_records: bool) -> None:
+        """Check the task's last keys, and report whether its keys fit the table."""
+        self.check()
+        if not (self._is_whole_table and self._traits.has_values):
+            return
+        conflict = self._find_conflict(self._traits, is_complete=True)
+        if conflict and has_all_records:
+            raise AmbiguousKeysError(conflict)
+        check = f"keys of step {label.number}"
+        for kind in ("left", "right") if conflict else ("common",):
+            report_finding(check, kind, conflict and f"{label.text}: {conflict}")
 
     def can_skip(self, columns: list[Sequence[Any]]) -> bool:
         """Return whether the rows with these key columns of a table need no check."""

@@ -15,10 +15,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.inputs.side_inputs import JoinTable, read_notes, read_table
 from map_reduce.execution.seeding.placed import Placed, without_place
-from map_reduce.plan.labels import StepLabel
 from map_reduce.plan.plan import KnownColumns
 from map_reduce.util.native import kinds_of
-from map_reduce.util.user_warnings import warn
 
 BlankRow = dict[Any, None]
 """A row that has None for each column of a join side."""
@@ -68,19 +66,12 @@ def read_table_and_columns(
     return table, blank
 
 
-def choose_blank_rows(
-    seen: Iterable[BlankRow], known: KnownColumns, label: StepLabel
-) -> tuple[BlankRow, ...]:
+def choose_blank_rows(seen: Iterable[BlankRow], known: KnownColumns) -> tuple[BlankRow, ...]:
     """Return each side's blank row, which is empty if that side can never be missing."""
-    blanks = []
-    for side, blank, names in zip(("left", "right"), seen, known, strict=True):
-        blanks.append({} if names is None else blank or dict.fromkeys(names))
-        if names is not None and not blanks[-1]:
-            warn(
-                f"{label.text}: the {side} side has no rows, so its columns are unknown, and the "
-                'merged rows lack them. End that side with select("a", "b", …) to name them'
-            )
-    return tuple(blanks)
+    return tuple(
+        {} if names is None else blank or dict.fromkeys(names)
+        for blank, names in zip(seen, known, strict=True)
+    )
 
 
 def join_group_with_blank_rows(

@@ -12,7 +12,7 @@ from typing import Any
 
 from map_reduce.execution.pipeline.value_copies import copy_all, copy_value
 from map_reduce.plan.plan import PlanFunction
-from map_reduce.reducers.bad_values import ValueSkipper
+from map_reduce.reducers.skipping import ValueSkipper
 from map_reduce.util.running_task import running_task
 
 KEY = "all items"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce.execution.seeding.seeders import SeededReduce, without_seeding
-from map_reduce.reducers.bad_values import SkipsValues
+from map_reduce.reducers.skipping import SkipsValues
 
 
 class GoodValuesReduce:

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from map_reduce import Csv, Options, reducers
+from map_reduce import Csv, Options, maps, reducers
 from map_reduce.errors import BadKeyError, ConfigError, InputError
 from map_reduce.scheduling.jobs import stages
 from map_reduce.util.key_kinds import KeyTraits, find_join_conflict
@@ -50,6 +50,9 @@ def write(tmp_path):
         ([UUID(int=1)], [str(UUID(int=1))], True),
         ([Decimal("0.1")], [0.1], True),
         (["1.0", "2.0"], ["1", "2"], True),
+        (["1.50", "2.25"], ["1.5", "2.25"], True),
+        (["3.9", "3.10"], ["3.9"], False),
+        (["3.9", "3.10"], ["3.10"], False),
         (["a", ""], ["", "b"], True),
         (["02134", "90210"], ["2134", "90210"], True),
         (["02134", "90210"], ["90210", "0"], False),
@@ -82,6 +85,7 @@ def test_group_key_must_not_mix_values_with_their_text(keys):
     [
         (["9", "100", "", None], '"a": int'),
         (["1", "2", "N/A"], r"missing=\['N/A'\]"),
+        (["9", "100", "inf", "nan", "#DIV/0!"], '"a": float'),
         (["-1", "-2"], '"a": int'),
         (["9,5", "10,25"], '"a": float'),
         (["$9.39", "$44.25"], '"a": float'),
@@ -118,6 +122,63 @@ def test_join_sees_every_key(read, monkeypatch, is_shuffled):
         mixed.join(few, "k").count()
     assert mixed.join(few, lambda row: row["k"]).count() == 1
     assert mixed.assign(k=lambda row: int(row["k"])).join(few, "k").count() == 2
+
+
+@pytest.mark.parametrize(("misfit", "fit"), [(("Ada", 1), 1), (("1.5", "1.50"), "1.50")])
+def test_broadcast_join_compares_the_keys_of_all_tasks(read, tmp_path, misfit, fit):
+    key, other = misfit
+    unmatched, matched = read(column("k", [key] * 9)), read(column("k", [fit]))
+    few = read(column("k", [other]))
+    joined = unmatched.concat(read(column("k", [key, None]))).join(few, "k", "left", broadcast=True)
+    with pytest.raises(BadKeyError, match=r"join\('k'.*These never match"):
+        joined.save(tmp_path / "out")
+    assert not [*tmp_path.glob("out/*")]
+    assert unmatched.concat(matched).join(few, "k", broadcast=True).count() == 1
+
+
+def test_finding_of_a_cached_join_is_reported_again(read, write):
+    paths = [write(f"{name}.csv", "k", name) for name in "ab"]
+    rows = read(Csv(*paths), options=Options(cache=True)).concat(read(column("k", ["c"])))
+    for _ in range(2):
+        with pytest.raises(BadKeyError, match="These never match"):
+            rows.join(read(column("k", [1])), "k", "left", broadcast=True).collect()
+
+
+@pytest.mark.parametrize(
+    "reducer",
+    [reducers.max, reducers.min, reducers.top(1), {"n": reducers.count, "a": reducers.bottom(2)}],
+)
+def test_reducer_rejects_numerals_that_its_combiner_would_hide(server, write, reducer):
+    rows = Csv(write("a.csv", "k,v", *["a,9", "a,100", "a,25"] * 400))
+    pairs = server.read(rows, options=SKIPPING).map(lambda row: (row["k"], row["v"]))
+    for run in (
+        pairs.reduce_by_key(reducer).collect,
+        pairs.sort(0).map(tuple).reduce_by_key(reducer).collect,
+        server.startup(rows, maps.fields("k", value="v"), reducer).result,
+    ):
+        with pytest.raises(BadKeyError, match=r"compared as text.*number=.*key=str"):
+            run()
+
+
+def test_reducer_ranks_text_if_that_is_confirmed_or_makes_no_difference(read):
+    pairs = read([("a", "9"), ("a", "100")] * 50)
+    confirmed = {"max": lambda key, values: max(values, key=str), "top": reducers.top(1, key=str)}
+    assert pairs.reduce_by_key(confirmed).collect() == [("a", {"max": "9", "top": ["9"]})]
+    mixed = pairs.concat(read([("a", "1st"), *[("b", "5"), ("b", "70")] * 50]))
+    assert dict(mixed.reduce_by_key(reducers.max).collect()) == {"a": "9", "b": "70"}
+    assert dict(mixed.reduce_by_key(reducers.top(2)).collect()) == {"a": ["9"] * 2, "b": ["70"] * 2}
+
+
+def test_currencies_of_different_tasks_are_not_added(read):
+    def total(*amounts):
+        first, second = (read([{"k": 1, "n": amount}]) for amount in amounts)
+        return first.concat(second).map(maps.fields("k", number="n")).reduce_by_key(reducers.sum)
+
+    assert total("$10", "10 USD").collect() == total("$10", "10").collect() == [(1, 20)]
+    with pytest.raises(BadKeyError, match="'n' have different currencies"):
+        total("$10", "€10").collect()
+    with pytest.raises(BadKeyError, match="different currencies"):
+        read(["a $10 a €10"]).flat_map(maps.groups(r"(a) (\S+)", number=2)).collect()
 
 
 @pytest.mark.parametrize("how", ["inner", "outer"])

@@ -4,7 +4,7 @@ import pytest
 
 from map_reduce import JsonLines, Options, Parquet, reducers
 from map_reduce.client.pipeline.planning.known_columns import find_columns
-from map_reduce.errors import MapReduceError, MapReduceWarning
+from map_reduce.errors import MapReduceError
 from map_reduce.execution.joins.merged_rows import MergeRows
 from map_reduce.scheduling.jobs import stages
 
@@ -120,9 +120,8 @@ def test_columns_are_inferred_from_plan_without_reading_rows(read, tmp_path):
         assert find_columns(pipeline._step) == tuple(names.split())
 
 
-def test_empty_side_with_unknown_columns_warns(read):
-    with pytest.warns(MapReduceWarning, match="the right side has no rows.*select"):
-        assert read([{"k": 1}]).join(read([]), "k", "left", merge=True).collect() == [{"k": 1}]
+def test_empty_side_with_unknown_columns_adds_none(read):
+    assert read([{"k": 1}]).join(read([]), "k", "left", merge=True).collect() == [{"k": 1}]
 
 
 def test_cached_left_join_fills_unmatched_columns_with_none(read, either_way):
