@@ -42,13 +42,12 @@ class Numerals:
     where: str
     parse: Callable[[Any], Any]
     is_strict: bool = False
-    advice: str = "Wrap each value in num(…) to use its number, or in str(…) to use its text"
 
-    def add(self, *values: Any) -> Any:
-        """Add the terms of ``a + b + …``. Codes may have been meant to be concatenated."""
+    def add(self, is_key: bool, *values: Any) -> Any:
+        """Add the terms of ``a + b + …``. Codes and keys may be meant to be concatenated."""
         if (numbers := self.to_numbers(values)) is not None:
-            is_strict = self.is_strict or (_are_strings(values) and any(map(_CODE.match, values)))
-            return self._apply(_add, values, numbers, is_strict)
+            can_be_text = _are_strings(values) and (is_key or any(map(_CODE.match, values)))
+            return self._apply(_add, values, numbers, self.is_strict or can_be_text)
         if all(map(_is_missing, values)) and sum(map(bool, values)) > 1 and not self.is_strict:
             return math.nan
         return _add(*values)
@@ -130,7 +129,7 @@ class Numerals:
     def _make_error(self, values: Sequence[Any]) -> FunctionError:
         return FunctionError(
             f"{self.where}: the values {shown([*values])} give one result as numbers, and another "
-            f"as text. {self.advice}"
+            "as text. Wrap each value in num(…) to use its number, or in str(…) to use its text"
         )
 
 

@@ -20,7 +20,6 @@ from map_reduce.calls import is_async
 from map_reduce.cli import query_steps as steps
 from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation
 from map_reduce.cli.functions import REFERENCE, load_functions, load_record_function, split_reducers
-from map_reduce.cli.numerals import Numerals
 from map_reduce.cli.tables import Layout
 from map_reduce.errors import ConfigError, FunctionError, shortened
 from map_reduce.readers.detection.names import detect_format_from_name
@@ -80,8 +79,6 @@ class Query:
             notation = notation._replace(separator=self._map.separator)
             if self._map.is_number and not self._map.decimal:
                 self._map = self._map.with_decimal(notation.recognised)
-            if self._map.value is not None and not self._map.is_number:
-                self._check_rankings(self._map.value, notation)
         self.notation = notation
         self._convert = self._choose_conversion()
         self._filters = [
@@ -201,17 +198,14 @@ class Query:
             items = self._apply_reducers(items)
         elif self._options.top is not None:
             items = self._read_values(items.map(steps.counted_pair))
-        return self._sort(items) if self._options.sort else items
+        return self.sort(items) if self._options.sort else items
 
-    def _sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
-        """Sort the items, ordering numeric fields by value.
-
-        Keys that a map function returns are sorted in the same way as in a job.
-        """
+    def sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
+        """Sort the items, ordering numeric fields and keys by value."""
         of_pairs = self.layout.value_names is not None
         function = self._map or self._key or self._value
-        has_fields = self._map_takes_only_record if self._map else function is not None
-        if not has_fields or (isinstance(function, Inline) and function.returns_string):
+        is_text = isinstance(function, Inline) and function.returns_string
+        if function is None or is_text:
             return items.sort(steps.key_of if of_pairs else steps.whole_item)
         mark = self.notation.decimal or self.notation.recognised
         return items.sort(steps.NumeralsInOrder("," if mark == "," else ".", of_pairs))
@@ -311,27 +305,6 @@ class Query:
         is_text = isinstance(function, Inline) and function.returns_string_value
         convert = self._convert or (str if is_text else None)
         return pairs.flat_map(steps.WithNumber(convert, counter, **options))
-
-    def _check_rankings(self, field: int | str, notation: Notation) -> None:
-        """Wrap reducers such as ``max``, so that they do not compare numbers as strings."""
-        advice = (
-            f"To compare numbers, write number={field!r} instead of value={field!r}. To compare "
-            "text, write --reduce 'max(values, key=str)', or the same with min or sorted"
-        )
-        where = f"--map {self._options.map!r}"
-        checks = Numerals(where, notation.to_number_or_text, is_strict=True, advice=advice)
-        wrapped = {
-            name: steps.RankingOfTexts(part, checks)
-            for name, part in self._reducers.items()
-            if isinstance(part, reducers.Reducer)
-            and _is_comparing_reducer(part)
-            and not _is_arithmetic(part)
-        }
-        if wrapped:
-            checked: Any = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
-            # Cache keys are derived from the original reducer.
-            checked.unchecked = self._reduce
-            self.functions["reduce"] = checked
 
     def _add_key_value_steps(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Add the steps that extract ``--key`` and ``--value`` from the records."""

@@ -5,16 +5,14 @@ from __future__ import annotations
 import inspect
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.cli.numerals import MISSING, Numerals
+from map_reduce.cli.numerals import MISSING
 from map_reduce.counters import counter, origin
 from map_reduce.errors import FunctionError
-from map_reduce.reducers import Reducer
-from map_reduce.reducers.batching import as_list, in_batches
-from map_reduce.reducers.ready_made import expand_left
+from map_reduce.util.written_numbers import report_currency
 
 NO_KEY = ()
 """The key of a total over all records. It is empty, so it adds no columns to the output."""
@@ -216,7 +214,10 @@ class WithNumber:
             return value
         if self.convert in (None, str):
             return None if _is_missing(value) else value
-        return read_number(self.convert, value)
+        number = read_number(self.convert, value)
+        if type(value) is str and isinstance(number, int | float):
+            report_currency(value, "--value or --map")
+        return number
 
 
 def read_number(convert: Any, value: Any) -> Any:
@@ -232,35 +233,6 @@ def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
     """
     key, *aggregates = row.values()
     return key, aggregates[0] if names == ("",) else dict(zip(names, aggregates, strict=True))
-
-
-class RankingOfTexts(Reducer):
-    """Wraps a reducer such as ``max``, and rejects strings that rank differently as numbers."""
-
-    def __init__(self, ranking: Reducer, checks: Numerals) -> None:
-        super().__init__(ranking.name)
-        self._ranking = ranking
-        self._checks = checks
-
-    def __reduce__(self) -> Any:
-        return RankingOfTexts, (self._ranking, self._checks)
-
-    def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        values = as_list(expand_left(as_list(values)))
-        for batch in in_batches(values):
-            self._check(batch)
-        return self._ranking(key, values)
-
-    def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        # An error leaves the values uncombined, so the final call raises it again.
-        self._check([*expand_left(values)])
-        return self._ranking.combine(key, values)
-
-    def _check(self, values: Sequence[Any]) -> None:
-        if len(texts := {value for value in values if type(value) is str}) > 1:
-            # The sorting makes ties, such as "1" and "1.0", independent of the set's order.
-            ordered = sorted(texts, reverse=self.name == "max")
-            self._checks.order({"min": min, "max": max}.get(self.name, sorted), ordered)
 
 
 def _is_missing(value: Any) -> bool:
