@@ -22,7 +22,7 @@ import warnings
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
-from itertools import islice
+from itertools import filterfalse, islice
 from types import FrameType
 
 from map_reduce.errors import MapReduceWarning, shortened
@@ -30,7 +30,7 @@ from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import SCRIPT_JOB
 
 WARNINGS_MAX = 20
-"""Maximum number of warnings in a message or in a job's record."""
+"""Maximum number of warnings in a message or in a job's record. Findings are never dropped."""
 
 CHARACTERS_MAX = 1000
 
@@ -114,8 +114,7 @@ def is_finding(subject: str) -> bool:
 def find_failed_check(warnings: Warnings) -> str:
     """Return the error message that follows from a finished job's findings, or ""."""
     checks: dict[str, list[str]] = {}
-    # A full list can have lost the finding that passes a check.
-    for subject, text in warnings if len(warnings) < WARNINGS_MAX else ():
+    for subject, text in warnings:
         if is_finding(subject):
             checks.setdefault(subject.rpartition("\t")[0], []).append(text)
     return next((texts[-1] for texts in checks.values() if len(texts) > 1 and all(texts)), "")
@@ -181,7 +180,8 @@ def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
     for group in groups:
         for subject, text in group:
             texts.setdefault(subject, text)
-    return tuple(islice(texts.items(), WARNINGS_MAX))
+    kept = {*islice(filterfalse(is_finding, texts), WARNINGS_MAX)}
+    return tuple(pair for pair in texts.items() if pair[0] in kept or is_finding(pair[0]))
 
 
 def raise_warning(text: str) -> None:
