@@ -31,7 +31,7 @@ from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.submission import equal_job_policy
 from map_reduce.client.results.destinations import find_named_format
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.errors import ConfigError, MapError, ReduceError
+from map_reduce.errors import BadKeyError, ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import format_cluster_flags
 from map_reduce.util.schema import UNKNOWN, Column, Schema
@@ -299,7 +299,13 @@ def _sort_by_value(
     pairs = server.read(job)
     if options.by is None:
         return _start_pairs(query.sort(pairs), options)
-    pairs.sort(0).start().wait()
+    try:
+        pairs.sort(0).start().wait()
+    except BadKeyError as error:
+        raise BadKeyError(
+            "--sort with --by would order the map function's numerals as text, with 10 before 2. "
+            "Return numbers as the keys, or omit --sort"
+        ) from error
     return job
 
 

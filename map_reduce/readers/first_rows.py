@@ -204,5 +204,5 @@ def _has_units(first: list[str], others: list[list[str]]) -> bool:
     cells = [*zip(first, _find_numeric_columns(others), strict=True)]
     units = {cell for cell, is_numeric in cells if is_numeric and not _is_unknown(cell)}
     labels = [cell for cell, is_numeric in cells if not is_numeric and cell.strip(" -")]
-    # A row of data can have a name and one word for its missing numbers, as in Bob,absent,absent.
-    return len(units) > 1 or (bool(units) and all(map(_is_unit_label, labels)))
+    # A row of data can have a name, and words for its missing numbers, as in Bob,absent,exempt.
+    return bool(units) and all(map(_is_unit_label, labels))

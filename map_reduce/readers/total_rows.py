@@ -28,9 +28,9 @@ _LABEL = re.compile(
     r"(?i)(grand |sub-?)?totals?|total g[eé]n[eé]ral|sum|summe|gesamt(summe)?|somme|suma|totale"
     r"|totaal|итого|всего|合計|合计|总计|總計|합계"
 )
-_LABEL_START = re.compile(rf"(?:{_LABEL.pattern.removeprefix('(?i)')})\b", re.IGNORECASE)
-_LABEL_END = re.compile(rf"\b(?:{_LABEL.pattern.removeprefix('(?i)')})[ :]*$", re.IGNORECASE)
-"""Matches the end of a subtotal's label, such as "North Total"."""
+_WORDS = _LABEL.pattern.removeprefix("(?i)")
+_LONG_LABEL = re.compile(rf"(?i)^\s*(?:{_WORDS})\b|\b(?:{_WORDS})[ :]*$")
+"""Matches a label with other words, such as "Total North" or "North Total"."""
 
 _STATISTIC = re.compile(r"(?i)average|avg|mean|median|count|min(imum)?|max(imum)?")
 
@@ -76,7 +76,7 @@ def check_no_total_row(rows: Sequence[Sequence[str]], source: str, reader: str) 
 
 
 def _is_subtotal(row: Sequence[str]) -> bool:
-    return any(map(_LABEL_END.search, row)) and any(map(_parse_numbers, row))
+    return any(map(_LONG_LABEL.search, row)) and any(map(_parse_numbers, row))
 
 
 def _parse_numbers(cell: str) -> list[float]:
@@ -93,7 +93,7 @@ def _parse_numbers(cell: str) -> list[float]:
 
 def _is_total(row: Sequence[str], data: Sequence[Sequence[str]]) -> bool:
     is_labelled = any(_LABEL.fullmatch(cell.strip(" :")) for cell in row)
-    label_at = next((at for at, cell in enumerate(row) if _LABEL_START.match(cell.strip())), None)
+    label_at = next((at for at, cell in enumerate(row) if _LONG_LABEL.search(cell)), None)
     if label_at is None:
         has_text = any(cell and not _parse_numbers(cell) for cell in row)
         if row[0] or has_text or not all(other[0] for other in data):

@@ -35,7 +35,6 @@ _EMPTY, _WHOLE, _POINT_ZERO = "empty cells", "whole numbers as text", "text that
 _NUMERALS, _DATE_TEXT = "numbers as text", "dates as text"
 _BOOL_TEXT, _UUID_TEXT = "bools as text", "UUIDs as text"
 _PADDED, _DIGITS = "codes with leading zeros", "digits"
-_LONG, _SHORT = "decimals with trailing zeros", "decimals without trailing zeros"
 
 _KINDS = (_TEXT, _NUMBERS, _DATES, _NAIVE, _AWARE, _UUIDS, _BYTES)
 """The traits whose values never equal those of another one."""
@@ -43,8 +42,6 @@ _KINDS = (_TEXT, _NUMBERS, _DATES, _NAIVE, _AWARE, _UUIDS, _BYTES)
 _TEXT_PATTERNS = {
     _WHOLE: r"-?\d+",
     _POINT_ZERO: r"-?\d+\.0+",
-    _LONG: r"-?\d+\.\d+0",
-    _SHORT: r"-?\d+\.\d",
     _NUMERALS: r" *[-+]?\d+(?:[.,]\d+)? *",
     _DATE_TEXT: r"\d{4}-\d\d-\d\d(?:[T ]\d.*)?",
     _BOOL_TEXT: r"(?i:true|false)",
@@ -161,8 +158,6 @@ class KeyTraits:
 def _list_conflicting(traits: Traits) -> Iterator[str]:
     for pair in _JOIN_CONFLICTS:
         yield from (one for one, other in (pair, pair[::-1]) if other in traits)
-    if _LONG in traits or _SHORT in traits:
-        yield from (_LONG, _SHORT)
 
 
 def _add_strings(traits: Traits, cells: Sequence[str], wanted: set[str]) -> None:
@@ -251,10 +246,6 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
         needs_common_kind = is_complete and str in map(type, names) and _OTHER not in ones | others
         if needs_common_kind and {*kinds[0]}.isdisjoint(kinds[1]):
             pairs += [(one, other, "str") for one, other in product(*kinds)]
-        # A side that has both forms has codes, such as the versions 3.9 and 3.10.
-        forms = [[form for form in (_LONG, _SHORT) if form in side] for side in (ones, others)]
-        if is_complete and sorted(forms) == [[_LONG], [_SHORT]]:
-            pairs.append((forms[0][0], forms[1][0], "float"))
         if shorter := _find_lost_zeros(ones, others):
             pairs.append((_PADDED, shorter, "int"))
         if shorter := _find_lost_zeros(others, ones):

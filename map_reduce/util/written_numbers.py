@@ -130,8 +130,9 @@ def report_currency(text: str, column: object) -> None:
             f"currency of {column}",
             sign,
             f"the values of {column} have different currencies, such as {sign}, which a number "
-            "would lose. Convert them with your own function. To ignore the currencies in the "
-            "shell, wrap the value in num(…), as in --value 'num(f[2])'",
+            "would lose. Read them as text, with value= instead of number=, and convert them in "
+            "your own function. If each key has one currency, you can ignore them in the "
+            "shell: wrap the value in num(…), as in --value 'num(f[2])'",
         )
 
 

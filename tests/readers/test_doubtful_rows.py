@@ -150,7 +150,6 @@ TOTAL = "Total:,19,6"
     [
         ([HEADER, ",EUR,"], {}, "units", [3, 4]),
         (["", HEADER, "-,$,[d]"], {}, "units", [3, 4]),
-        ([HEADER, "name,EUR,d"], {}, "units", [3, 4]),
         ([HEADER, "Unit,EUR,"], {}, "units", [3, 4]),
         (["Bath,1,2"], {}, "seem to be data", [3]),
         ([HEADER.upper()], {"header": HEADER.split(",")}, "repeats the names", [3]),
@@ -167,8 +166,8 @@ def test_hints_for_doubtful_first_rows_work(tmp_path, source, save, above, how, 
 
 
 @both_formats
-def test_first_row_with_one_word_for_its_numbers_is_data(tmp_path, source, save):
-    path = save(tmp_path, [HEADER, "Bath,closed,closed", *ROWS])
+def test_first_row_with_words_for_its_numbers_is_data(tmp_path, source, save):
+    path = save(tmp_path, [HEADER, "Bath,closed,pending", *ROWS])
     assert len(records(source(path), tmp_path)) == 4
 
 
@@ -178,6 +177,8 @@ def test_first_row_with_one_word_for_its_numbers_is_data(tmp_path, source, save)
     [
         ["a,1", "b,2", "Subtotal,3", "c,4", "d,1", "Subtotal,5"],
         ["a,1", "b,2", "North Total,3", "c,4", "South Total,4", "Grand Total,7"],
+        ["a,1", "b,2", "North Total,3", "c,4", "d,5", "South Total,9"],
+        ["a,1", "b,2", "Total North,3", "c,4", "Total South,4", "Total,7"],
     ],
 )
 def test_subtotals_raise_until_they_are_confirmed(tmp_path, source, save, rows):

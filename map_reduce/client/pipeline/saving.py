@@ -125,7 +125,7 @@ def save_parts(
         )
     storage = Storage(options=encode_storage_options(storage_options))
     files = _open_files(parts, destination, format, header)
-    files.on_aligned = partial(_finish_columns, files, find_query_schema)
+    files.on_aligned = partial(_finish_columns, files, metadata, find_query_schema)
     staging_folders: set[str] = set()
     is_repeatable = any(part.joining for part in parts)
     with fixed_chunks(is_repeatable), files.saving():
@@ -156,11 +156,18 @@ def _find_split(part: OutputPart, number: int) -> int:
     return number if part.span is None else part.span.split
 
 
-def _finish_columns(files: NewFiles, find_query_schema: Callable[[], Schema]) -> None:
-    """Add the types of a query's empty columns to aligned files."""
+def _finish_columns(
+    files: NewFiles,
+    metadata: SourceMetadata | None,
+    find_query_schema: Callable[[], Schema],
+    first: Path,
+) -> None:
+    """Add the types of a query's empty columns to aligned files, and warn of lost metadata."""
     if look_up_format(files.format).kind == "parquet":
         fetch = (files.outlines or Outlines()).fetch
         complete_parquet_files([*files.paths.values()], fetch, find_query_schema)
+    if metadata:
+        metadata.warn_of_losses(first)
 
 
 def _with_spans(parts: list[OutputPart]) -> list[OutputPart]:
@@ -227,7 +234,7 @@ def save_items(
     if kind in ("csv", "parquet") and not first:
         schema = find_query_schema() or schema
     files = NewFiles(destination, format, header, PIPELINE)
-    files.on_aligned = partial(_finish_columns, files, find_query_schema)
+    files.on_aligned = partial(_finish_columns, files, metadata, find_query_schema)
     if metadata:
         schema = metadata.annotate(schema)
     with warning_scope(), files.saving():

@@ -50,9 +50,7 @@ def write(tmp_path):
         ([UUID(int=1)], [str(UUID(int=1))], True),
         ([Decimal("0.1")], [0.1], True),
         (["1.0", "2.0"], ["1", "2"], True),
-        (["1.50", "2.25"], ["1.5", "2.25"], True),
-        (["3.9", "3.10"], ["3.9"], False),
-        (["3.9", "3.10"], ["3.10"], False),
+        (["3.10", "3.11"], ["3.9", "3.11"], False),
         (["a", ""], ["", "b"], True),
         (["02134", "90210"], ["2134", "90210"], True),
         (["02134", "90210"], ["90210", "0"], False),
@@ -124,12 +122,10 @@ def test_join_sees_every_key(read, monkeypatch, is_shuffled):
     assert mixed.assign(k=lambda row: int(row["k"])).join(few, "k").count() == 2
 
 
-@pytest.mark.parametrize(("misfit", "fit"), [(("Ada", 1), 1), (("1.5", "1.50"), "1.50")])
-def test_broadcast_join_compares_the_keys_of_all_tasks(read, tmp_path, misfit, fit):
-    key, other = misfit
-    unmatched, matched = read(column("k", [key] * 9)), read(column("k", [fit]))
-    few = read(column("k", [other]))
-    joined = unmatched.concat(read(column("k", [key, None]))).join(few, "k", "left", broadcast=True)
+def test_broadcast_join_compares_the_keys_of_all_tasks(read, tmp_path):
+    unmatched, matched, few = (read(column("k", keys)) for keys in (["Ada"] * 9, [1], [1]))
+    rows = unmatched.concat(read(column("k", ["Ada", None])))
+    joined = rows.join(few, "k", "left", broadcast=True)
     with pytest.raises(BadKeyError, match=r"join\('k'.*These never match"):
         joined.save(tmp_path / "out")
     assert not [*tmp_path.glob("out/*")]

@@ -23,6 +23,7 @@ from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputUnreadableError, MapReduceWarning, OutputError
 from map_reduce.util.schema import Column, Schema
 from map_reduce.writers.arrow_table import cells_to_array
+from map_reduce.writers.items import items_to_table
 
 MONEY = pa.decimal128(38, 9)
 
@@ -242,6 +243,14 @@ def test_single_row_of_headerless_csv_is_not_mistaken_for_header():
     with pytest.raises(OutputError, match="the columns differ"):
         append([{"a": 2}], "csv")
     assert path.read_text() == "1\n"
+
+
+def test_warning_is_issued_if_rows_spell_column_name_differently():
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        items_to_table([{"a": 1}, {"a": 1, "A": 2}, {"A": 2, "b": 3}])
+    with pytest.warns(MapReduceWarning, match="'Unit Price' and others 'unit_price'"):
+        append([{"Unit Price": 1}, {"unit_price": 2}], "csv")
 
 
 @pytest.mark.parametrize("format", ["arrow", "pandas", "polars"])

@@ -1,4 +1,4 @@
-"""Saved Parquet files keep the input's map types and metadata, if they still apply."""
+"""Saved Parquet files keep the input's map types and metadata, or the save warns."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import pytest
 
 from map_reduce import Parquet, reducers
+from map_reduce.errors import MapReduceWarning
 
 pa = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
@@ -85,7 +86,7 @@ def test_dropped_geometry_is_not_described(places, tmp_path):
     assert save(places.drop("shape"), tmp_path).metadata == {b"license": b"CC0"}
 
 
-def test_aggregate_has_no_metadata(places, tmp_path):
+def test_aggregate_has_no_metadata_and_no_warning(places, tmp_path):
     schema = save(places.aggregate("id", height=("height", reducers.mean)), tmp_path)
     assert not schema.metadata
 
@@ -99,23 +100,28 @@ def test_combined_files_lose_their_differing_geometry_types(server, tmp_path):
     assert "bbox" not in geometry
 
 
-def test_metadata_on_which_files_disagree_is_dropped(server, tmp_path):
+def test_metadata_on_which_files_disagree_is_dropped_with_a_warning(server, tmp_path):
     write_places(tmp_path / "a.parquet")
     write_places(tmp_path / "b.parquet", {"license": "MIT"}, crs={"id": 4326})
-    assert not save(server.read(Parquet(tmp_path / "*.parquet")), tmp_path).metadata
+    with pytest.warns(MapReduceWarning, match="GeoParquet metadata of 'shape'.*'license'"):
+        assert not save(server.read(Parquet(tmp_path / "*.parquet")), tmp_path).metadata
 
 
-def test_entry_about_a_dropped_column_is_dropped(server, tmp_path):
+def test_entry_about_a_dropped_column_is_dropped_with_a_warning(server, tmp_path):
     rows = server.read(write_places(tmp_path / "a.parquet", {"sorted_by": "height"}))
-    assert b"sorted_by" not in save(rows.drop("height"), tmp_path).metadata
+    with pytest.warns(MapReduceWarning, match="'sorted_by'"):
+        assert b"sorted_by" not in save(rows.drop("height"), tmp_path).metadata
 
 
-def test_map_step_drops_metadata(places, tmp_path):
-    assert not save(places.map(dict), tmp_path).metadata
+def test_map_step_drops_metadata_with_one_warning(places, tmp_path):
+    with pytest.warns(MapReduceWarning, match="'height'.*GeoParquet.*'license'.*assign") as caught:
+        assert not save(places.map(dict), tmp_path).metadata
+    assert len(caught) == 1
 
 
 def test_replaced_geometry_is_not_described(places, tmp_path):
-    schema = save(places.assign(shape=lambda row: b"\2"), tmp_path)
+    with pytest.warns(MapReduceWarning, match="GeoParquet metadata of 'shape'"):
+        schema = save(places.assign(shape=lambda row: b"\2"), tmp_path)
     assert b"geo" not in schema.metadata
     assert not schema.field("shape").metadata
 
@@ -139,15 +145,17 @@ def test_routine_metadata_is_dropped_silently(server, tmp_path):
     ],
 )
 @pytest.mark.long
-def test_map_that_a_function_returns_is_saved_as_a_list(server, tmp_path, kind, value):
+def test_map_that_is_saved_as_a_list_causes_a_warning(server, tmp_path, kind, value):
     parquet.write_table(pa.table({"tags": pa.array([value], kind)}), tmp_path / "a.parquet")
     rows = server.read(Parquet(tmp_path / "a.parquet"))
-    assert "map<" not in str(save(rows.map(dict), tmp_path).field("tags").type)
+    with pytest.warns(MapReduceWarning, match="the maps in 'labels' are saved as lists"):
+        save(rows.flat_map(lambda row: [row]).rename(tags="labels"), tmp_path)
     assert "map<" in str(save(rows.assign(n=len), tmp_path, mode="overwrite").field("tags").type)
 
 
-def test_map_that_a_function_rebuilds_keeps_its_type(server, tmp_path):
+def test_map_that_a_function_converts_or_rebuilds_causes_no_warning(server, tmp_path):
     rows = server.read(pa.table({"tags": pa.array([[("env", "prod")]], TAGS)}))
+    save(rows.map(lambda row: {"tags": dict(row["tags"])}), tmp_path)
 
     def build(table):
         maps = [dict(pairs) for pairs in table["tags"].to_pylist()]
