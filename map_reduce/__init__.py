@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         WholeFiles,
     )
     from map_reduce.job import Cache, Job, Options, Skip
+    from map_reduce.pickling.gpu_function import on_gpu
     from map_reduce.pickling.skipped_records import SkippedRecord
     from map_reduce.source import Source
     from map_reduce.sql.source import Sql
@@ -73,6 +74,7 @@ __all__ = [
     "__version__",
     "counter",
     "maps",
+    "on_gpu",
     "origin",
     "per_worker",
     "reducers",
@@ -88,6 +90,7 @@ _NAMES_BY_MODULE = {
     "map_reduce.client.server_interface": ("ServerInterface",),
     "map_reduce.counters": ("counter", "origin"),
     "map_reduce.job": ("Cache", "Job", "Options", "Skip"),
+    "map_reduce.pickling.gpu_function": ("on_gpu",),
     "map_reduce.pickling.skipped_records": ("SkippedRecord",),
     "map_reduce.client.pipeline.pipeline": ("Pipeline",),
     "map_reduce.client.pipeline.handle": ("PipelineHandle",),

@@ -18,7 +18,7 @@ import msgspec
 
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.walk import NameWalk, read_cells
-from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, unwrap_watched
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, unwrap_transparent
 from map_reduce.system.paths import real_path, relative_path
 from map_reduce.util.environment import known_secrets
 
@@ -128,7 +128,7 @@ def _is_library_code(definition: Any) -> bool:
 
 def _split_callable(value: Any) -> tuple[Any, dict[str, Any]]:
     """Split a callable into its underlying function or class, and the values bound to it."""
-    value = unwrap_watched(value)
+    value = unwrap_transparent(value)
     kind: Any = type(value)
     if issubclass(kind, functools.partial):
         definition, values = _split_callable(value.func)

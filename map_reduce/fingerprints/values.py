@@ -26,7 +26,7 @@ from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class, unwrap_watched
+from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class, unwrap_transparent
 from map_reduce.pickling.pickler import Pickler, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
@@ -151,8 +151,8 @@ class ValueDigester:
         kind: Any = type(value)
         if (encode := _ATOMS.get(kind)) is not None:
             return digest_short(encode(self.without_secrets(value) if self._secrets else value))
-        # No digest can depend on whether this process is observing its file calls.
-        value = unwrap_watched(value)
+        # No digest can depend on on_gpu, or on whether this process is observing its file calls.
+        value = unwrap_transparent(value)
         kind = type(value)
         if (known := self._known.get(id(value))) is not None:
             if known[2] is not None:

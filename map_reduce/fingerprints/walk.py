@@ -39,6 +39,7 @@ from map_reduce.pickling.ownership import (
     find_customizing_packages,
     is_user_class,
     is_user_module,
+    unwrap_transparent,
 )
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.process_objects import reseed_generator
@@ -392,7 +393,9 @@ class Walk(ValueDigester):
         fingerprint part, and is represented by the name of that part.
         """
         value = self._read_global(namespace, name)
-        if issubclass(type(value), type | types.FunctionType | types.ModuleType):
+        if issubclass(
+            type(unwrap_transparent(value)), type | types.FunctionType | types.ModuleType
+        ):
             return (value,)
         key = id(namespace), name
         if key not in self._variables:

@@ -478,6 +478,10 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
             (``execution/shuffle/repartitioning.py``).
         files: set in every run with the cache, whose attempts observe the files that they access.
         gpu_group: the same for loops that can share a GPU (``client/jobs/gpu_groups.py``).
+        needs_gpu_node: whether the tasks can call an ``on_gpu`` function, and the cluster had a
+            node with a GPU when the job was submitted.
+        gpu_stages: the stages to which ``needs_gpu_node`` applies, or () for the whole job.
+        starts_gpu_processes: whether a node starts the job's GPU processes before their first call.
     """
 
     skips: bool = False
@@ -500,6 +504,21 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     has_order_partition: bool = False
     files: FileTracking | None = None
     gpu_group: str = ""
+    needs_gpu_node: bool = False
+    gpu_stages: tuple[Count, ...] = ()
+    starts_gpu_processes: bool = False
+
+    @property
+    def node_gpus_min(self) -> int:
+        """The number of GPUs that a node needs in order to run the tasks."""
+        return max(self.gpus_per_worker, int(self.needs_gpu_node))
+
+    def count_usable_slots(self, slots: int, gpus: int) -> int:
+        """Return how many tasks a node with these slots and GPUs can run concurrently."""
+        slots = min(slots, self.workers_per_node or slots)
+        if self.gpus_per_worker:
+            return min(slots, gpus // self.gpus_per_worker)
+        return slots if gpus >= self.node_gpus_min else 0
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

@@ -31,6 +31,9 @@ THIS_LIBRARY = __name__.partition(".")[0]
 PER_WORKER_MODULE = "map_reduce.workers.per_worker"
 """Name of the module that defines ``per_worker``. Most scripts never need to import it."""
 
+ON_GPU_MODULE = "map_reduce.pickling.gpu_function"
+"""The same for ``on_gpu``."""
+
 
 DEPENDENCIES = frozenset(
     {"chardet", "cloudpickle", "msgspec", "tqdm", "Pyro4", "serpent", "cryptography", "psutil"}
@@ -212,10 +215,19 @@ def find_import_site() -> tuple[str, int] | None:
     return None
 
 
-class BuiltinWrapper:
-    """Base class of this library's replacements for built-in functions (``file_calls.py``)."""
+class TransparentWrapper:
+    """Base class of this library's wrappers that have the cache key of the function inside them."""
 
     __wrapped__: Callable[..., Any]
+
+
+class BuiltinWrapper(TransparentWrapper):
+    """Base class of this library's replacements for built-in functions (``file_calls.py``)."""
+
+
+def unwrap_transparent(value: Any) -> Any:
+    """Return the function inside a :class:`TransparentWrapper`, or any other value unchanged."""
+    return value.__wrapped__ if issubclass(type(value), TransparentWrapper) else value
 
 
 def unwrap_watched(value: Any) -> Any:

@@ -82,6 +82,11 @@ class ProcessState:
         """The ``per_worker`` values that are state unless they are empty, by their function."""
         self.has_write_values: Callable[[], bool] = lambda: False
         """Callback that returns whether a ``write`` has used a ``per_worker`` generator."""
+        self.call_on_gpu: Callable[..., Any] | None = None
+        """Callback that sends a call to a GPU process, or None if this process runs such calls."""
+        self.is_loading_functions = False
+        self.gpu_functions: dict[str, Any] = {}
+        """The ``on_gpu`` functions that were sent by value with the job's functions, by token."""
         self.defers_imports = False
         """Whether an initializer can run before the script's imports (``script_imports.py``)."""
         self.warning_filters: tuple[tuple[Any, ...], ...] = ()

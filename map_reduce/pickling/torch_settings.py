@@ -136,9 +136,9 @@ def _read_settings(torch: Any, names: Iterable[str]) -> dict[str, Any]:
     return values
 
 
-def capture() -> dict[str, Any]:
-    """Return the current thread's settings that differ from their defaults."""
-    values = _read_settings(sys.modules["torch"], _SETTINGS)
+def capture(*, only_thread: bool = False) -> dict[str, Any]:
+    """Return the settings that differ from their defaults, optionally only the thread's own."""
+    values = _read_settings(sys.modules["torch"], _THREAD_SETTINGS if only_thread else _SETTINGS)
     return {name: value for name, value in values.items() if value != _SETTINGS[name].default}
 
 

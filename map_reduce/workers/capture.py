@@ -91,6 +91,32 @@ class OutputMarker:
 
             self._pipes = stream_pipes.StreamPipes(self._stdout, self._stderr)
 
+    def list_descriptors(self) -> tuple[int, int]:
+        """Return the descriptors of the stdout and stderr files, for :meth:`redirected`."""
+        assert self._stdout is not None
+        return self._stdout, self._stderr
+
+    @contextlib.contextmanager
+    def redirected(self, stdout: int, stderr: int) -> Iterator[None]:
+        """Write to another worker's files within the block, so that the lines are its attempt's."""
+        own = self.list_descriptors()
+        self._switch_files(stdout, stderr)
+        try:
+            yield
+        finally:
+            self._switch_files(*own)
+
+    def _switch_files(self, stdout: int, stderr: int) -> None:
+        for stream in (sys.stdout, sys.stderr):
+            # User code may have closed or replaced the stream.
+            with contextlib.suppress(Exception):
+                stream.flush()
+        self._stdout = stdout
+        self._stderr = stderr
+        os.dup2(stdout, 1)
+        os.dup2(stderr, 2)
+        self.stdout_bytes = os.lseek(stdout, 0, os.SEEK_CUR)
+
     def drain(self) -> None:
         """Copy any output that is buffered in pipes to the output files."""
         if self._pipes is not None:

@@ -36,6 +36,7 @@ from map_reduce.messages.work import (
     SecondTryReply,
     StartAttempt,
 )
+from map_reduce.system.shared_memory import receive_with_descriptors
 
 T = TypeVar("T")
 
@@ -68,6 +69,11 @@ class Run(_Frame, frozen=True):
     threads: int = 0  # number of processors that the worker can use; 0 means all
     gpus: tuple[str, ...] = ()  # GPUs reserved for the worker
     worker_number: int = 1  # unique among the node's live workers
+    is_gpu_process: bool = False  # whether to serve on_gpu calls instead (``gpu/server.py``)
+
+
+class GpuConnection(_Frame, frozen=True):
+    """Accompanies the descriptor of a socket between a worker and a GPU process."""
 
 
 class CleanUp(_Frame, frozen=True):
@@ -198,6 +204,16 @@ class RestartTimeout(_Frame, frozen=True):
     delay_s: float
 
 
+class ConnectToGpu(_Frame, frozen=True):
+    """Requests a ``GpuConnection``. A worker has at most one outstanding request."""
+
+    lost: int  # the serial number of the GPU process whose connection has ended, or 0
+
+
+class GpuCallsStarted(_Frame, frozen=True):
+    """Reports that a GPU process starts its first call. A crash before that is no call's fault."""
+
+
 class SetUpStarted(_Frame, frozen=True, tag="SetUpBegan"):
     """Reports that a ``per_worker`` function has started. Its own timeout applies while it runs."""
 
@@ -286,6 +302,7 @@ ToWorker = (
     | LookupReply
     | SecondTryReply
     | CleanUp
+    | GpuConnection
 )
 _AboutValues = SetUpStarted | SetUpEnded | SetUpFailed
 _AboutCleanUp = NeedsCleanUp | CleanUpStarted | CleanUpEnded | CleanUpFailed
@@ -301,7 +318,8 @@ _AboutAttempt = (
     | Recalled
     | Ended
 )
-FromWorker = _AboutValues | _AboutCleanUp | _AboutAttempt | Ready | Imported | RestartTimeout
+_AboutProcess = Ready | Imported | RestartTimeout | ConnectToGpu | GpuCallsStarted
+FromWorker = _AboutValues | _AboutCleanUp | _AboutAttempt | _AboutProcess
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 
@@ -332,14 +350,21 @@ class FrameReader(Generic[T]):
         self._decoder = decoder
         self._buffer = bytearray()
 
-    def receive(self, sock: socket.socket) -> bool:
+    def receive(self, sock: socket.socket, descriptors: list[int] | None = None) -> bool:
         """Read from ``sock`` once, and return False at EOF. Blocks only if the socket is blocking.
+
+        Args:
+            descriptors: collects the descriptors that are received. By default, they are dropped.
 
         Raises:
             BlockingIOError: the socket is non-blocking and has no data.
         """
         try:
-            data = sock.recv(_RECEIVE_BYTES)
+            if descriptors is None:
+                data = sock.recv(_RECEIVE_BYTES)
+            else:
+                data, received = receive_with_descriptors(sock, _RECEIVE_BYTES)
+                descriptors += received
         except ConnectionError:
             return False
         self.take(data)

@@ -57,10 +57,9 @@ class PoolCalls(PreparedCalls):
         self._modules = modules
 
     def __call__(self, call: SerializedCall) -> CallOutcome:
-        PROCESS.earlier_modules = self._modules
         # Load the bundle before the initializer runs, because imports could undo its effects.
         try:
-            bundle = _load_bundle(next(iter(running_task().shared_files)))
+            bundle = self._get_bundle()
         except FunctionError as error:
             # Fail only this call, so that the pool's other functions can still run. If another node
             # might succeed, fail the attempt instead, which moves it there.
@@ -68,6 +67,16 @@ class PoolCalls(PreparedCalls):
                 raise ImportError(str(error)) from None
             return pickle.dumps(error), with_node_name(str(error))
         return super().__call__((bundle, call))
+
+    @contextlib.contextmanager
+    def prepared(self) -> Iterator[None]:
+        bundle = self._get_bundle()
+        with super().prepared(), bundle.using_later_globals():
+            yield
+
+    def _get_bundle(self) -> _AddedBundle:
+        PROCESS.earlier_modules = self._modules
+        return _load_bundle(next(iter(running_task().shared_files)))
 
 
 class _AddedBundle:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from map_reduce.execution.diagnostics.error_text import explain_limit
@@ -49,6 +50,22 @@ class PreparedCalls:
         PROCESS.defers_imports = True
 
     def __call__(self, call: Any) -> Any:
+        self._prepare()
+        self._calls += 1
+        if self._calls == self._preparation.calls_max:
+            ReuseCheck.demanded = "it has made as many calls as max_tasks_per_child allows"
+        return self._run_call(call) if self._error is None else self._error
+
+    @contextmanager
+    def prepared(self) -> Iterator[None]:
+        """Run a call of an ``on_gpu`` function in a GPU process that is initialized as a worker."""
+        self._prepare()
+        self._calls += 1
+        if self._error is not None:
+            raise self._error
+        yield
+
+    def _prepare(self) -> None:
         if not self._calls:
             if self._preparation.threads is not None:
                 _limit_threads(self._preparation.threads)
@@ -57,10 +74,6 @@ class PreparedCalls:
                 # timeout, and makes the node keep the initialized worker.
                 self._error = PerWorker(self._initialize, TIMEOUT_S_MAX)()
         script_imports.import_deferred()
-        self._calls += 1
-        if self._calls == self._preparation.calls_max:
-            ReuseCheck.demanded = "it has made as many calls as max_tasks_per_child allows"
-        return self._run_call(call) if self._error is None else self._error
 
     def _initialize(self) -> Exception | None:
         assert self._preparation.initializer is not None

@@ -40,6 +40,7 @@ from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
 from map_reduce.job import Options
 from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import LAST_RUN_NOTE, has_old_call_results
+from map_reduce.pickling.ownership import unwrap_transparent
 from map_reduce.plan.labels import StepLabel
 from map_reduce.plan.plan import CallItems, PipelinePlan
 from map_reduce.session.cluster import Session
@@ -304,7 +305,7 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
         step = "" if version is None else label.text
         function_name = ""
         if has_own_name:
-            file = function.__globals__.get("__file__")
+            file = unwrap_transparent(function).__globals__.get("__file__")
             function_name = ascii((file, function.__qualname__, fingerprinter.declared.digest))
         described[number] = CachedCalls(number, name, fingerprint, key, step, function_name)
     return described
@@ -312,6 +313,7 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
 
 def is_named_function(function: Any) -> bool:
     """Return whether a callable is a ``def`` that its name alone identifies, unlike a closure."""
+    function = unwrap_transparent(function)
     return isinstance(function, FunctionType) and "<" not in function.__qualname__
 
 

@@ -30,6 +30,7 @@ from map_reduce.messages.cache import CachedFunction, ItemCachePlan
 from map_reduce.messages.entry_names import REUSED_KEYS_PREFIX, ResultFileName, holds_call_results
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.item_cache import UseRecord
+from map_reduce.pickling.ownership import unwrap_transparent
 from map_reduce.plan import plan
 from map_reduce.shipping.function_state import keeps_state
 from map_reduce.util.plurals import format_count
@@ -155,6 +156,7 @@ def _derive_keys(
 
 
 def _has_name(function: Any) -> bool:
+    function = unwrap_transparent(function)
     if isinstance(function, partial):
         parts = (function.func, *function.args, *function.keywords.values())
         return all(map(_has_name, parts))

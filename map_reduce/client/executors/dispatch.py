@@ -327,6 +327,7 @@ class CallDispatcher(BaseDispatcher):
                 workers_max=self._workers_max,
                 prints_here=self._prints_here,
                 sends_early_results=True,
+                takes_any_function=True,
             )
             self._run = run
             first = run.items_added

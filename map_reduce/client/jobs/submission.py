@@ -61,6 +61,7 @@ from map_reduce.client.jobs.task_settings import (
     describe_imports,
     find_embedded_secrets,
     make_task_rules,
+    place_gpu_functions,
 )
 from map_reduce.client.reporting.titles import make_title
 from map_reduce.counters import PerTask
@@ -424,6 +425,7 @@ class _Submission:
     ) -> None:
         self._session = session
         self._job = job
+        self._work: Job | PipelinePlan = job
         self._used = UsedModules()
         self._avoided: frozenset[Member] = frozenset()
         if session.inline is None:
@@ -469,6 +471,7 @@ class _Submission:
 
     def check_packages(self, work: Job | PipelinePlan) -> frozenset[Member]:
         """Record the job's packages, check them on each node, and return the nodes to avoid."""
+        self._work = work
         options = self._job.options
         has_limits = bool(options.memory_mb_max or options.timeout_s)
         self._imports, self._modules = describe_imports(
@@ -582,6 +585,7 @@ class _Submission:
         rules = make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline))
         if cache is not None:
             rules = msgspec.structs.replace(rules, files=cache.files)
+        rules = place_gpu_functions(rules, self._session, self._work)
         if rules.gpus_per_worker and plan is not None and plan.has_loop:
             # Imported lazily, because few runs use GPUs.
             from map_reduce.client.jobs.gpu_groups import CURRENT_THREAD

@@ -15,6 +15,7 @@ from map_reduce.messages.cache import FileTracking
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.work import TaskRules
 from map_reduce.pickling.buffers import without_buffers
+from map_reduce.pickling.ownership import ON_GPU_MODULE
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.installed_imports import (
     digest_of_imports,
@@ -40,6 +41,23 @@ def check_placement(session: Session, options: Options) -> None:
         )
 
 
+def place_gpu_functions(
+    rules: TaskRules, session: Session, work: Job | PipelinePlan | None
+) -> TaskRules:
+    """Return the rules with those for ``on_gpu``. See ``gpu_placement.add_gpu_rules``."""
+    if not _has_gpu_functions() or rules.gpus_per_worker or session.inline or session.uses_engine:
+        return rules
+    from map_reduce.client.jobs.gpu_placement import add_gpu_rules
+
+    return add_gpu_rules(rules, session, work)
+
+
+def _has_gpu_functions() -> bool:
+    """Return whether the script has used ``on_gpu``, without importing its module."""
+    module = sys.modules.get(ON_GPU_MODULE)
+    return module is not None and module.GpuFunction.is_used
+
+
 def describe_imports(
     session: Session,
     pickled: bytes,
@@ -55,7 +73,14 @@ def describe_imports(
     Args:
         is_pool_call: whether the functions are those of a ``Pool`` call. Its workers can run other
             functions first, which could configure pydantic.
+
+    Raises:
+        ConfigError: the session uses an engine, and the work has an ``on_gpu`` function.
     """
+    if session.uses_engine and _has_gpu_functions():
+        from map_reduce.client.jobs.gpu_placement import reject_on_engine
+
+        reject_on_engine(work)
     if not session.is_private or session.inline is not None:
         if session.is_embedded:
             return b"", b""

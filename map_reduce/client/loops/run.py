@@ -16,7 +16,11 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.items.chunking import pickle_chunks
-from map_reduce.client.jobs.task_settings import check_placement, make_task_rules
+from map_reduce.client.jobs.task_settings import (
+    check_placement,
+    make_task_rules,
+    place_gpu_functions,
+)
 from map_reduce.client.loops.dependencies import BatchDependencies, SharedBytes
 from map_reduce.client.loops.driver import LoopDriver, RunUpdate
 from map_reduce.client.loops.job_status import LoopIdentity
@@ -83,6 +87,7 @@ class LoopRun:
             unlabelled, and are forwarded even from a cluster.
         sends_early_results: see :class:`LoopSettings`. Use it only for an executor's calls.
         joins_gpu_group: whether the loop can share a GPU with this thread's other loops.
+        takes_any_function: whether the items are calls, whose functions are not part of ``job``.
 
     Attributes:
         is_running: whether :meth:`close` has not been called yet.
@@ -105,6 +110,7 @@ class LoopRun:
         prints_here: bool = False,
         sends_early_results: bool = False,
         joins_gpu_group: bool = False,
+        takes_any_function: bool = False,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
@@ -124,6 +130,7 @@ class LoopRun:
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
         rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
+        rules = place_gpu_functions(rules, session, None if takes_any_function else job)
         if joins_gpu_group and rules.gpus_per_worker:
             # Imported lazily, because few runs use GPUs.
             from map_reduce.client.jobs.gpu_groups import CURRENT_THREAD

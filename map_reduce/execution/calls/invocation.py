@@ -160,7 +160,7 @@ class Invoker:
             self._function = function
             self._is_async = is_async(function)
         clock = _CallClock(timeout_s)
-        with using_clock_pause(clock.paused):
+        with using_clock_pause(clock.paused, is_timeout=True):
             if self._is_async:
                 return await self._await_in_task(functools.partial(function, *arguments), clock)
             outcome = self._running.begin(clock)

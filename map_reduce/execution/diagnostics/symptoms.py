@@ -87,6 +87,8 @@ _REMOTE_CLIENTS = (
 )
 """Packages whose errors concern another process, or that replace their lost connections."""
 
+_REMOTE_ATTRIBUTE = "_map_reduce_is_remote"
+
 _DRIVER_ERRORS = {
     *("DatabaseError", "InterfaceError", "OperationalError", "ProgrammingError"),
     *("PostgresError", "SQLAlchemyError"),
@@ -116,10 +118,16 @@ def find_declaration(error: BaseException | None) -> WorkerBrokenError | None:
     return next(declarations, None)
 
 
+def mark_as_remote(error: BaseException) -> BaseException:
+    """Mark an error that a GPU process has raised. It says nothing about this process."""
+    vars(error)[_REMOTE_ATTRIBUTE] = True
+    return error
+
+
 def diagnose(error: BaseException | None) -> Diagnosis:
     """Return the symptom of the earliest recognized error in an exception's chain."""
     related = [*_iter_related_errors(error)]
-    if any(map(is_remote_error, related)):
+    if any(is_remote_error(link) or _REMOTE_ATTRIBUTE in vars(link) for link in related):
         return Diagnosis(Symptom.NONE)
     has_driver = any(map(_is_from_driver, related))
     for link in _iter_original_errors(error):

@@ -112,6 +112,15 @@ class FileLog:
             if state.role in VERSIONED_ROLES and known.role not in VERSIONED_ROLES:
                 self._read[key] = replace(known, role=state.role)
 
+    def add_site(self, site: Site, states: Iterable[FileState]) -> None:
+        """Record which of the user's code has caused the reads of :meth:`add_states`."""
+        keys = self._sites.setdefault(site, set())
+        for state in states:
+            key = _make_key(os.fsdecode(state.path), state.role)
+            if key in self._read and key not in self._named:
+                keys.add(key)
+                remember_read(site, key, state)
+
     def add_set_up(self, log: FileLog) -> None:
         """Record the use of a ``per_worker`` value, through which the work can still write."""
         self._set_ups.add(log)

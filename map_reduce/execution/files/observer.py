@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from itertools import product
@@ -19,7 +19,7 @@ from urllib.parse import unquote, urlsplit
 
 from map_reduce.execution.files.earlier_reads import Site
 from map_reduce.execution.files.file_log import OPEN_LOGS, Access, FileLog, paused
-from map_reduce.messages.call_cache import FileRole
+from map_reduce.messages.call_cache import FileRole, FileState
 from map_reduce.pickling import PROCESS, file_calls
 from map_reduce.pickling.file_calls import CALLERS_OF_FUNCTIONS, QUERY_FUNCTIONS, FileCall
 from map_reduce.pickling.ownership import THIS_LIBRARY, install_folders, is_user_module
@@ -70,6 +70,20 @@ def recording_threads(log: FileLog) -> Iterator[None]:
         yield
     finally:
         _thread_logs.remove(log)
+
+
+def add_remote_files(
+    read: Sequence[FileState], written: Iterable[str], caller: FrameType | None
+) -> None:
+    """Add the files of a call that ``caller`` has made in a GPU process to the open logs."""
+    site = _find_site(caller)
+    for log in OPEN_LOGS.get(tuple(_thread_logs)):
+        log.add_states(read)
+        # The user's code can keep the call's result in a memo, like the content of a file.
+        if site:
+            log.add_site(site, read)
+        for path in written:
+            log.add_write(path)
 
 
 def _record_call(call: FileCall) -> Callable[[Any], object] | None:

@@ -20,7 +20,7 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -272,6 +272,57 @@ def _separate_seed_scope(other_call: str) -> Iterator[None]:
         own.set_seeds(own.common)
         for key, state in states.items():
             generators.set_state(used[key], state)
+
+
+class SeededCall(NamedTuple):
+    """A worker's current call, with the states of its global generators, for a GPU process."""
+
+    seed: int
+    call: str
+    states: dict[str, bytes]
+
+    @contextmanager
+    def resume(self, function: Any, changed: dict[str, bytes]) -> Iterator[None]:
+        """Continue the call's random numbers, and add the states that change to ``changed``.
+
+        Raises:
+            FunctionError: the block has drawn from a generator of which the worker has its own.
+        """
+        own = _job_generators.get()
+        own.start_call(self.seed, self.call, own.find_function_generators(function))
+        set_global_states(self.states)
+        shared = generators.list_global_generators()
+        others = (one for name, one in (own.carried | own.common).items() if name not in shared)
+        watch = RandomUseMonitor(others)
+        try:
+            yield
+        finally:
+            changed.update(_get_global_states().items() - self.states.items())
+        if watch.has_drawn():
+            error = FunctionError(
+                "an on_gpu function draws from a generator object, which Options(seed=) cannot "
+                "make reproducible there. Use the functions of random or numpy.random, or draw "
+                "the numbers outside the function and pass them"
+            )
+            raise reject_result(error)
+
+
+def capture_call() -> SeededCall | None:
+    """Return the current call, or None if the job has no seed."""
+    own = _job_generators.get()
+    return None if own.seed is None else SeededCall(own.seed, own.call, _get_global_states())
+
+
+def _get_global_states() -> dict[str, bytes]:
+    shared = generators.list_global_generators()
+    return {name: generators.get_state(generator) for name, generator in shared.items()}
+
+
+def set_global_states(states: dict[str, bytes]) -> None:
+    """Set the states of the global generators, which are keyed by the names of their modules."""
+    for name, state in states.items():
+        importlib.import_module(name)
+        generators.set_state(generators.list_global_generators()[name], state)
 
 
 class SeededMap(msgspec.Struct, frozen=True):

@@ -33,9 +33,7 @@ class NodeSlots(msgspec.Struct, frozen=True):
 
     def for_job(self, rules: TaskRules) -> NodeSlots:
         """Return a copy that counts only the slots that a job with these rules can use."""
-        slots = min(self.slots, rules.workers_per_node or self.slots)
-        if rules.gpus_per_worker:
-            slots = min(slots, self.gpus // rules.gpus_per_worker)
+        slots = rules.count_usable_slots(self.slots, self.gpus)
         if self.member in rules.avoided_nodes:
             slots = 0
         return self if slots == self.slots else NodeSlots(self.member, slots, self.gpus)

@@ -242,6 +242,9 @@ def make_missing_packages_failure(seconds: float) -> Failure:
 
 
 def make_no_gpus_failure(gpus: int) -> Failure:
+    """Return the failure for ``gpus_per_worker=gpus``, or for ``on_gpu`` if ``gpus`` is 0."""
+    if not gpus:
+        return make_gpus_lost_failure(0, 0.0)
     return Failure(
         NoNodeError.__name__,
         f"the job has gpus_per_worker={gpus}, but no node has that many GPUs. A node uses the GPUs "
@@ -251,11 +254,13 @@ def make_no_gpus_failure(gpus: int) -> Failure:
 
 
 def make_gpus_lost_failure(gpus: int, seconds: float) -> Failure:
+    need = f"gpus_per_worker={gpus}" if gpus else "an on_gpu function"
+    amount = "that many GPUs" if gpus else "a GPU"
+    wait = f", and none became available within {seconds / 60:g} minutes" if seconds else ""
     return Failure(
         NoNodeError.__name__,
-        f"the job has gpus_per_worker={gpus}, but it lost its last node with that many GPUs, and "
-        f"none became available within {seconds / 60:g} minutes. Start such a node, check it with "
-        "`map-reduce status`, then submit the job again.",
+        f"the job has {need}, but it lost its last node with {amount}{wait}. Start such a node, "
+        "check it with `map-reduce status`, then submit the job again.",
     )
 
 

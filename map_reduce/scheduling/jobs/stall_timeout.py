@@ -49,7 +49,7 @@ class StallTimeout:
     def update_nodes(self, nodes: NodeTable) -> None:
         """Record whether the job has a node with the GPUs that it needs."""
         self._knows_nodes = True
-        if self._spec.rules.gpus_per_worker and nodes.slots_total:
+        if self._spec.rules.node_gpus_min and nodes.slots_total:
             self.had_gpus = True
 
     def has_lost_gpus(self, nodes: NodeTable) -> bool:
@@ -69,9 +69,10 @@ class StallTimeout:
         bound_s = self._no_node_s_max
         slots = nodes.slots_total
         gpus = self._spec.rules.gpus_per_worker
+        needs_gpus = self._spec.rules.node_gpus_min
         if self.had_gpus and not slots:
             bound_s = CUT_OFF_S_MAX
-        elif gpus and not slots and self._is_new:
+        elif needs_gpus and not slots and self._is_new:
             bound_s = min(bound_s, GPU_WAIT_S)
         unreadable = None if nodes.has_readers else queue.first_needing_reader()
         failure: Failure | None = None
@@ -91,7 +92,7 @@ class StallTimeout:
                 return job_failures.make_missing_packages_failure(bound_s)
             return (
                 job_failures.make_no_gpus_failure(gpus)
-                if gpus
+                if needs_gpus
                 else job_failures.make_no_node_failure(bound_s)
             )
         return failure

@@ -157,13 +157,11 @@ class LoopScheduler:
         rules = self._settings.rules
         self._capacities[member] = capacity
         self.pending_nodes.discard(member)
-        slots = min(capacity.slots, rules.workers_per_node or capacity.slots)
-        if rules.gpus_per_worker:
-            slots = min(slots, capacity.gpus // rules.gpus_per_worker)
+        slots = rules.count_usable_slots(capacity.slots, capacity.gpus)
         if slots and member not in rules.avoided_nodes:
             node = NodeState(member, slots, reader=False, heard_s=0.0)
             self.nodes.setdefault(member, node).slots = slots
-            if rules.gpus_per_worker and not is_cached:
+            if rules.node_gpus_min and not is_cached:
                 self._had_gpus = True
 
     def handle_event(self, member: Member, event: LoopEvent) -> None:

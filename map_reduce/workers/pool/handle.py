@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import socket
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
@@ -80,6 +81,8 @@ class WorkerHandle:
         """
         self.threads = 0
         self.gpus: tuple[str, ...] = ()
+        self.uses_gpu_process = False
+        """Whether the worker has called a GPU process, for whose end the script then waits."""
         self.holds_values = False
         """Whether the worker has called a ``per_worker`` function."""
         self.set_ups: dict[int, tuple[float, SetUpStarted]] = {}
@@ -114,6 +117,7 @@ class WorkerHandle:
         self._disconnect_reason = ""
         self._reader = node_frame_reader()
         self._outgoing = bytearray()
+        self._passed: deque[socket.socket] = deque()
         spawner.launch.restore_scratch()
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             path = spawner.launch.scratch / os.urandom(8).hex()
@@ -166,7 +170,7 @@ class WorkerHandle:
     def belongs_to(self, job_id: str) -> bool:
         return self.job is not None and self.job.job_id == job_id
 
-    def folder_for(self, task: Assignment) -> Path:
+    def folder_for(self, task: Assignment, name: str = "") -> Path:
         """Return the worker's private folder, creating it for the worker's first attempt.
 
         Later attempts reuse the folder, because creating one takes longer than a small attempt.
@@ -174,7 +178,7 @@ class WorkerHandle:
         if self._folder is None:
             launch = self._spawner.launch
             launch.restore_scratch()
-            folder = task.folder(launch.scratch)
+            folder = launch.scratch / name if name else task.folder(launch.scratch)
             folder.mkdir()
             self._folder = folder
             self._known_oom_kills = count_oom_kills()
@@ -184,13 +188,18 @@ class WorkerHandle:
                 launch.user.chown_to_user(folder)
         return self._folder
 
-    def send(self, message: ToWorker) -> None:
+    def send(self, message: ToWorker, passed: socket.socket | None = None) -> None:
         """Send as much of a message as possible without blocking. :meth:`pump` sends the rest.
+
+        Args:
+            passed: a socket of which the worker gets a copy, no later than the message.
 
         Raises:
             ProtocolError: the message is too large.
         """
         self._outgoing += encode_frame(message)
+        if passed is not None:
+            self._passed.append(passed.dup())
         self.recalling = self.recalling or isinstance(message, Recall)
         self._send_more()
 
@@ -257,8 +266,14 @@ class WorkerHandle:
 
     def mark_results(self, results: T) -> T:
         """Mark the tally of results, if their script has to wait for this worker's clean-up."""
-        if not self._needs_clean_up:
+        if not (self._needs_clean_up or self.uses_gpu_process):
             return results
+        log_id = self.expect_clean_up() if self._needs_clean_up else ""
+        mark = self._spawner.launch.node, log_id
+        return replace(results, tally=replace(results.tally, clean_ups=(mark,)))
+
+    def expect_clean_up(self) -> str:
+        """Count the clean-up as pending. Return the log's id if the worker holds data, or ""."""
         # Imported lazily, because few jobs need a clean-up.
         from map_reduce.workers.clean_up_log import CLEAN_UPS
 
@@ -267,8 +282,7 @@ class WorkerHandle:
             self._is_awaited = True
             CLEAN_UPS.add_pending(self.job.job_id)
         self._has_unsaved_results = self._holds_data
-        mark = self._spawner.launch.node, CLEAN_UPS.id if self._holds_data else ""
-        return replace(results, tally=replace(results.tally, clean_ups=(mark,)))
+        return CLEAN_UPS.id if self._holds_data else ""
 
     def start_clean_up(self) -> None:
         """Request that the worker clean up and exit. :meth:`end` must still be called."""
@@ -286,6 +300,10 @@ class WorkerHandle:
 
     def _send_more(self) -> None:
         try:
+            while self._passed:
+                socket.send_fds(self.socket, [self._outgoing[:1]], [self._passed[0].fileno()])
+                del self._outgoing[:1]
+                self._passed.popleft().close()
             while self._outgoing:
                 del self._outgoing[: self.socket.send(self._outgoing)]
         except BlockingIOError:
@@ -294,6 +312,11 @@ class WorkerHandle:
             # Do not mark the connection as closed yet: the worker's last messages must still be
             # read.
             self._outgoing.clear()
+            self._close_passed()
+
+    def _close_passed(self) -> None:
+        while self._passed:
+            self._passed.pop().close()
 
     def kill(self) -> None:
         """Kill the worker and its process group. :meth:`end` must still be called."""
@@ -314,6 +337,7 @@ class WorkerHandle:
         self.killed = by_itself and status is not None and processes.was_killed(status)
         self._record_clean_up(is_complete=False)
         self._spawner.release_process(process)
+        self._close_passed()
         self.socket.close()
         try:
             self.forward_remaining_output()

@@ -31,6 +31,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from map_reduce.errors import Refused
 from map_reduce.messages.work import AttemptId, Failed, Outcome, Rest, Running, WrittenLine
@@ -42,6 +43,9 @@ from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.idle import HOLDING_IDLE_S_MAX, IdleWorkers
 from map_reduce.workers.pool.slot import Slot
 from map_reduce.workers.pool.spawner import WorkerSpawner
+
+if TYPE_CHECKING:
+    from map_reduce.workers.pool.gpu_processes import GpuProcesses
 
 log = logging.getLogger(__name__)
 JOIN_WAIT_S = 10.0
@@ -97,6 +101,9 @@ class ProcessWorkerPool:
             holding_idle_s_max=holding_idle_s_max,
         )
         self._tasks = _SlotGroup("slot", slots, len(gpus), slots + 1 if extra_slots else 0)
+        self._gpus = gpus
+        self._holding_idle_s_max = holding_idle_s_max
+        self._gpu_processes: GpuProcesses | None = None
         self._closing = threading.Condition(self._lock)
         self._shares_watcher: threading.Thread | None = None
         self._checks = _SlotGroup("check", CHECKS_MAX)
@@ -191,12 +198,21 @@ class ProcessWorkerPool:
             wrote=self._on_output,
             finished=self._finished,
             requeue=self._requeue,
+            gpu_processes=self._get_gpu_processes,
             attempts_max=self._attempts_max,
             backlog_min=group.slots_max,
         )
         group.slots.append(slot)
         slot.start()
         return slot
+
+    def _get_gpu_processes(self) -> GpuProcesses:
+        if self._gpu_processes is None:
+            # Imported lazily, because few jobs have on_gpu functions.
+            from map_reduce.workers.pool.gpu_processes import GpuProcesses
+
+            self._gpu_processes = GpuProcesses(self._spawner, self._gpus, self._holding_idle_s_max)
+        return self._gpu_processes
 
     def _requeue(self, task: Assignment) -> None:
         """Requeue an attempt that was reserved as a slot's next one. Call with the lock held."""
@@ -240,6 +256,8 @@ class ProcessWorkerPool:
             if not further:
                 self._tasks.queue.end_job(job_id)
                 self._idle.end_job(job_id)
+                if self._gpu_processes is not None:
+                    self._gpu_processes.end_jobs(job_id)
         if not further:
             remove_tree(downloads_folder(self._spawner.launch.scratch, job_id))
 
@@ -302,12 +320,16 @@ class ProcessWorkerPool:
                 for slot in slots:
                     slot.closing = True
                     slot.wake()
+                if self._gpu_processes is not None:
+                    self._gpu_processes.end_jobs()
         deadline_s = time.monotonic() + JOIN_WAIT_S
         # Join without holding the lock, because a slot's thread needs it in order to exit.
         ended = [slot.join(max(0.0, deadline_s - time.monotonic())) for slot in slots]
         if watcher is not None:
             watcher.join()
         self._idle.close()
+        if self._gpu_processes is not None:
+            self._gpu_processes.join()
         self._spawner.close()
         if not all(ended):
             raise RuntimeError("a worker process could not be stopped: it is stuck in the kernel")
@@ -316,6 +338,8 @@ class ProcessWorkerPool:
         """Close the inherited connections to the workers. Call in a forked child of the node."""
         self._closed = True
         self._idle.disown()
+        if self._gpu_processes is not None:
+            self._gpu_processes.disown()
         self._spawner.disown()
 
     def _on_records_returned(self, task: Assignment, rest: Rest) -> None:

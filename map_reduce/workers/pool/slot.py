@@ -52,10 +52,12 @@ from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
     CacheEntryWritten,
     CallResultsReady,
+    ConnectToGpu,
     EarlyResultsReady,
     Ended,
     FeedItems,
     FromWorker,
+    GpuConnection,
     LookUp,
     LookupReply,
     Preempt,
@@ -84,6 +86,7 @@ from map_reduce.workers.pool.idle import IdleWorkers
 if TYPE_CHECKING:
     from map_reduce.workers import crashes
     from map_reduce.workers.pool.child_kills import ChildKillHandler
+    from map_reduce.workers.pool.gpu_processes import GpuProcesses
     from map_reduce.workers.pool.memory_pressure import Kill
 
 log = logging.getLogger(__name__)
@@ -132,6 +135,7 @@ class Slot:
     Args:
         backlog_min: the minimum number of queued attempts for sending one ahead.
         requeue: returns a task to the queue. Called with the lock held.
+        gpu_processes: returns the pool's GPU processes. Called with the lock held.
     """
 
     def __init__(
@@ -146,6 +150,7 @@ class Slot:
         wrote: Callable[[Assignment, Sequence[WrittenLine]], None],
         finished: Finished,
         requeue: Callable[[Assignment], None],
+        gpu_processes: Callable[[], GpuProcesses],
         attempts_max: int,
         backlog_min: int,
     ) -> None:
@@ -160,6 +165,7 @@ class Slot:
         self._on_output = wrote
         self._finished = finished
         self._requeue = requeue
+        self._gpu_processes = gpu_processes
         self._attempts_max = attempts_max
         self._backlog_min = backlog_min
         # The attempt that was sent ahead to the current worker. Unlike ``ahead``, this is reset
@@ -431,6 +437,8 @@ class Slot:
             elif isinstance(message, ChildKilled | SecondTryEnded):
                 child_kills = child_kills or self._create_child_kill_handler(task, worker)
                 child_kills.handle(message)
+            elif isinstance(message, ConnectToGpu):
+                self._connect_to_gpu(task, worker, message.lost)
             elif isinstance(message, SetUpFailed):
                 return self._fail_set_up(task, message), None
             elif isinstance(message, Recalled):
@@ -465,6 +473,15 @@ class Slot:
                 return crashes.describe_timeout(
                     task.order, self._launch.node, position, now_s
                 ), None
+
+    def _connect_to_gpu(self, task: Assignment, worker: WorkerHandle, lost: int) -> None:
+        with self._lock:
+            if task.stopped or self.closing:
+                return
+            connection = self._gpu_processes().connect(task, worker.number, lost)
+        worker.uses_gpu_process = True
+        with connection:
+            worker.send(GpuConnection(), connection)
 
     def _create_child_kill_handler(
         self, task: Assignment, worker: WorkerHandle
@@ -645,6 +662,8 @@ class Slot:
     def _acquire_worker(self, task: Assignment) -> Failed | None:
         """Acquire a ready worker for the attempt. Return a ``Failed`` outcome if none can start."""
         with self._lock:
+            if task.order.rules.starts_gpu_processes and not (task.stopped or self.closing):
+                self._gpu_processes().start(task)
             if self._queue.needs_new_worker(task):
                 self._release_worker()
                 self._idle.retire_assigned(task.job.job_id)
