@@ -20,20 +20,31 @@ T = TypeVar("T")
 class GpuFunction(TransparentWrapper):
     """A function decorated with :func:`on_gpu`.
 
+    Its ``__dict__`` has nothing of its own, because an outer decorator would copy that into a
+    function whose attributes are part of cache keys.
+
     Attributes:
         token: identifies the function in all processes that load it with the job's functions.
         is_method: whether its first argument is an instance, which the GPU process keeps.
     """
 
+    __slots__ = ("is_method", "token")
+
     is_used = False
     """Whether the decorator has been applied in this process."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        # These names are the fallback for callables that have none.
-        self.__name__ = self.__qualname__ = type(function).__name__
-        functools.update_wrapper(self, function, updated=())
+        if inspect.isfunction(function):
+            vars(self).update(vars(function))
+        self.__wrapped__ = function
         self.token = os.urandom(8).hex()
         self.is_method = False
+
+    def __getattribute__(self, name: str) -> Any:
+        if name not in functools.WRAPPER_ASSIGNMENTS:
+            return super().__getattribute__(name)
+        function = self.__wrapped__
+        return getattr(function if hasattr(function, name) else type(function), name)
 
     def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
         if PROCESS.call_on_gpu is None:
@@ -52,8 +63,12 @@ class GpuFunction(TransparentWrapper):
         # Pickle by name, like a function. The library's picklers send the script's own by value.
         return self.__qualname__
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+    def __getstate__(self) -> tuple[dict[str, Any], str, bool]:
+        return vars(self), self.token, self.is_method
+
+    def __setstate__(self, state: tuple[dict[str, Any], str, bool]) -> None:
+        attributes, self.token, self.is_method = state
+        vars(self).update(attributes)
         if PROCESS.is_loading_functions:
             PROCESS.gpu_functions.setdefault(self.token, self)
 

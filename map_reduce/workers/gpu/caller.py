@@ -150,7 +150,7 @@ class _Channel:
 
     @property
     def has_started(self) -> bool:
-        """Whether the GPU process has started the last call."""
+        """Whether the GPU process was running this channel's call when it ended."""
         return self._memory is not None and bool(self._memory[STARTED_OFFSET])
 
     def exchange(self, request: Request, parts: list[memoryview]) -> Reply | None:

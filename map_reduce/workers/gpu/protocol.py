@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from map_reduce.workers.frames import SetUpFailed
 
 STARTED_OFFSET = 0
-"""Offset of the byte in the shared memory that the GPU process sets when it starts the call."""
+"""Offset of the byte in the shared memory that is set while the GPU process runs the call."""
 
 _LENGTH_BYTES = 8
 

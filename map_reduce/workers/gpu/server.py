@@ -159,6 +159,8 @@ class GpuServer:
                 with suppress(ConnectionError):
                     send_message(connection.socket, reply)
                 raise WorkerBrokenError("a call has left the GPU unusable")
+            # The next call can end this process before the reply has been sent.
+            connection.memory[STARTED_OFFSET] = 0
             connection.replies.put(reply._replace(is_memory_kept=connection.check_memory_kept()))
 
     def _notify_node(self, message: object) -> None:

@@ -216,9 +216,7 @@ class _Supervisor:
         if self._failed_starts < START_TRIES:
             return Loss()
         self._failed_starts = 0
-        text = (
-            f"the GPU process failed {START_TRIES} times during its set-up. The last one {reason}"
-        )
+        text = f"{START_TRIES} GPU processes failed during their set-up. The last one {reason}"
         loss = Loss(failure=SetUpFailed(text, is_local=True))
         # These workers have never been connected, so they would otherwise wait forever.
         for _ in range(len(self._connections)):
@@ -243,6 +241,7 @@ class _Supervisor:
                     return Loss(crash=f"failed: {message.outcome.failure.message}")
                 if isinstance(message, GpuCallsStarted):
                     self._has_started_calls = True
+                    alive_s = awake_s()
                 elif isinstance(message, Report) and message.records != calls:
                     calls = message.records
                     called_s = alive_s = awake_s()
