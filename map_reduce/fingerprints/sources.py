@@ -21,6 +21,7 @@ from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.fingerprints.walk import ANY_GLOBAL, Walk
 from map_reduce.pickling.module_loader import ModuleSource
+from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.shipping.modules import ModuleSources
 
 MODULE_PART = "the module "
@@ -128,11 +129,29 @@ def _parse(text: bytes, code: bytes, with_docstrings: bool) -> tuple[_Statement,
             return ()
         digest = ValueDigester().digest(marshal.loads(zlib.decompress(code)))
         return (_Statement(digest, "", frozenset(), (), has_computed_import=False),)
-    tree = ast.parse(zlib.decompress(text).decode().removeprefix("\ufeff"))
+    source = zlib.decompress(text).decode().removeprefix("\ufeff")
+    tree = ast.parse(source)
+    if "on_gpu" in source:
+        _remove_gpu_marks(tree)
     for node in () if with_docstrings else ast.walk(tree):
         if isinstance(node, _SCOPES) and ast.get_docstring(node, clean=False) is not None:
             del node.body[0]
     return tuple(_read_statement(node) for node in tree.body if not _is_main_guard(node))
+
+
+def _remove_gpu_marks(tree: ast.Module) -> None:
+    """Remove the decorator ``on_gpu`` and its import, because they change no result."""
+    marks = {f"{THIS_LIBRARY}.on_gpu"}
+    for node in [*tree.body]:
+        if isinstance(node, ast.ImportFrom) and node.module == THIS_LIBRARY:
+            marks |= {alias.asname or alias.name for alias in node.names if alias.name == "on_gpu"}
+            node.names = [alias for alias in node.names if alias.name != "on_gpu"]
+            if not node.names:
+                tree.body.remove(node)
+    for inner in ast.walk(tree):
+        if isinstance(inner, ast.FunctionDef):
+            decorators = inner.decorator_list
+            inner.decorator_list = [one for one in decorators if ast.unparse(one) not in marks]
 
 
 def _is_main_guard(node: ast.stmt) -> bool:

@@ -36,6 +36,7 @@ from map_reduce.pickling.introspection import (
 from map_reduce.pickling.lazy_imports import read_global, run_lazy_imports
 from map_reduce.pickling.ownership import (
     MAIN_NAMES,
+    ON_GPU_MODULE,
     find_customizing_packages,
     is_user_class,
     is_user_module,
@@ -393,9 +394,8 @@ class Walk(ValueDigester):
         fingerprint part, and is represented by the name of that part.
         """
         value = self._read_global(namespace, name)
-        if issubclass(
-            type(unwrap_transparent(value)), type | types.FunctionType | types.ModuleType
-        ):
+        kind = type(unwrap_transparent(value))
+        if issubclass(kind, type | types.FunctionType | types.ModuleType):
             return (value,)
         key = id(namespace), name
         if key not in self._variables:
@@ -414,7 +414,9 @@ class Walk(ValueDigester):
         self._variables[id(namespace), ""] = module
         self._record_module(module)
         self.whole_modules.add(module)
-        names = sorted(name for name in namespace if name not in _NOT_STATE)
+        names = sorted(
+            name for name in namespace if name not in _NOT_STATE and not _is_on_gpu(namespace[name])
+        )
         self._todo.append(
             (
                 self._make_name(f"vars({module})"),
@@ -512,6 +514,11 @@ def read_cells(function: types.FunctionType) -> dict[str, Any]:
         except ValueError:
             continue
     return values
+
+
+def _is_on_gpu(value: Any) -> bool:
+    """Return whether a value is the decorator ``on_gpu``, whose import changes no cache key."""
+    return type(value) is types.FunctionType and value.__module__ == ON_GPU_MODULE
 
 
 def _is_namespace(kind: type) -> bool:

@@ -60,6 +60,7 @@ MODULES = {
     "pickling.classes": "map_reduce.pickling.classes",
     "pickling.ctypes_objects": "map_reduce.pickling.ctypes_objects",
     "pickling.exceptions": "map_reduce.pickling.exceptions",
+    "pickling.gpu_function": "map_reduce.pickling.gpu_function",
     "pickling.installed_constants": "map_reduce.pickling.installed_constants",
     "pickling.managers": "map_reduce.pickling.managers",
     "pickling.markers": "map_reduce.pickling.markers",

@@ -61,7 +61,7 @@ class GpuFunction(TransparentWrapper):
 
     def __reduce__(self) -> str:
         # Pickle by name, like a function. The library's picklers send the script's own by value.
-        return self.__qualname__
+        return str(self.__qualname__)
 
     def __getstate__(self) -> tuple[dict[str, Any], str, bool]:
         return vars(self), self.token, self.is_method

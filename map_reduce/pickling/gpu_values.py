@@ -35,7 +35,7 @@ class _ArgumentPickler(Pickler):
         kind = type(value)
         if kind.__name__ == "ndarray" and kind.__module__ == "numpy":
             return NotImplemented
-        if kind is GpuFunction and PROCESS.gpu_functions.get(value.token) is value:
+        if kind is GpuFunction and _is_loaded_with_job(value):
             return _find_function, (value.token,)
         if kind.__name__ == "Tensor" and kind.__module__ == "torch" and _is_plain_tensor(value):
             data = value.contiguous().view(-1).view(sys.modules["torch"].uint8).numpy()
@@ -68,6 +68,11 @@ def _is_plain_tensor(tensor: Any) -> bool:
 
 def _load_tensor(data: Any, dtype: Any, shape: tuple[int, ...]) -> Any:
     return sys.modules["torch"].frombuffer(data, dtype=dtype).view(shape)
+
+
+def _is_loaded_with_job(function: GpuFunction) -> bool:
+    """Return whether the job's other processes have their own copy of this very function."""
+    return PROCESS.gpu_functions.get(function.token) is function
 
 
 def _find_function(token: str) -> GpuFunction:

@@ -36,7 +36,7 @@ from map_reduce.messages.work import (
     SecondTryReply,
     StartAttempt,
 )
-from map_reduce.system.shared_memory import receive_with_descriptors
+from map_reduce.system.processes import receive_with_descriptors
 
 T = TypeVar("T")
 

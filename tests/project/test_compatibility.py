@@ -69,7 +69,7 @@ NEW_NAMES: set[str] = {
     f"map_reduce.{module}{name}"
     for module in ("", "job.")
     for name in ("Csv.pad_rows", "Csv.skip_last", "Excel.skip_last")
-}
+} | {"map_reduce.on_gpu"}
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """

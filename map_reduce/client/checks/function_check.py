@@ -87,6 +87,10 @@ class FunctionCheck:
         """Replace the set of nodes on which checks must not run."""
         self._avoided = nodes
 
+    def avoid_nodes_without_gpus(self) -> None:
+        capacities = [*self._session.loop_capacities.items()]
+        self._avoided |= {member for member, capacity in capacities if not capacity.gpus}
+
     def find_key_ranges(self, sample: tuple[Split, ...], ranges: int) -> Sampled:
         """Map the sample on a node, and return the boundaries between the key ranges.
 

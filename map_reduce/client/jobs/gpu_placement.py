@@ -16,6 +16,7 @@ from map_reduce.pickling.special_types import is_manager_proxy
 from map_reduce.plan.plan import CollectGroups, PipelinePlan
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import functions_of
+from map_reduce.system import reject_on_windows
 
 _DATA_PACKAGES = ("numpy", "pandas", "polars", "pyarrow")
 
@@ -64,6 +65,8 @@ def add_gpu_rules(rules: TaskRules, session: Session, work: Job | PipelinePlan |
             return rules
     elif work is not None and not _reaches_gpu_function(functions_of(work)):
         return rules
+    if work is not None:
+        reject_on_windows("on_gpu")
     has_gpu_node = False
     if not session.is_embedded:
         # This updates the nodes' capacities.

@@ -351,6 +351,8 @@ def submit(
             count = partial(splitter.count_lines, split_input.readers)
             sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources, count))
             submission.pending.flush()
+            if place_gpu_functions(make_task_rules(job.options), session, job).needs_gpu_node:
+                check.avoid_nodes_without_gpus()
             ranges = check.find_key_ranges(sample, partitions)
             partitions = ranges.bounds + 1
             bounds = ranges.pickled

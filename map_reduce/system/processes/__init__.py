@@ -42,6 +42,8 @@ limit_resources = _system.limit_resources
 lower_priority = _system.lower_priority
 count_children = _system.count_children
 socket_identity = _system.socket_identity
+receive_with_descriptors = _system.receive_with_descriptors
+create_shared_memory = _system.create_shared_memory
 
 # The worker's output files
 create_output = _system.create_output

@@ -26,6 +26,7 @@ OPEN_FILES_MAX = 8192
 """Highest value to which a node raises its open-files limit. macOS can reject values over 10240."""
 
 _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01  # flags for fallocate(2) on Linux
+_CONTROL_BYTES = 64  # enough for a dozen descriptors
 _YEAR_S = (365 * 24 + 6) * 3600
 
 _SIGNALS: dict[int, str] = {
@@ -62,6 +63,30 @@ class Lifeline:
 def socket_pair() -> tuple[socket.socket, socket.socket]:
     """Return a pair of connected sockets that deliver small messages without delay."""
     return socket.socketpair()
+
+
+def receive_with_descriptors(sock: socket.socket, size: int) -> tuple[bytes, list[int]]:
+    """Like ``recv``, but also return the descriptors that were sent with ``socket.send_fds``."""
+    # socket.recv_fds would import a module, which the user's files can shadow.
+    data, controls, _, _ = sock.recvmsg(size, _CONTROL_BYTES)
+    descriptors = [one for _, _, packed in controls for one in memoryview(packed).cast("i")]
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+    return data, descriptors
+
+
+def create_shared_memory(size: int) -> int:
+    """Return the descriptor of an anonymous file for ``mmap``, which no other process can open."""
+    if hasattr(os, "memfd_create"):
+        # Unlike a file in /dev/shm, this is not limited to 64 MiB in a container.
+        descriptor = os.memfd_create("map-reduce")
+    else:
+        import tempfile
+
+        with tempfile.TemporaryFile() as file:
+            descriptor = os.dup(file.fileno())
+    os.ftruncate(descriptor, size)
+    return descriptor
 
 
 def start_in_session(

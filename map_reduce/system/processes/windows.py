@@ -133,6 +133,14 @@ def socket_pair() -> tuple[socket.socket, socket.socket]:
     return pair
 
 
+def receive_with_descriptors(sock: socket.socket, size: int) -> tuple[bytes, list[int]]:
+    return sock.recv(size), []
+
+
+def create_shared_memory(size: int) -> int:
+    raise OSError("Windows cannot pass the descriptor of shared memory to another process")
+
+
 class ChildProcess:
     """A new Python process that runs in a job object.
 

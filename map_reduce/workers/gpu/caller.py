@@ -19,7 +19,6 @@ from map_reduce.pickling import PROCESS
 from map_reduce.pickling.gpu_function import GpuFunction
 from map_reduce.pickling.gpu_values import dump_arguments
 from map_reduce.system import processes, reject_on_windows
-from map_reduce.system.shared_memory import create_memory
 from map_reduce.util.record_clock import outside_call_timeout
 from map_reduce.util.running_task import running_task
 from map_reduce.util.user_warnings import warn
@@ -167,8 +166,9 @@ class _Channel:
         try:
             if self._memory is None or len(self._memory) < end:
                 # Pages that are never written take no memory.
-                descriptors = [create_memory(2 * end), *self._output.list_descriptors()]
-                self._memory = mmap.mmap(descriptors[0], 0)
+                memory = processes.create_shared_memory(2 * end)
+                descriptors = [memory, *self._output.list_descriptors()]
+                self._memory = mmap.mmap(memory, 0)
             self._memory[STARTED_OFFSET] = 0
             for (start, size), part in zip(spans, parts, strict=True):
                 self._memory[start : start + size] = part

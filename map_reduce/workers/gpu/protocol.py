@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from map_reduce.system.shared_memory import receive_with_descriptors
+from map_reduce.system.processes import receive_with_descriptors
 
 if TYPE_CHECKING:
     from map_reduce.execution.gpu_calls import CallContext, CallEffects

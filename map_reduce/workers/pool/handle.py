@@ -27,6 +27,7 @@ from map_reduce.workers.frames import (
     CleanUpEnded,
     CleanUpFailed,
     CleanUpStarted,
+    ConnectToGpu,
     FromWorker,
     Imported,
     NeedsCleanUp,
@@ -292,10 +293,11 @@ class WorkerHandle:
         """Return whether an idle worker is still connected, and discard its pending messages."""
         while not self.closed and self.pump():
             pass
-        # The only message to expect is the reply to a Recall from the worker's last attempt.
-        while self.inbox:
-            if isinstance(self.inbox.popleft(), Recalled):
-                self.recalling = False
+        # Expect only the reply to a Recall from the worker's last attempt, and the request of a
+        # thread that has outlived that attempt, which the next attempt answers.
+        if any(isinstance(message, Recalled) for message in self.inbox):
+            self.recalling = False
+        self.inbox = deque(one for one in self.inbox if isinstance(one, ConnectToGpu))
         return not self.closed
 
     def _send_more(self) -> None:

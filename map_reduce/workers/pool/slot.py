@@ -222,6 +222,9 @@ class Slot:
         if isinstance(outcome, Failed) and task.last_lines:
             outcome = _append_last_lines(outcome, task)
         with self._lock:
+            # Like its worker, a sample's GPU processes can retain state from the sample.
+            if task.is_last:
+                self._gpu_processes().end_jobs(task.job.job_id)
             self._queue.end(task)
             self.task = self.ahead
             self.ahead = None

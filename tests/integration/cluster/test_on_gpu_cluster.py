@@ -5,7 +5,7 @@ import os
 import pytest
 from waiting import eventually
 
-from map_reduce import Options, ServerInterface, on_gpu
+from map_reduce import Options, ServerInterface, on_gpu, per_worker
 from map_reduce.errors import MapReduceWarning
 from map_reduce.session.local_cluster import LocalCluster
 
@@ -15,6 +15,16 @@ pytestmark = [pytest.mark.long, pytest.mark.posix]
 @on_gpu
 def find_gpu(item):
     return os.environ.get("CUDA_VISIBLE_DEVICES"), os.getpid()
+
+
+@per_worker
+def model():
+    return os.environ["CUDA_VISIBLE_DEVICES"]
+
+
+@on_gpu
+def map_with_model(_, number):
+    return [(number, model())]
 
 
 def test_only_the_marked_stage_is_limited_to_the_gpu_node(monkeypatch, tmp_path):
@@ -31,12 +41,16 @@ def test_only_the_marked_stage_is_limited_to_the_gpu_node(monkeypatch, tmp_path)
             await_workers("predict", 2)
             return find_gpu(item)
 
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setenv("MR_GPUS", "5")
     with LocalCluster(2, slots=2) as ring, ServerInterface(str(ring.nodes[1].address)) as server:
         items = server.read(range(400), options=Options(backups=False))
         [(gpu, _)] = {*items.map(decode).rebalance().map(Model()).collect()}
         assert gpu == "5"
         assert {gpu for gpu, _ in server.map(find_gpu, range(400))} == {"5"}
+        for _ in range(4):
+            job = server.startup(range(4000), map_with_model, lambda _, gpus: gpus[0], sort=True)
+            assert {*job.result().values()} == {"5"}
         with server.executor() as executor:
             assert {gpu for gpu, _ in executor.map(find_gpu, range(100))} == {"5"}
 

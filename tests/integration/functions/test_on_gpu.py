@@ -25,7 +25,13 @@ from map_reduce import (
     origin,
     per_worker,
 )
-from map_reduce.errors import ConfigError, FunctionError, MapError, MapReduceWarning, TaskTimeoutError
+from map_reduce.errors import (
+    ConfigError,
+    FunctionError,
+    MapError,
+    MapReduceWarning,
+    TaskTimeoutError,
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
@@ -232,7 +238,9 @@ else:
 def start_script(tmp_path, *arguments):
     (tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, tmp_path / "script.py", *arguments]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    # A killed script cannot delete its node's folder. The next script does that.
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
 
 
 def test_gpu_process_of_a_pool_has_its_initializer_and_later_globals(tmp_path):
@@ -372,6 +380,18 @@ def test_call_that_breaks_the_process_loses_only_its_own_row(tmp_path, fault):
     assert len({*noted(tmp_path / "workers")}) <= 2
 
 
+def test_many_workers_survive_repeated_kills(tmp_path):
+    @on_gpu
+    def predict(number):
+        if number % 300 == 0 and not (tmp_path / str(number)).exists():
+            (tmp_path / str(number)).touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return number
+
+    with embedded(32) as server:
+        assert [*server.map(predict, range(2000), concurrency=64)] == [*range(2000)]
+
+
 def test_killed_process_loses_no_row(node, tmp_path):
     @on_gpu
     def predict(number):
@@ -478,6 +498,15 @@ def test_unsupported_calls_are_explained(node, function, message):
         node.read([1]).map(function, default=None).collect()
 
 
+def test_engine_rejects_only_the_work_that_has_a_marked_function():
+    with ThreadPoolExecutor(1) as executor, ServerInterface(executor, quiet=True) as server:
+        assert server.read([-1]).map(abs).collect() == [1]
+        with pytest.raises(ConfigError, match="on_gpu cannot be used on an engine"):
+            server.read([1]).map(locate_both).collect()
+        with pytest.raises(ConfigError, match="on_gpu cannot be used on an engine"):
+            next(server.map(locate, [1]))
+
+
 def test_only_plain_functions_can_be_marked():
     async def fetch():
         pass
@@ -513,7 +542,7 @@ def test_concurrent_jobs_have_their_own_processes(node):
 
 
 CACHED_MODULE = """
-from map_reduce import on_gpu
+IMPORT
 
 MARK
 def predict(number):
@@ -522,7 +551,6 @@ def predict(number):
 
 CACHED_SCRIPT = """
 import functools
-import helper
 from map_reduce import Cache, Options, ServerInterface, on_gpu, per_worker
 
 def record(number):
@@ -556,12 +584,15 @@ def inner(number):
     return predict(number)
 
 def outer(number):
+    import helper
+
     return inner(number) + helper.predict(number)
 
 MARK
 def pairs(_, number):
     return [(number, predict(number))]
 
+import helper
 server = ServerInterface("embedded", slots=2, quiet=True)
 count = 4
 for cache, seed in ((True, 1), (Cache(version="1"), None), (Cache(per_item=True), None)):
@@ -577,9 +608,12 @@ for cache, seed in ((True, 1), (Cache(version="1"), None), (Cache(per_item=True)
 
 
 def test_marking_a_function_changes_no_cache_key(tmp_path):
+    imported = "from map_reduce import on_gpu"
+
     def count_calls(mark):
+        module = CACHED_MODULE.replace("MARK", mark)
         (tmp_path / "script.py").write_text(CACHED_SCRIPT.replace("MARK", mark))
-        (tmp_path / "helper.py").write_text(CACHED_MODULE.replace("MARK", mark))
+        (tmp_path / "helper.py").write_text(module.replace("IMPORT", mark and imported))
         (tmp_path / "calls.log").write_text("")
         environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
         command = [sys.executable, "script.py"]
