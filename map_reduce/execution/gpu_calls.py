@@ -53,14 +53,14 @@ class CallEffects:
         self.read: tuple[FileState, ...] = ()
         self.written: set[str] = set()
 
-    def apply(self, caller: FrameType | None) -> None:
-        """Add the effects to the current attempt. ``caller`` is the frame that made the call."""
+    def apply(self, function: object, caller: FrameType) -> None:
+        """Add the effects of a function to the attempt of the frame that has called it."""
         for name, amount in self.counts.items():
             counter(name).add(amount)
         if self.random_states:
             sys.modules[_SEEDERS].set_global_states(self.random_states)
         if self.read or self.written:
-            sys.modules[_OBSERVER].add_remote_files(self.read, self.written, caller)
+            sys.modules[_OBSERVER].add_remote_files(self.read, self.written, function, caller)
 
 
 class ServedFunction:

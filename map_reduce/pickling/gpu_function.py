@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import sys
 from collections.abc import Callable
 from types import MethodType
 from typing import Any, ParamSpec, TypeVar
@@ -49,7 +50,7 @@ class GpuFunction(TransparentWrapper):
     def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
         if PROCESS.call_on_gpu is None:
             return self.__wrapped__(*arguments, **keywords)
-        return PROCESS.call_on_gpu(self, arguments, keywords)
+        return PROCESS.call_on_gpu(self, arguments, keywords, sys._getframe(1))
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.is_method = True

@@ -73,10 +73,12 @@ def recording_threads(log: FileLog) -> Iterator[None]:
 
 
 def add_remote_files(
-    read: Sequence[FileState], written: Iterable[str], caller: FrameType | None
+    read: Sequence[FileState], written: Iterable[str], function: object, caller: FrameType
 ) -> None:
     """Add the files of a call that ``caller`` has made in a GPU process to the open logs."""
     site = _find_site(caller)
+    if site and (code := getattr(function, "__code__", None)):
+        site = ((code, 0), *site)
     for log in OPEN_LOGS.get(tuple(_thread_logs)):
         log.add_states(read)
         # The user's code can keep the call's result in a memo, like the content of a file.

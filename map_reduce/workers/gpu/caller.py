@@ -6,10 +6,10 @@ import mmap
 import os
 import pickle
 import socket
-import sys
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
+from types import FrameType
 from typing import Any
 
 from map_reduce.errors import FunctionError
@@ -63,9 +63,13 @@ class GpuCaller:
         self._idle: list[_Channel] = []
 
     def call(
-        self, function: GpuFunction, arguments: tuple[Any, ...], keywords: dict[str, Any]
+        self,
+        function: GpuFunction,
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        frame: FrameType,
     ) -> Any:
-        """Run a call in a GPU process, and return its result or raise its exception."""
+        """Run the call that ``frame`` has made in a GPU process, and return or raise as it does."""
         name = function.__qualname__
         bound = int(function.is_method)
         buffers: list[pickle.PickleBuffer] = []
@@ -84,7 +88,7 @@ class GpuCaller:
         # The node enforces the timeout in the GPU process, where waiting does not count.
         with outside_call_timeout():
             reply = self._send_until_done(request, parts)
-        reply.effects.apply(sys._getframe(2))
+        reply.effects.apply(function.__wrapped__, frame)
         if reply.is_error:
             raise mark_as_remote(pickle.loads(reply.data))
         result, is_iterator = pickle.loads(reply.data)

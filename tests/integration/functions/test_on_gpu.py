@@ -647,15 +647,15 @@ def test_replacing_the_weights_invalidates_cached_results(tmp_path, monkeypatch,
 
         options = Options(cache=Cache(per_item=way == "item"))
         limits = {"retry": Retry(2)} if way == "paid" else {}
-        return server.read(range(6), options=options).map(predict, **limits).collect()
+        return server.read(range(40), options=options).map(predict, **limits).collect()
 
     with embedded(2) as server:
         weights.write_text("2")
-        assert run() == run() == [0, 2, 4, 6, 8, 10]
-        assert len(noted(tmp_path / "calls.log")) == 6
+        assert run() == run() == [2 * number for number in range(40)]
+        assert len(noted(tmp_path / "calls.log")) == 40
         weights.write_text("30")
         if way == "paid":
             with pytest.raises(ConfigError, match="weights' has changed"):
                 run()
         else:
-            assert run() == [0, 30, 60, 90, 120, 150]
+            assert run() == [30 * number for number in range(40)]
