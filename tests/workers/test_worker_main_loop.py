@@ -76,6 +76,9 @@ class Harness:
                 return []
         return [1]
 
+    def recvmsg(self, size, _):
+        return self.recv(size), [], 0, None
+
     def recv(self, size):
         return encode_frame(self._script.popleft()) if self._script else b""
 
