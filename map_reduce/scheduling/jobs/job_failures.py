@@ -254,6 +254,7 @@ def make_no_gpus_failure(gpus: int) -> Failure:
 
 
 def make_gpus_lost_failure(gpus: int, seconds: float) -> Failure:
+    """Return the failure after a wait for a GPU node. ``gpus`` is 0 for ``on_gpu``."""
     need = f"gpus_per_worker={gpus}" if gpus else "an on_gpu function"
     amount = "that many GPUs" if gpus else "a GPU"
     wait = f", and none became available within {seconds / 60:g} minutes" if seconds else ""

@@ -90,6 +90,7 @@ class Reply(NamedTuple):
 
 
 def send_message(sock: socket.socket, message: object, descriptors: Sequence[int] = ()) -> None:
+    """Send a message, and copies of the descriptors. Raise ConnectionError if the peer is gone."""
     data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
     length = len(data).to_bytes(_LENGTH_BYTES, "big")
     if descriptors:

@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 START_TRIES = 3
 """Number of consecutive processes that can end while they are set up, before attempts fail."""
 
-LOST_WAIT_S = 1.0
+EXIT_WAIT_S = 1.0
 """Time in which a process that has closed a worker's connection is expected to exit."""
 
 _DISCONNECTED = Loss(crash="was lost")
@@ -197,9 +197,9 @@ class _Supervisor:
                 deadline_s = awake_s() + CLEAN_UP_S_MAX
                 while not worker.closed and awake_s() < deadline_s:
                     self._wait(worker, deadline_s - awake_s())
-        except OSError as error:
+        except Exception as error:  # noqa: BLE001  the callers would wait for this thread forever
             is_set_up = False
-            loss = Loss(crash=f"could not be started: {error}")
+            loss = Loss(crash=f"could not be supervised: {error!r}")
         finally:
             self.worker = None
             cause_of_exit = worker.end()
@@ -256,7 +256,7 @@ class _Supervisor:
             if worker.set_ups:
                 deadline_s, set_up = min(worker.set_ups.values(), key=itemgetter(0))
             if self._connections and self._connections[0][1] == serial:
-                lost_s = min(lost_s, awake_s() + LOST_WAIT_S)
+                lost_s = min(lost_s, awake_s() + EXIT_WAIT_S)
             if awake_s() >= lost_s:
                 return _DISCONNECTED
             if awake_s() >= deadline_s:
