@@ -1,40 +1,56 @@
-"""Find the lines of a text that are closest in meaning to a question.
+"""Embed the lines of a text with a real model, and find those that are closest to a question.
 
-Each worker loads the model once, and embeds the lines in batches. The model (90 MB) is downloaded
-on first use. Run this from the root of the repository:
-pip install sentence-transformers
+All workers tokenize, and one process runs the model: on a GPU if there is one, and otherwise on the
+CPU. The model (90 MB) is downloaded on first use. Run this from the root of the repository:
+pip install torch transformers
 python examples/embeddings.py
 """
 
-import sys
-from importlib.util import find_spec
 from typing import Any
 
-from map_reduce import Options, ServerInterface, per_worker
+import numpy
+import torch
+from transformers import AutoModel, AutoTokenizer
 
-if find_spec("sentence_transformers") is None:
-    sys.exit("embeddings: a package is missing: pip install sentence-transformers")
+from map_reduce import ServerInterface, on_gpu, per_worker
 
+NAME = "sentence-transformers/all-MiniLM-L6-v2"
 QUESTION = "What is the weather like at sea?"
 
 
 @per_worker
-def load() -> tuple[Any, Any]:
-    """Return the model and the embedding of the question."""
-    from sentence_transformers import SentenceTransformer  # type: ignore[import-not-found]
-
-    model = SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
-    return model, model.encode(QUESTION)
+def tokenizer() -> Any:
+    return AutoTokenizer.from_pretrained(NAME)
 
 
-def similarities(lines: list[str]) -> list[tuple[float, str]]:
-    """Score each line by cosine similarity, which is the dot product of the unit vectors."""
-    model, question = load()
-    scores = model.encode(lines) @ question
-    return [(round(float(score), 2), line) for score, line in zip(scores, lines, strict=True)]
+@per_worker
+def model() -> Any:
+    return AutoModel.from_pretrained(NAME).to("cuda" if torch.cuda.is_available() else "cpu")
 
 
-# To run on GPUs, use Options(gpus_per_worker=1).
-text = ServerInterface().read("examples/sample.txt", options=Options(workers_per_node=2))
-for score, line in text.filter(str.strip).map_batches(similarities, size=64).top(3):
+@on_gpu
+@torch.inference_mode()
+def run_model(ids: Any, mask: Any) -> Any:
+    ids, mask = (torch.from_numpy(array).to(model().device) for array in (ids, mask))
+    states = model()(input_ids=ids, attention_mask=mask).last_hidden_state
+    return torch.nn.functional.normalize((states * mask[..., None]).sum(1)).cpu().numpy()
+
+
+def embed(texts: list[str]) -> Any:
+    """Return a unit vector for each text. Texts of similar length share a batch."""
+    tokens = tokenizer()(texts, truncation=True, max_length=256)["input_ids"]
+    order = numpy.argsort([len(ids) for ids in tokens])
+    vectors = numpy.empty((len(texts), 384), "float32")
+    for start in range(0, len(order), 256):
+        part = order[start : start + 256]
+        batch = tokenizer().pad({"input_ids": [tokens[at] for at in part]}, return_tensors="np")
+        vectors[part] = run_model(batch["input_ids"], batch["attention_mask"])
+    return vectors
+
+
+server = ServerInterface()
+[question] = server.read([QUESTION]).map_batches(embed).collect()
+lines = server.read("examples/sample.txt").filter(str.strip).map(lambda line: {"text": line})
+rows = lines.with_column("vector", embed, "text", batch_size=4096)
+for score, line in rows.map(lambda row: (float(row["vector"] @ question), row["text"])).top(3):
     print(f"{score:.2f}  {line}")

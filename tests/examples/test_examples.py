@@ -16,7 +16,10 @@ from map_reduce import errors
 
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = REPOSITORY / "examples"
-NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py") if path.stem != "embeddings")
+WITH_MODELS = {"embeddings", "label_images"}
+"""``test_real_models.py`` runs these examples."""
+
+NAMES = sorted({path.stem for path in EXAMPLES.glob("*.py")} - WITH_MODELS)
 PIPELINES = (
     "clean_posts",
     "document_index",
@@ -154,29 +157,6 @@ def test_resumed_simulation_prints_same_table_as_uninterrupted_run(tmp_path, mon
         first.communicate(timeout=60)
     assert any((tmp_path / "cache").rglob("keys/*/0-*"))
     assert output("simulate_queue", cwd=tmp_path) == expected_of("simulate_queue")
-
-
-STAND_IN = """
-import numpy
-
-class SentenceTransformer:
-    def __init__(self, name):
-        self.vector = lambda text: [float("sea" in text or "ferry" in text)]
-
-    def encode(self, texts):
-        return numpy.array(self.vector(texts) if type(texts) is str else [*map(self.vector, texts)])
-"""
-
-
-@pytest.mark.long
-def test_embeddings_example_runs_with_stub_model(clone):
-    pytest.importorskip("numpy")
-    script = clone / "embeddings.py"
-    script.write_text((EXAMPLES / "embeddings.py").read_text())
-    (clone / "sentence_transformers.py").write_text(STAND_IN)
-    env = {**os.environ, "PYTHONPATH": str(REPOSITORY)}
-    printed = subprocess.check_output([sys.executable, script], cwd=clone, env=env, timeout=60)
-    assert [line[:4] for line in printed.splitlines()] == [b"1.00"] * 3
 
 
 @pytest.mark.long
