@@ -63,7 +63,7 @@ from map_reduce.execution.diagnostics.failed_calls import (
     pickle_call,
 )
 from map_reduce.execution.diagnostics.worker_health import HEALTH
-from map_reduce.execution.step_failures import KnownCrash
+from map_reduce.execution.step_failures import CallReport, KnownCrash
 from map_reduce.messages.tally import BadRecord, Handover, Suspect
 from map_reduce.messages.work import AttemptId, Cause, Failed, Failure
 from map_reduce.pickling import PROCESS
@@ -144,6 +144,8 @@ class UserCodeFailure(Exception):
         record_number: the number in its split of the failed record, or of a batch's first record.
         handovers: in a step with call limits, the records whose calls continue in a new worker.
         first_error: the error of the record's first call, if a retry has raised another one.
+        report: set if a fused step has found the failure itself.
+        is_forbidden: whether the job skips only the failures of another step, which has a default.
     """
 
     def __init__(
@@ -188,6 +190,8 @@ class UserCodeFailure(Exception):
         self.record_number = -1
         self.handovers: Sequence[Handover] = ()
         self.first_error = ""
+        self.report: CallReport | None = None
+        self.is_forbidden = False
 
     def attribute_to_step(self, step: StepLabel | None) -> None:
         """Attribute the failure to a pipeline step, unless it already has a step."""
@@ -227,7 +231,7 @@ class UserCodeFailure(Exception):
     @property
     def affects_whole_job(self) -> bool:
         """Whether skipping a record or key would not help."""
-        if isinstance(self.original, CounterError) or self.fault is Fault.NODE:
+        if isinstance(self.original, CounterError) or self.fault is Fault.NODE or self.is_forbidden:
             return True
         if isinstance(self.original, SetUpAborted) or is_inline_interruption(self.original):
             return True

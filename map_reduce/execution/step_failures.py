@@ -7,11 +7,14 @@ Several steps run inside one map or reduce function. Each step wraps its excepti
 from __future__ import annotations
 
 import re
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.execution.diagnostics.error_text import find_pair_hint, is_pair, user_frames
 from map_reduce.plan.labels import StepLabel
 from map_reduce.util.column_names import find_name
+
+if TYPE_CHECKING:
+    from map_reduce.execution.calls.outages import StreakWatch
 
 _TUPLE_AS_ROW = (
     r"tuple indices must be integers or slices, not str"
@@ -36,6 +39,22 @@ class KnownCrash(Exception):
         self.cause = cause
 
 
+class CallReport(NamedTuple):
+    """Describes a failure that a fused step has found itself (``calls/fused.py``).
+
+    Attributes:
+        position: the item's position in its batch.
+        has_default: whether the item gets the step's default.
+        is_final: whether the failure needs no confirmation.
+        streak: the step's consecutive failures, if this failure extends them.
+    """
+
+    position: int
+    has_default: bool
+    is_final: bool
+    streak: StreakWatch | None
+
+
 class StepFailure(Exception):
     """Raised when the function of a pipeline step fails. Wraps the ``error`` and the ``item``.
 
@@ -44,9 +63,15 @@ class StepFailure(Exception):
     """
 
     def __init__(
-        self, label: StepLabel, item: Any, error: BaseException, is_whole: bool = False
+        self,
+        label: StepLabel,
+        item: Any,
+        error: BaseException,
+        is_whole: bool = False,
+        call: CallReport | None = None,
     ) -> None:
         super().__init__(label, item, error)
+        self.call = call
         self.is_whole = is_whole
         self.label = label
         self.item = item

@@ -317,6 +317,8 @@ class ValueDigester:
             return kind, repr(value), *limits
         if kind.__module__ == "numpy" and kind.__name__ in ("ndarray", "memmap"):
             return _describe_array(value)
+        if (kind.__module__, kind.__name__) == ("torch", "Tensor") and _is_dense(value):
+            return _describe_tensor(value)
         if kind is weakref.WeakSet or (
             issubclass(kind, set | frozenset)
             and kind.__reduce__ in (set.__reduce__, frozenset.__reduce__)
@@ -448,6 +450,20 @@ def _describe_connection_url(variable: str, secret: bytes) -> tuple[str, ...]:
 
 def without_docstring(attributes: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in attributes.items() if name != "__doc__"}
+
+
+def _is_dense(tensor: Any) -> bool:
+    is_special = tensor.is_meta or tensor.is_nested or tensor.is_quantized
+    return str(tensor.layout) == "torch.strided" and not is_special
+
+
+def _describe_tensor(tensor: Any) -> tuple[Any, ...]:
+    """Describe a tensor by its elements, because its pickle contains a memory address."""
+    ordered = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
+    flat = ordered.as_strided((ordered.numel(),), (1,))
+    contents = digest_bytes(flat.view(sys.modules["torch"].uint8).numpy())
+    form = str(tensor.dtype), tuple(tensor.shape), tensor.device.type, tensor.requires_grad
+    return type(tensor), *form, contents, vars(tensor)
 
 
 def _describe_array(array: Any) -> tuple[Any, ...]:

@@ -20,6 +20,12 @@ The row under such a digest is a *link*: it contains the worker's digest instead
 UNCHECKED_DIGEST = SCRIPT_PREFIX + bytes(DIGEST_BYTES)
 """The digest of a loop's item that has results whose files a worker must check. It gets no link."""
 
+SETTINGS_TOKEN = "the settings of PyTorch"
+"""Name of the token with which a result records these settings, unless they are the defaults.
+
+They cannot be in the key, which a step with call limits shares.
+"""
+
 
 def is_script_digest(digest: bytes) -> bool:
     return len(digest) > DIGEST_BYTES and digest.startswith(SCRIPT_PREFIX)

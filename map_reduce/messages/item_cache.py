@@ -12,6 +12,9 @@ from map_reduce.messages.call_cache import CachedCallResult
 RESULTS_FILE = "items-"
 """Prefix of the files in which an attempt passes :class:`NewResults` to its node."""
 
+JOURNAL_FILE = "calls-"
+"""Prefix of the journals with a fused step's results. The step's key and a hyphen follow it."""
+
 RUN_IDS_FILE = "run-ids"
 """The file with the ids that an attempt has reused, if other jobs of the same run can follow."""
 
@@ -26,6 +29,7 @@ class ItemQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
         digest: the item's digest, or b"" if the worker only reports on its offers.
         offers_max: the number of results for later items that the node can offer.
         taken, declined: the ids of earlier offers that the worker has used, or does not need.
+        keys: set instead by a fused step, which claims nothing (``calls/lookup_channel.py``).
     """
 
     key: str
@@ -33,6 +37,7 @@ class ItemQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offers_max: Count
     taken: list[int]
     declined: list[int]
+    keys: bytes = b""
 
 
 class ItemReply(msgspec.Struct, frozen=True, array_like=True):

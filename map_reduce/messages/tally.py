@@ -171,6 +171,7 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
             produces no output (``execution/map/probe.py``).
         broken_workers: the number of earlier attempts that failed in a broken worker. If there are
             any, records are processed one by one, to find the record that breaks workers.
+        needs_default: whether only the failures that get a step's default can be skipped.
     """
 
     left: int = -1
@@ -181,6 +182,7 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     keeps_output: bool = False
     probe: tuple[int, ...] = ()
     broken_workers: int = 0
+    needs_default: bool = False
 
 
 class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -478,6 +478,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
             (``execution/shuffle/repartitioning.py``).
         files: set in every run with the cache, whose attempts observe the files that they access.
         gpu_group: the same for loops that can share a GPU (``client/jobs/gpu_groups.py``).
+        skips_need_default: whether ``skips`` applies only to the failures that get a default.
     """
 
     skips: bool = False
@@ -500,6 +501,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     has_order_partition: bool = False
     files: FileTracking | None = None
     gpu_group: str = ""
+    skips_need_default: bool = False
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

@@ -18,3 +18,9 @@ class StepLabel(NamedTuple):
     number: int
     text: str
     follows_batch: bool = False
+
+    @property
+    def name(self) -> str:
+        """The step's name without its number and location, such as "filter(is_paid)"."""
+        name = self.text.rpartition(" at ")[0]
+        return name.partition(", ")[2] if name.startswith("step ") else name

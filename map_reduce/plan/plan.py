@@ -179,6 +179,38 @@ class CallItems(ItemOperation, frozen=True):
         return self.rule.default if self.rule and self.policy.calls_max == 0 else None
 
 
+class FusedCall(ItemOperation, frozen=True):
+    """A ``with_column`` without call limits, which needs no stage (``calls/fused.py``)."""
+
+    function: Callable[[Any], Any]
+    rule: ResultRule | None
+
+
+class FusedBatches(MapBatches, frozen=True):
+    """Like :class:`FusedCall`, for batches with one result for each item."""
+
+    rule: ResultRule | None
+
+
+FusedOperation = FusedCall | FusedBatches
+
+InvisibleBatches = WriteOperation | FusedBatches
+"""The operations whose batches have no effect on the pipeline's items."""
+
+
+def fuse_call(call: CallItems) -> FusedOperation:
+    """Return the operation that makes a step's calls without a stage of its own."""
+    if call.batch_size:
+        return FusedBatches(call.function, call.batch_size, call.rule)
+    return FusedCall(call.function, call.rule)
+
+
+def unfuse_call(fused: FusedOperation) -> CallItems:
+    """Return a fused step in the form that describes its calls to the cache and to replays."""
+    policy = CallPolicy(per_item=isinstance(fused, FusedBatches), has_limits=False)
+    return CallItems(fused.function, policy, "map", rule=fused.rule, label=fused.label)
+
+
 class SampleItems(ItemOperation, frozen=True):
     """Keeps a pseudo-random fraction of the items.
 
@@ -362,7 +394,7 @@ def find_right_side_probe(operations: Iterable[ItemOperation]) -> int | None:
 
 def has_default(operation: ItemOperation | None) -> bool:
     """Whether an operation belongs to a step with ``default=``."""
-    rule = operation.rule if isinstance(operation, CallItems | TakeAnswers) else None
+    rule = getattr(operation, "rule", None)
     return rule is not None and rule.default is not None
 
 
@@ -461,7 +493,9 @@ class Feed(msgspec.Struct, frozen=True):
                 break
             if isinstance(operation, MapBatches):
                 return operation.size
-            if not isinstance(operation, MapItems | FilterItems | SampleItems | PlaceRecords):
+            if not isinstance(
+                operation, MapItems | FilterItems | SampleItems | PlaceRecords | FusedCall
+            ):
                 break
         return 1
 
@@ -662,8 +696,8 @@ class PlannedStage(msgspec.Struct, frozen=True):
     def _list_aligned_batches(self) -> list[MapBatches]:
         """Return the batch operations that task boundaries are aligned with."""
         batched = [op for op in self.operations if isinstance(op, MapBatches)]
-        # A write must not change where the batches of an earlier step end.
-        return [op for op in batched if not isinstance(op, WriteOperation)] or batched
+        # These must not change where the batches of another step end.
+        return [op for op in batched if not isinstance(op, InvisibleBatches)] or batched
 
     @property
     def call(self) -> CallItems | None:
@@ -671,8 +705,14 @@ class PlannedStage(msgspec.Struct, frozen=True):
         return next((op for op in self.feeds[0].operations if isinstance(op, CallItems)), None)
 
     @property
+    def fused_calls(self) -> list[CallItems]:
+        """The steps with ``with_column`` or ``per_item`` that are fused into the stage."""
+        fused = {op.label.number: op for op in self.operations if isinstance(op, FusedOperation)}
+        return [*map(unfuse_call, fused.values())]
+
+    @property
     def has_default(self) -> bool:
-        """Whether the stage belongs to a step with ``default=``."""
+        """Whether the stage has a step with ``default=``."""
         return any(map(has_default, self.operations))
 
     @property
@@ -730,6 +770,15 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     """The stages of a pipeline in execution order. Stage numbers start at 1."""
 
     stages: tuple[PlannedStage, ...]
+
+    def list_calls(self) -> dict[int, CallItems]:
+        """Return the steps whose calls are cached one by one, in the order of their labels.
+
+        A call stage is listed under its number, and a fused step under its negated label number.
+        """
+        calls = {number: stage.call for number, stage in enumerate(self.stages, 1) if stage.call}
+        calls |= {-one.label.number: one for stage in self.stages for one in stage.fused_calls}
+        return dict(sorted(calls.items(), key=lambda entry: entry[1].label.number))
 
     def label_stages(self, not_broadcast: Container[int] = ()) -> dict[int, int]:
         """Return the stage numbers that users see.

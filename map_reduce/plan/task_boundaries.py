@@ -72,7 +72,8 @@ def _preserves_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
     """Return whether a feed's batches stay the same if it is split every ``records_at_a_time``."""
     if not _has_batches(feed.operations):
         return True
-    step, *rest = dropwhile(lambda operation: isinstance(operation, plan.MapItems), feed.operations)
+    keeps_count = plan.MapItems, plan.FusedCall
+    step, *rest = dropwhile(lambda operation: isinstance(operation, keeps_count), feed.operations)
     if not isinstance(step, plan.MapBatches) or _has_batches(rest):
         return False
     if isinstance(step, plan.MapFrames) and step.reads_batches:
@@ -84,7 +85,8 @@ def _preserves_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
 def _has_batches(operations: Iterable[plan.ItemOperation]) -> bool:
     """Return whether any operation has batches that can affect the items.
 
-    The batches of a ``write`` cannot, because its receipts cover the same items in any case.
+    The batches of a ``write`` cannot, because its receipts cover the same items in any case. With
+    ``per_item``, the user has declared that they do not.
     """
     batched = (operation for operation in operations if isinstance(operation, plan.MapBatches))
-    return any(not isinstance(operation, plan.WriteOperation) for operation in batched)
+    return any(not isinstance(operation, plan.InvisibleBatches) for operation in batched)

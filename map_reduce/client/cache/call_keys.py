@@ -72,6 +72,7 @@ class CachedCalls(NamedTuple):
     """The cache key and fingerprint of one stage's managed calls.
 
     Attributes:
+        stage: the number of the stage, or a negative number for a fused step.
         name: the name of the step, or "map".
         versioned_step: the step's name and source location, if it has its own version.
         function_name: identifies a named function by its name, its file, and the dependencies that
@@ -218,12 +219,11 @@ def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCall
 
 
 def describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, CachedCalls]:
-    """Return a plan's call keys by stage. Raises ConfigError for a missing dependency."""
-    steps = [
-        _CallStep(number, stage.name, call.function, call.policy.version, call.label)
-        for number, stage in enumerate(pipeline.stages, 1)
-        if (call := stage.call) is not None
-    ]
+    """Return the keys of a plan's ``list_calls``. Raises ConfigError for a missing dependency."""
+    steps = []
+    for number, call in pipeline.list_calls().items():
+        name = pipeline.stages[number - 1].name if number > 0 else call.label.name
+        steps.append(_CallStep(number, name, call.function, call.policy.version, call.label))
     return _choose_names(partial(_describe_steps, steps, lookup), lookup)
 
 
@@ -237,6 +237,7 @@ def list_old_files(
     return {
         stage: names
         for stage, calls in steps.items()
+        if stage > 0
         if (names := [e.name for e in found.get(calls.key, ()) if has_old_call_results(e.name)])
     }
 

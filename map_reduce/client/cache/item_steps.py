@@ -11,11 +11,12 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.cache.store import EntryOwner
-from map_reduce.client.cache.call_keys import derive_call_key, is_named_function
+from map_reduce.client.cache.call_keys import derive_call_key, describe_steps, is_named_function
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.item_runs import find_series
 from map_reduce.client.cache.last_run import save_run_metadata
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
+from map_reduce.client.cache.old_calls import check_old_calls
 from map_reduce.client.cache.outdated_splits import read_dependencies
 from map_reduce.client.cache.plan_fingerprints import Fingerprinter
 from map_reduce.client.inputs.files.line_numbers import uses_key
@@ -73,6 +74,22 @@ def plan_item_cache(
             If the job has such a plan, its run has been recorded with :func:`list_item_code`.
     """
     functions, tokens, codes = _describe(lookup, work, sources)
+    memo_keys = {one.key for one in functions}
+    if not isinstance(work, Job):
+        steps = work.list_calls()
+        for number, calls in describe_steps(work, lookup).items():
+            if number > 0:
+                continue
+            step = steps[number]
+            # A round of a preview has no other plan for the cache.
+            if cache is None:
+                check_old_calls(lookup, calls, step.function, step.policy, step.label.text, job_id)
+                calls.warn_if_results_not_reused(lookup.store, lookup.job_name)
+                calls.record_run(lookup.store, lookup.job_name, job_id)
+                codes.append(calls.code)
+            cached = CachedFunction(step.label.number, 0, step.label.text, calls.key)
+            functions.append(replace(cached, has_version=lookup.cache.version is not None))
+            tokens = tuple(sorted({*tokens, *calls.fingerprint.tokens}))
     if not functions:
         return None
     if cache is None:
@@ -83,7 +100,7 @@ def plan_item_cache(
     series = find_series()
     run = series or os.urandom(16).hex()
     planned = ItemCachePlan(run, bool(series), lookup.job_name, registry, (*functions,), tokens)
-    if stored:
+    if stored & memo_keys:
         splits = (split for read in (cache.inputs if cache else ()) for split in read.splits)
         entries = (one.entry for split in filter(None, splits) for one in split.ranges)
         summaries = filter(None, read_dependencies(lookup.store, entries).values())
@@ -118,6 +135,8 @@ def _describe(
     lookup: CacheLookup, work: Job | plan.PipelinePlan, sources: Sequence[object]
 ) -> _Functions:
     """Return the functions, with the keys of any earlier names that the user has taken over."""
+    if not lookup.cache.per_item:
+        return _Functions([], (), [])
     described = _derive_keys(lookup, work, sources)
     is_renamed = lookup.names.choose(described.codes)
     return _derive_keys(lookup, work, sources) if is_renamed else described

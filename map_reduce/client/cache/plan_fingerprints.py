@@ -24,7 +24,12 @@ from map_reduce.execution.seeding.seeders import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache
+from map_reduce.messages import ObjectTokens, derive_key
+from map_reduce.messages.call_cache import SETTINGS_TOKEN
+from map_reduce.pickling.process_settings import capture_torch_settings
 from map_reduce.plan import plan
+
+_GRADIENT_MODES = ("grad_enabled", "inference_mode")
 
 
 class FeedCode(NamedTuple):
@@ -171,8 +176,15 @@ class Fingerprinter:
         return code._replace(
             digest=code.digest + declared.digest,
             parts={**code.parts, **declared.parts},
-            tokens=(*tokens, *declared.tokens),
+            tokens=(*tokens, *declared.tokens, *_list_setting_tokens()),
         )
+
+
+def _list_setting_tokens() -> ObjectTokens:
+    """Return a token for the settings of PyTorch that can change the numbers in a result."""
+    settings = capture_torch_settings().items()
+    changed = [(name, value) for name, value in settings if name not in _GRADIENT_MODES]
+    return ((SETTINGS_TOKEN, derive_key(repr(changed))),) if changed else ()
 
 
 def _without_types(function: Any) -> Any:

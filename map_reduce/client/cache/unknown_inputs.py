@@ -62,7 +62,7 @@ def warn_about_pipeline_inputs(
 ) -> None:
     """Warn about each source that makes every run of a pipeline call the user's functions again."""
     # A step with call limits can consist of several operations, which share its label.
-    with_calls = {stage.call.label.text for stage in pipeline.stages if stage.call is not None}
+    with_calls = {call.label.text for call in pipeline.list_calls().values()}
     for number, source in enumerate(sources):
         cause = _find_cause(source)
         if not cause and not any(isinstance(split, UnreadFiles) for split in source.splits):

@@ -553,8 +553,9 @@ class _Submission:
         options: Options,
         cache: CachePlan | None,
     ) -> None:
-        """Choose the functions that are cached by item, if the options ask for that."""
-        if options.caching is None or not options.caching.per_item:
+        """Choose the functions that are cached by item."""
+        has_fused = not isinstance(work, Job) and any(one.fused_calls for one in work.stages)
+        if options.caching is None or not (options.caching.per_item or has_fused):
             return
         # Imported lazily, because few jobs need it.
         from map_reduce.client.cache.item_steps import plan_item_cache

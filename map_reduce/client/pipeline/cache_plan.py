@@ -48,7 +48,7 @@ from map_reduce.messages import (
     derive_key,
 )
 from map_reduce.messages.cache import FileTracking
-from map_reduce.plan.plan import CallItems, PipelinePlan, StoreReceipts
+from map_reduce.plan.plan import PipelinePlan, StoreReceipts
 from map_reduce.session.cluster import Session
 
 SEED_PATH_DIGITS = 8
@@ -108,6 +108,7 @@ class PipelineCache:
         self._lookup = CacheLookup(session, job_name, options)
         self._store = StageStore(session.cache)
         self._job_name = job_name
+        self._call_steps = pipeline.list_calls()
         self._calls = describe_steps(pipeline, self._lookup)
         self._codes = describe_stages(pipeline, inputs, self._lookup)
 
@@ -117,7 +118,7 @@ class PipelineCache:
             if stage.calls is None:
                 yield stage
             else:
-                files = choose_file_rules(self._lookup, self._get_call(number).policy)
+                files = choose_file_rules(self._lookup, self._call_steps[number].policy)
                 limits = replace(stage.calls, cache_key=self._calls[number].key, files=files)
                 yield replace(stage, calls=limits)
 
@@ -172,7 +173,7 @@ class PipelineCache:
             ClusterError: the cluster does not respond.
         """
         for number, calls in self._calls.items():
-            call = self._get_call(number)
+            call = self._call_steps[number]
             check_old_calls(
                 self._lookup, calls, call.function, call.policy, call.label.text, job_id
             )
@@ -213,7 +214,7 @@ class PipelineCache:
         for calls in self._calls.values():
             calls.warn_if_results_not_reused(self._session.cache, self._job_name)
             calls.record_run(self._session.cache, self._job_name, job_id)
-            call = self._get_call(calls.stage)
+            call = self._call_steps[calls.stage]
             for function, columns in self._call_columns:
                 if call.function is function:
                     calls.record_columns(self._session.cache, owner, columns)
@@ -251,9 +252,10 @@ class PipelineCache:
         uncached."""
         for found in use.feeds:
             is_missing = not all(split and split.ranges for split in found.cached.splits)
-            # Skip a feed that is followed by a stage with calls, since those calls reuse their own
-            # cached results.
-            if is_missing and found.feed.stage + 1 not in self._calls:
+            # Skip a feed that has or precedes calls, since these reuse their own cached results.
+            stage = found.feed.stage
+            has_calls = stage + 1 in self._calls or self._plan.stages[stage - 1].fused_calls
+            if is_missing and not has_calls:
                 yield found.feed
         for calls in self._calls.values():
             if not self._lookup.store.find([calls.key]):
@@ -300,13 +302,8 @@ class PipelineCache:
 
         return list_item_code(self._lookup, self._plan)
 
-    def _get_call(self, stage: int) -> CallItems:
-        call = self._plan.stages[stage - 1].call
-        assert call is not None
-        return call
-
     def _describe_file_change(self, calls: CachedCalls) -> str:
-        policy = self._get_call(calls.stage).policy
+        policy = self._call_steps[calls.stage].policy
         change = describe_shared_change(self._lookup, calls.key, policy)
         return change and f"{calls.name}: {change}"
 

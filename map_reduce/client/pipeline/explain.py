@@ -77,9 +77,8 @@ def describe_plan(
             broadcast = "; broadcast to every worker"
         lines.append(f"  {_describe_output(stage.output, label == len(labels))}{broadcast}")
         if stage.later is not None and (shown := _list_visible_operations(stage.later.operations)):
-            lines.append(
-                f"    fused into the reduce tasks, unless slow: {', '.join(map(_name, shown))}"
-            )
+            names = ", ".join(operation.label.name for operation in shown)
+            lines.append(f"    fused into the reduce tasks, unless slow: {names}")
     if reason is not None:
         lines += [
             "running tasks are divided only if their records are slow",
@@ -160,7 +159,7 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 def _list_visible_operations(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
     own = (op for op in operations if not isinstance(op, _PREPARATIONS))
     own = (op for op in own if steps.get_function(op) is not plan.drop_key)
-    return [op for op in own if _name(op) not in (steps.HELPER, steps.DEDUPE)]
+    return [op for op in own if op.label.name not in (steps.HELPER, steps.DEDUPE)]
 
 
 def _describe_operations(operations: list[plan.ItemOperation]) -> str:
@@ -172,7 +171,7 @@ def _describe_operation(operation: plan.ItemOperation) -> str:
     if isinstance(operation, plan.MapBatches) and operation.function is plan.keep_batch:
         return f"batches of {operation.size:,}"
     if not isinstance(operation, plan.CallItems):
-        return _name(operation)
+        return operation.label.name
     policy = operation.policy
     count_calls = partial(format_count, noun="call")
     rate = "1 call" if policy.rate_per_s == 1 else f"{policy.rate_per_s or 0:g} calls"
@@ -182,28 +181,21 @@ def _describe_operation(operation: plan.ItemOperation) -> str:
     limits += [] if policy.calls_max is None else [f"{count_calls(policy.calls_max)} in total"]
     once = ", once per distinct item" if policy.dedupe else ""
     limit_text = f", with at most {' and '.join(limits)}" if limits else ""
-    return f"{_name(operation)}{once}{limit_text}"
-
-
-def _name(part: plan.ItemOperation | plan.StageOutput) -> str:
-    name = part.label.text.rpartition(" at ")[0]
-    return name.partition(", ")[2] if name.startswith("step ") else name
+    return f"{operation.label.name}{once}{limit_text}"
 
 
 def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
-    if _name(output) == steps.HELPER:
+    if output.label.name == steps.HELPER:
         return "order the items, to make random numbers reproducible"
     if isinstance(output, plan.StorePairs):
-        return f"store the items by key for {_name(output)}"
+        return f"store the items by key for {output.label.name}"
     if isinstance(output, plan.StoreBest):
-        return (
-            f"store the top {format_count(output.count, 'item')} of each task, for {_name(output)}"
-        )
+        return f"store the top {format_count(output.count, 'item')} of each task, for {output.label.name}"
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         return f"store the first {format_count(output.limit, 'item')} of each task"
     if not isinstance(output, plan.Shuffle):
         return "return the items" if is_last else "store the items"
-    text = f"shuffle for {_name(output)}"
+    text = f"shuffle for {output.label.name}"
     if isinstance(output, plan.CollectGroups) and (
         shown := _list_visible_operations(output.operations)
     ):

@@ -327,6 +327,7 @@ class CachedAttempt:
             tally = replace(piece.settled, counters=tally.counters, warnings=tally.warnings)
             last = first + records
         is_storable = piece.is_storable and PROCESS.can_cache_results()
+        is_storable &= self._item_cache is None or self._item_cache.is_storable
         if last == first or not is_storable or not all(map(is_unchanged, split.stamps)):
             delete_file(path)
             return
@@ -391,5 +392,6 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         unread_files=sum(tally.unread_files for tally in tallies),
         unread_bytes=sum(tally.unread_bytes for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
+        defaults=sum(tally.defaults for tally in tallies),
         levels=add_levels(*(tally.levels for tally in tallies)),
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-import time
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
@@ -35,7 +34,7 @@ from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loo
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.lookup_channel import LookupChannel
-from map_reduce.execution.calls.outages import looks_like_outage
+from map_reduce.execution.calls.outages import StreakWatch
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.calls.partial_outputs import PartialOutputSplitter
 from map_reduce.execution.calls.previous_outcomes import CallOutcomeRestorer
@@ -45,15 +44,14 @@ from map_reduce.execution.calls.read_ahead import RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
-from map_reduce.execution.diagnostics.error_text import format_error, sanitize_text
+from map_reduce.execution.diagnostics.error_text import format_error
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import CallsHandedOverError, CallsMovedError, UserCodeFailure
-from map_reduce.execution.files.file_log import OPEN_LOGS
+from map_reduce.execution.files.file_log import pass_on
 from map_reduce.execution.inputs.batch_reader import read_batches
 from map_reduce.execution.seeding.placed import without_place
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.fingerprints.stage_items import StageDigester
-from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
 from map_reduce.messages.tally import BadRecord, Skipping, format_bad_records
@@ -168,8 +166,7 @@ class AttemptCalls:
         limits = self._calls.limits
         self._files = FileCheck(limits.files, limits.cache_key, limits.step, is_dry=managed.is_dry)
         self._has_changes = False
-        self._streak = FailureStreak()
-        self._streak_since_s = 0.0
+        self._failures = StreakWatch(managed.retry, limits.concurrency)
         end = count_split_records(order.work.split) if order.work.last is None else order.work.last
         self._records = range(order.work.first, end or 0)
         self._cutter = PartialOutputSplitter(self._records, self._calls.pieces_max, self._buffer)
@@ -220,7 +217,9 @@ class AttemptCalls:
             loop = (
                 stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
             )
-            self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
+            self._tracker.call_status = lambda: replace(
+                dispatcher.status(), streak=self._failures.streak
+            )
             self._buffer.on_capacity = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
             stack.enter_context(providing_origins(self._query_origin))
@@ -385,8 +384,7 @@ class AttemptCalls:
         write_printed(call.printed)
         if isinstance(call.error, CallsMovedError | CallsHandedOverError):
             raise call.error
-        for log in OPEN_LOGS.get():
-            log.add_states(state for one in call.list_items() for state in one.files)
+        pass_on([state for one in call.list_items() for state in one.files])
         self._last_errors = [call.error]
         self._last_length = call.length
         self._counts["extra_items"] += call.length - 1
@@ -405,7 +403,7 @@ class AttemptCalls:
         self._has_changes |= any(one.changes_item for one in call.list_items())
         if limits.cache_key and not (self._managed.dedupes or self._warnings):
             self._warnings = self._answers.add(limits.step, call.list_result_ids())
-        self._streak = FailureStreak(self._streak.successes + 1)
+        self._failures.add_success()
         self._has_reconnected |= call.is_moved
         return call.result
 
@@ -453,22 +451,8 @@ class AttemptCalls:
         self._mark_if_final(failure)
         if not failure.is_separated and self._last_length > 1:
             self._count_failed_batch(self._last_length, failure.bad_record(), failure.is_final)
-        if not failure.is_final or failure.is_additional_item:
-            return
-        assert failure.original is not None
-        before = self._streak
-        now_s = time.monotonic()
-        if not before.failures:
-            self._streak_since_s = now_s
-        self._streak = replace(
-            before,
-            failures=before.failures + 1,
-            outages=before.outages + looks_like_outage(failure.original, self._managed.retry),
-            error=failure.bad_record().error,
-            place=sanitize_text(failure.where) + failure.frames,
-        )
-        if self._streak.is_too_long(self._calls.limits.concurrency, now_s - self._streak_since_s):
-            raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
+        if failure.is_final and not failure.is_additional_item:
+            self._failures.add_failure(failure)
 
     def record_crash(self, record: Any, bad: BadRecord) -> None:
         """Count the items of a record that is skipped because it has ended an earlier attempt."""
@@ -523,7 +507,7 @@ class AttemptCalls:
             output,
             counts=counts,
             tally=tally,
-            streak=self._streak,
+            streak=self._failures.streak,
             has_succeeded=status.last_success > 0,
             has_reconnected=self._has_reconnected,
             error_round=status.error_round,

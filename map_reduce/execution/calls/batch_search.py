@@ -11,7 +11,8 @@ A failed call can have changed its items, so the later calls get copies of the o
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from map_reduce.calls import Retry
 from map_reduce.errors import FunctionError, MapError
@@ -24,7 +25,6 @@ from map_reduce.execution.diagnostics.error_text import exception_chain, format_
 from map_reduce.execution.diagnostics.symptoms import Symptom, diagnose, is_remote_error
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
-from map_reduce.execution.shuffle.snapshots import ItemSnapshot
 from map_reduce.messages.tally import Skipping
 
 BATCH_PROBES_MAX = 4
@@ -78,14 +78,16 @@ class BadItemSearch:
             return self._retry is not None and self._retry.covers(error)
         return looks_like_outage(error, self._retry)
 
-    def iter_subset_calls(self, batch: BatchCall, originals: ItemSnapshot) -> Iterator[BatchCall]:
+    def iter_subset_calls(
+        self, batch: BatchCall, originals: Callable[[], list[Any]]
+    ) -> Iterator[BatchCall]:
         """Yield calls for subsets of a failed batch. Complete each call before taking the next.
 
         Args:
-            originals: the batch's missing items before its first call. There must be several.
+            originals: returns copies of the batch's missing items. There must be several.
         """
         rest = batch.missing.copy()
-        batch.replace_items(originals.restore())
+        batch.replace_items(originals())
         if is_too_large(batch.raised):
             yield from self._bisect_batch(batch, rest, originals)
             return
@@ -104,14 +106,14 @@ class BadItemSearch:
             self.failed_probes += 1
 
     def _bisect_batch(
-        self, batch: BatchCall, parts: list[RecordCall], originals: ItemSnapshot
+        self, batch: BatchCall, parts: list[RecordCall], originals: Callable[[], list[Any]]
     ) -> Iterator[BatchCall]:
         middle = len(parts) // 2
         for half in filter(None, (parts[:middle], parts[middle:])):
             call = batch.select(half)
             yield call
             if len(half) > 1 and self.can_blame_item(call.raised):
-                batch.replace_items(originals.restore())
+                batch.replace_items(originals())
                 yield from self._bisect_batch(batch, half, originals)
 
 

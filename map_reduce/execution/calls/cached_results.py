@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_cache import (
+    SETTINGS_TOKEN,
     CachedCallResult,
     CallResultKey,
     FindCallResults,
@@ -88,6 +89,8 @@ class CallResultLookup:
         self._has_old_results = has_old_results
         self._generated = [GeneratedClassDigester(has_imported=way) for way in (False, True)]
         self._tokens = tokens
+        settings = dict(tokens).get(SETTINGS_TOKEN)
+        self._has_same_settings = cache(lambda own: dict(own).get(SETTINGS_TOKEN) == settings)
         self._unpickle = unpickle
         self._current: list[tuple[str, str]] = []
         self._aliases: dict[ObjectTokens, dict[str, str]] = {}
@@ -219,6 +222,8 @@ class CallResultLookup:
         return found
 
     def _try_to_load(self, key: CallResultKey, stored: CachedCallResult) -> FoundCallResult | None:
+        if not (self._files.rules.is_paid or self._has_same_settings(stored.tokens)):
+            return None
         try:
             return FoundCallResult(self.load_part(stored, stored.pickled), stored, key.digest)
         except MemoryError:

@@ -31,7 +31,7 @@ _functions: JobLocal[dict[str, tuple[EarlierReads, PaidFiles | None]]] = JobLoca
 
 
 class CallFileRecorder:
-    """Gives each call of a cached step a file log. Use it only on the event loop."""
+    """Gives each call of a cached step a file log. Use it in only one thread."""
 
     def __init__(self, limits: CallLimits, function: object, *, spreads: bool) -> None:
         self._rules = limits.files
@@ -45,13 +45,18 @@ class CallFileRecorder:
 
     async def open_log(self, call: RecordCall) -> FileLog:
         """Return the log for all tries of a call, with the files that its items name."""
+        if list_paths(self._list_all_values(call)):
+            # Digesting a large file would block the other calls.
+            return await asyncio.to_thread(self.create_log, call)
+        return FileLog(get_digest_limit(self._rules))
+
+    def create_log(self, call: RecordCall) -> FileLog:
+        """Like :meth:`open_log`, but in this thread."""
         log = FileLog(get_digest_limit(self._rules))
         values = self._list_all_values(call)
         if self._paid is not None and len(values) == 1:
             values = [self._paid.narrow(values[0])]
-        if list_paths(values):
-            # Digesting a large file would block the other calls.
-            await asyncio.to_thread(log.add_item, values)
+        log.add_item(values)
         return log
 
     @contextmanager

@@ -72,7 +72,7 @@ class FileCheck:
         self, rules: FileRules, key: str = "", step: str = "", *, is_dry: bool = False
     ) -> None:
         self.change = ""
-        self._rules = rules
+        self.rules = rules
         self._key = key
         self._step = step
         self._is_dry = is_dry
@@ -110,7 +110,7 @@ class FileCheck:
 
     def _needs_choice(self, stored: CachedCallResult) -> bool:
         changed = self.list_changed(stored)
-        return self._rules.is_paid and not any(self._is_new_input(stored, one) for one in changed)
+        return self.rules.is_paid and not any(self._is_new_input(stored, one) for one in changed)
 
     def _is_new_input(self, stored: CachedCallResult, state: FileState) -> bool:
         """Return whether a change proves that the item itself differs."""
@@ -121,7 +121,7 @@ class FileCheck:
         if not stored.stored_at_ms and os.path.isdir(path):
             return False
         # On a cluster, only this node can be missing the file.
-        return self._rules.is_local or os.path.exists(path)
+        return self.rules.is_local or os.path.exists(path)
 
     def _find_choice(
         self, stored: CachedCallResult, changed: Sequence[FileState]
@@ -129,7 +129,7 @@ class FileCheck:
         """Return the user's latest choice that covers a result, and the time of its offer."""
         offers = [
             (offered_ms, choice)
-            for code in self._rules.codes
+            for code in self.rules.codes
             for offered_ms in [int(code[:-CHECK_DIGITS] or "0", 16)]
             for choice in _CHOICES
             if code == self._derive_code(choice, offered_ms)
@@ -144,7 +144,7 @@ class FileCheck:
         return f"{offered_ms:x}{derive_key(self._key, choice, str(offered_ms))[:CHECK_DIGITS]}"
 
     def _refresh(self, stored: CachedCallResult, offered_ms: int) -> CachedCallResult:
-        limit = get_digest_limit(self._rules)
+        limit = get_digest_limit(self.rules)
         files = tuple(
             read_state(os.fsdecode(one.path), one.role, limit) if self._has_changed(one) else one
             for one in stored.files
@@ -164,7 +164,7 @@ class FileCheck:
         )
         if self._is_dry:
             self.change = self.change or text
-        elif self._rules.is_local or os.path.exists(changed[0].path):
+        elif self.rules.is_local or os.path.exists(changed[0].path):
             raise ConfigError(f"{self._step}: {text}")
         else:
             # With this cause, the task is tried on other nodes, which can have the file.

@@ -235,7 +235,7 @@ class Dispatcher(CallRunner):
             return True
         elif self._search.can_blame_item(call.raised):
             if originals is not None:
-                subsets = self._search.iter_subset_calls(call, originals)
+                subsets = self._search.iter_subset_calls(call, originals.restore)
                 # Do not retry a bad item, because the whole batch has already been retried.
                 if not await self._call_subsets(call, subsets, self._search.can_blame_item):
                     return False

@@ -92,14 +92,19 @@ class ChangeRule(NamedTuple):
         elif changed:
             call.changes_item = (*(call.changes_item or ()), *changed)
 
+    def can_lose(self) -> bool:
+        """Return whether later steps can see a change to any of the function's arguments."""
+        return any(map(self.is_seen, self._list_columns(changes=True)))
+
     def find_lost_change(self, calls: Iterable[RecordCall]) -> FunctionError | None:
         """Return the error for a successful call whose change would have been visible, or None."""
         if not any(map(self._loses_change, calls)):
             return None
         error = FunctionError(
-            f"{self.step}: the function changes its argument, but this step calls it with a copy, "
-            "so later steps would miss the change. To keep the change, use map with the same call "
-            "limits, and return the changed item. Otherwise, change a copy in the function"
+            f"{self.step}: the function changes its argument, but this step can call it with a "
+            "copy, or take its result from the cache, so later steps would miss the change. To "
+            "keep the change, use map with the same call limits, and return the changed item. "
+            "Otherwise, change a copy in the function"
         )
         return reject_result(error)
 

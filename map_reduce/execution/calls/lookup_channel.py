@@ -57,9 +57,14 @@ def _deduplicate_tokens(answers: list[CachedCallResult | None]) -> _Reply:
 
 
 class LookupChannel:
-    """The worker's end of an attempt's lookup channel. Calls of :meth:`find` must not overlap."""
+    """The worker's end of an attempt's lookup channel. Calls of :meth:`find` must not overlap.
 
-    def __init__(self, tracker: ProgressTracker) -> None:
+    Args:
+        wrap: turns the encoded keys into the request, if the attempt has several functions.
+    """
+
+    def __init__(self, tracker: ProgressTracker, wrap: Callable[[bytes], bytes] = bytes) -> None:
+        self._wrap = wrap
         self._tracker = tracker
         self._is_closed = False
         self._has_old_results = False
@@ -71,7 +76,7 @@ class LookupChannel:
             OSError: the node cannot read the cache.
             EOFError: the channel is closed.
         """
-        self._tracker.request_cached_results(msgspec.msgpack.encode(keys))
+        self._tracker.request_cached_results(self._wrap(msgspec.msgpack.encode(keys)))
         parts = []
         while not self._is_closed and (part := self._tracker.reply_parts.get()):
             parts.append(part)

@@ -264,6 +264,12 @@ def _make_key(path: str, role: FileRole) -> str:
     return os.path.join(absolute, "") if role == FileRole.LISTED else absolute
 
 
+def pass_on(files: Sequence[FileState]) -> None:
+    """Add a result's files to the split or the stage that contains the result."""
+    for log in OPEN_LOGS.get():
+        log.add_states(files)
+
+
 @contextmanager
 def paused() -> Iterator[None]:
     """Keep a log's own file calls out of all logs."""

@@ -202,6 +202,10 @@ class SplitCursor:
         the count of remaining records changes.
         """
         batch = self.batch
+        if batch is _NO_BATCH:
+            # A step is running its last batch.
+            last = record_location(self._split, *self._last) if self._last else Origin("", 0)
+            return last.file, NO_ORIGIN_UNIT, last.number or 0
         if self._find_origin is not None:
             origin = self._find_origin(batch.keys[self._index()])
             return origin.file, batch.unit, origin.number or 0
@@ -241,6 +245,8 @@ class SplitCursor:
         failure = UserCodeFailure(MapError, detail + failed.hint, original=failed.error)
         failure.items = (without_place(failed.item),)
         failure.is_whole = failed.is_whole
+        failure.report = failed.call
+        failure.is_final |= failed.call is not None and failed.call.is_final
         return self._failure(failure, failed.label, (failed.label.number, (failed.item,)))
 
     def _failure(

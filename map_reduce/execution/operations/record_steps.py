@@ -104,6 +104,7 @@ class ItemSkipper:
         report: reports a bad item.
         counters: the counters of user code.
         bad_items: the skipped items that have not been reported. The loop can still discard them.
+        restore_batch: returns the items of the running batch, as they were before its call.
         is_reporting: whether a report is running or has raised. Its error is not a step's error.
     """
 
@@ -113,6 +114,7 @@ class ItemSkipper:
         self.report: Callable[[UserCodeFailure], None] = lambda _: None
         self.counters: dict[str, int] = {}
         self.bad_items: list[UserCodeFailure] = []
+        self.restore_batch: Callable[[], list[Any]] = list
         self.is_reporting = False
         self._counts = counts
         self._before_repeat: list[int] = []

@@ -15,21 +15,20 @@ from map_reduce.execution.pipeline.rows import SelectColumns, WithoutColumns
 from map_reduce.plan import plan
 
 
-def make_change_rule(stages: Sequence[plan.PlannedStage], number: int) -> ChangeRule | None:
-    """Return the rule for a stage's calls, or None if its step does not pass its items on."""
-    call = stages[number - 1].call
-    if call is None or call.policy.is_dry or not keeps_items(call):
+def make_change_rule(
+    stages: Sequence[plan.PlannedStage], call: plan.CallItems
+) -> ChangeRule | None:
+    """Return the rule for a step's calls, or None if the step does not pass its items on."""
+    if call.policy.is_dry or not keeps_items(call):
         return None
-    operations: Sequence[plan.ItemOperation] = ()
-    if isinstance(call, plan.CallOnce):
-        # With dedupe, the step ends in the last operation that has its label.
-        *_, (number, operations) = (
-            (own, feed.operations[at + 1 :])
-            for own, stage in enumerate(stages, 1)
-            for feed in stage.feeds
-            for at, operation in enumerate(feed.operations)
-            if operation.label.number == call.label.number
-        )
+    # With dedupe, the step ends in the last operation that has its label.
+    *_, (number, operations) = (
+        (own, feed.operations[at + 1 :])
+        for own, stage in enumerate(stages, 1)
+        for feed in stage.feeds
+        for at, operation in enumerate(feed.operations)
+        if operation.label.number == call.label.number
+    )
 
     def is_seen(column: str | None) -> bool:
         is_replaced = column is not None and call.rule is not None and column == call.rule.name

@@ -6,6 +6,8 @@ selected columns. The calls are therefore identical to those of a ``map`` over t
 
 from __future__ import annotations
 
+from typing import Any
+
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.operations.fusion import ItemFunction
 from map_reduce.execution.operations.keys import key_function
@@ -34,8 +36,14 @@ def apply_rule(call: CallItems, get_result: ItemFunction, has_failed: bool) -> I
         return rule.with_default if has_failed else lambda row: rule(row, get_result(row))
     if has_failed:
         return lambda batch: [*map(rule.with_default, batch)]
-    return lambda batch: [
+    return lambda batch: build_items(rule, batch, get_result(batch))
+
+
+def build_items(rule: ResultRule | None, rows: list[Any], results: list[Any]) -> list[Any]:
+    """Return the step's item for each row. A failed row gets the default, or is omitted."""
+    rule = rule or ResultRule(None)
+    return [
         rule.with_default(row) if type(result) is FailedItem else rule(row, result)
-        for row, result in zip(batch, get_result(batch), strict=True)
+        for row, result in zip(rows, results, strict=True)
         if rule.default or type(result) is not FailedItem
     ]

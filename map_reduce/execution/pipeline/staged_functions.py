@@ -14,17 +14,20 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
+    from map_reduce.execution.cache.by_item.fused_results import FusedResults
     from map_reduce.execution.files.task_files import TaskFiles
     from map_reduce.execution.operations.held_records import HeldItemWatch
     from map_reduce.execution.outputs.part_size import PartSizeMeter
     from map_reduce.execution.pipeline.step_meter import StepMeter
-    from map_reduce.plan.plan import ItemOperation
+    from map_reduce.plan.plan import CallItems, ItemOperation
 
 
 class ItemCache(Protocol):
     """Caches the slow calls of an attempt's functions (``cache/by_item/attempt.py``)."""
 
     def wrap_operation(self, operation: ItemOperation) -> ItemOperation: ...
+
+    def open_results(self, step: CallItems) -> FusedResults: ...
 
     def wrap_job_map(self, function: Callable[..., Any]) -> Callable[..., Any]: ...
 

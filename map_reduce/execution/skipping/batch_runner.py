@@ -45,9 +45,10 @@ from map_reduce.execution.skipping.good_records import (
 from map_reduce.execution.skipping.record_marks import RecordMarks
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
-from map_reduce.execution.step_failures import StepFailure
+from map_reduce.execution.step_failures import CallReport, StepFailure
 from map_reduce.execution.tracking.progress import BATCH_PHASE
 from map_reduce.pickling.objects import is_pickled_as_list
+from map_reduce.plan.labels import StepLabel
 
 WAITING_REPORTS_MAX = 100
 """Maximum number of the head's reports that wait for the batches of earlier records."""
@@ -203,7 +204,7 @@ class BatchRunner:
         if len(batch) == 1 and len(_split_frames(batch, batcher)) == 1:
             yield from self._run_item(batch[0], call)
             return
-        restore = _save(batch, batcher)
+        restore = self._skipper.restore_batch = _save(batch, batcher)
         # The function gets its own list, which it can empty.
         outcome = yield from self._call(batch[:], call)
         if outcome.failed is None:
@@ -218,11 +219,20 @@ class BatchRunner:
         release_call_frames(failure.original)
         for index, item in enumerate(_split_frames(restore(), batcher)):
             self._context.tracker.is_alive = True
-            own = call
-            if call.step == 0:
-                number = self.marks.find(call.offset + index)
-                own = _Call(0, number, number, call.offset + index)
-            yield from self._run_item(item, own)
+            yield from self._run_item(item, self._locate_item(call, index))
+
+    def _locate_item(self, call: _Call, index: int) -> _Call:
+        """Return the location of one item of a batch, as far as it is known."""
+        if call.step:
+            return call
+        number = self.marks.find(call.offset + index)
+        return _Call(0, number, number, call.offset + index)
+
+    def _narrow(self, call: _Call, step: StepLabel | None, report: CallReport | None) -> _Call:
+        """Return the location of a failure, which is one item if the batch step has reported it."""
+        if report is None or step != self._batchers[call.step].counts[0].label:
+            return call
+        return self._locate_item(call, report.position)
 
     def _run_item(self, item: Any, call: _Call) -> ItemLists:
         """Run a batch of one item, and skip the item if that fails."""
@@ -296,10 +306,10 @@ class BatchRunner:
     def _skip_item(self, outcome: _Outcome, call: _Call, failed: BaseException, level: int) -> bool:
         """Handle an error during a call, as the ``skip`` callback of an ``ItemSkipper``."""
         assert isinstance(failed, StepFailure)
-        if failed.label == self._batchers[call.step].counts[0].label:
+        if failed.call is None and failed.label == self._batchers[call.step].counts[0].label:
             outcome.failed = failed
             return True
-        failure = self._to_failure(failed, call)
+        failure = self._to_failure(failed, self._narrow(call, failed.label, failed.call))
         can_move = self._can_release(outcome, call)
         if failure.is_skippable and self._bad_records.is_conclusive(failure, can_move=can_move):
             self._skipper.add(failure, level)
@@ -373,7 +383,7 @@ class BatchRunner:
             count.label == failure.step and count.total > before
             for count, before in zip(counts, outcome.items_out, strict=True)
         )
-        self._report(failure, call, is_refuted=works)
+        self._report(failure, self._narrow(call, failure.step, failure.report), is_refuted=works)
 
     def _report(self, failure: UserCodeFailure, call: _Call, is_refuted: bool) -> None:
         """Report a bad item.

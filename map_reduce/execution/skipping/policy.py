@@ -39,7 +39,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.errors import BadRecordsError, InputChangedError, InputError, shortened
+from map_reduce import errors
+from map_reduce.errors import BadRecordsError, InputChangedError, InputError, MapError, shortened
 from map_reduce.execution.batches import TaskInput, UnreadableInput
 from map_reduce.execution.diagnostics.error_causes import Fault
 from map_reduce.execution.diagnostics.error_frames import release_call_frames
@@ -85,6 +86,7 @@ class BadRecordFilter:
         unbatched_from: the number of the first record in the split that is mapped without batching.
         can_repeat: whether a record can be mapped a second time.
         pickling: whether to check that all results of user code can be pickled.
+        gives_defaults: whether every bad record gets a default, as in a call stage that has one.
         doubts: the attempt's unconfirmed failures, which its successive filters share.
         find_call: returns the ``Suspect.call`` of a failure that has just occurred.
         on_transient_failure: called when a record fails for a reason that can be transient.
@@ -110,6 +112,7 @@ class BadRecordFilter:
         caution: CheckLevel,
         can_repeat: bool,
         pickling: bool,
+        gives_defaults: bool = False,
         unbatched_from: float = math.inf,
         doubts: UnconfirmedFailureTracker | None = None,
         find_call: Callable[[UserCodeFailure], str] = lambda failure: "",
@@ -136,6 +139,8 @@ class BadRecordFilter:
         self._known = {(one.phase, one.position): one for one in skipping.known if not one.call}
         self._file = file
         self._lists_positions = skipping.lists_positions
+        self._gives_defaults = gives_defaults
+        self._needs_default = skipping.needs_default and not gives_defaults
         self.forget()
 
     def forget(self) -> None:
@@ -147,6 +152,7 @@ class BadRecordFilter:
         # Skipped records whose failures are unconfirmed do not count against the limit yet.
         self._unconfirmed = 0
         self._further_items = 0
+        self._defaults = 0
         self._items_of_keys = 0
         self._bad_items: Counter[tuple[str, int]] = Counter()
         self._unread_files = 0
@@ -184,6 +190,10 @@ class BadRecordFilter:
         Raises:
             UserCodeFailure: the job's limit for bad records is exceeded.
         """
+        has_default = self._gives_defaults or _has_default(reason)
+        if self._needs_default and not has_default:
+            raise _forbid(bad, reason)
+        self._defaults += has_default
         # Take the snapshot again, because the reports of earlier records may have been deferred
         # until the end of their batch.
         if isinstance(reason, Suspect):
@@ -228,7 +238,8 @@ class BadRecordFilter:
 
     def needs_second_try(self, record: tuple[str, int | str], failure: UserCodeFailure) -> bool:
         """Return whether to confirm the failure of a record or key by retrying it immediately."""
-        return self.can_repeat and self.doubts.needs_second_try(record, failure.fault)
+        can_repeat = self.can_repeat and not failure.is_final
+        return can_repeat and self.doubts.needs_second_try(record, failure.fault)
 
     def is_conclusive(self, failure: UserCodeFailure, *, can_move: bool = False) -> bool:
         """Record a failure as soon as it occurs. Return whether it counts against its record."""
@@ -287,6 +298,7 @@ class BadRecordFilter:
         Args:
             number: the record's number within its split.
         """
+        failure.is_forbidden = self._needs_default and not _has_default(failure)
         if not failure.is_skippable:
             raise failure
         # Records and items were checked when they failed, because their reports can be deferred.
@@ -294,10 +306,12 @@ class BadRecordFilter:
             raise failure
         if self._on_failure is not None:
             self._on_failure(failure)
+        if failure.is_final and failure.report and failure.report.streak:
+            failure.report.streak.add_failure(failure)
         if failure.is_final or failure.fault is not Fault.RECORD:
             self._record_transient_failure()
         # The cache can omit a whole record, but not one of its items.
-        self.is_storable &= not isinstance(failure.original, KnownCrash)
+        self.is_storable &= not (isinstance(failure.original, KnownCrash) or failure.report)
         is_bad = is_confirmed or failure.is_final
         if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure, number):
             self.skip(phase, failure.bad_record(), given, failure)
@@ -316,13 +330,16 @@ class BadRecordFilter:
         # The change may affect only this node's copy of the file.
         is_stale = isinstance(error, InputChangedError)
         fault = Fault.RESOURCE if is_stale else classify_library_error(error)
-        if was_read and fault is not Fault.RECORD:
+        if self._needs_default or (was_read and fault is not Fault.RECORD):
             raise error
         self.doubts.has_bad_file |= fault is not Fault.RECORD
         return self.doubts.is_bad(("file", path), fault, error)
 
     def is_bad_part(self, name: str, failure: UserCodeFailure) -> bool:
         """Return whether the rest of a ``Source``'s part is a bad record after this failure."""
+        if self._needs_default:
+            failure.is_forbidden = True
+            raise failure
         self.doubts.has_bad_file |= failure.fault is not Fault.RECORD
         return self.doubts.is_bad(("file", name), failure.fault, failure)
 
@@ -346,8 +363,23 @@ class BadRecordFilter:
             errors=rank_errors(self._errors),
             left_out=tuple(self._positions),
             further_items=self._further_items,
+            defaults=self._defaults,
             extra_failed=self._items_of_keys,
             levels=tuple(LevelCount(*key, bad=bad) for key, bad in self._bad_items.items()),
             unread_files=self._unread_files,
             unread_bytes=self._unread_bytes,
         )
+
+
+def _has_default(reason: SkipReason) -> bool:
+    report = reason.report if isinstance(reason, UserCodeFailure) else None
+    return report is not None and report.has_default
+
+
+def _forbid(bad: BadRecord, reason: SkipReason) -> UserCodeFailure:
+    """Return the failure for a bad record in a job that skips only in order to give defaults."""
+    if not isinstance(reason, UserCodeFailure):
+        kind = InputError if reason is None else getattr(errors, reason.cause, MapError)
+        reason = UserCodeFailure(kind, f"at {bad.where}", bad.error)
+    reason.is_forbidden = True
+    return reason

@@ -385,8 +385,6 @@ class Ledger:
         tally = self.tally.build_final_tally()
         earlier = self.stage.earlier
         records_skipped = tally.records_skipped - earlier.records_skipped
-        if self.stage.has_default:
-            tally = replace(tally, defaults=earlier.defaults + records_skipped)
         unread = self.estimate_unread_input()
         tally = replace(
             tally,

@@ -325,6 +325,7 @@ class RetryPolicy:
             tuple(sorted(confirmed)),
             any(other is not node for other in self._nodes.list_eligible_nodes(task.readers_only)),
             broken_workers=task.broken_workers,
+            needs_default=self._rules.skips_need_default,
         )
 
     def check_limits(self, ledger: Ledger) -> Failure | None:

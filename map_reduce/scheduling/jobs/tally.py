@@ -61,7 +61,6 @@ class JobTally:
         self.unread_bytes = 0
         self._unread_records = 0
         self._unread_share = 0.0
-        # This count is never decreased, because only a whole stage's tally includes defaults.
         self._defaults = 0
         self._uncertain = 0
         self.levels: tuple[LevelCount, ...] = ()
@@ -188,6 +187,7 @@ class JobTally:
         self.unread_files -= tally.unread_files
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
+        self._defaults -= tally.defaults
         lost = (replace(count, items=-count.items, bad=-count.bad) for count in tally.levels)
         self.levels = add_levels(self.levels, lost)
         self._file_notes.subtract(tally.file_notes)

@@ -61,7 +61,7 @@ class StageTasks(NamedTuple):
         streams, has_loop, begins_small, task_bytes_max, groups_parts: as in ``StagePlan``.
         step_items: the step's item count before deduplication, or 0 if it is not deduplicated.
         saved_items: the number of the stage's items that earlier reduce tasks have already saved.
-        has_default, broadcast_step, is_write: as in ``Stage``.
+        broadcast_step, is_write: as in ``Stage``.
         batched_items: if the records are batches, the total number of items in them (0 if unknown).
             Otherwise None.
     """
@@ -82,7 +82,6 @@ class StageTasks(NamedTuple):
     begins_small: bool = False
     task_bytes_max: int = 0
     saved_items: int = 0
-    has_default: bool = False
     batched_items: int | None = None
     broadcast_step: str = ""
     is_write: bool = False

@@ -17,6 +17,7 @@ from map_reduce.cache.call_results.writer import CallResultWriter
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.cache.by_item.channel import encode_reply
+from map_reduce.execution.calls.lookup_channel import build_reply
 from map_reduce.messages import AttemptId, Busy, Done, Message, Rejected
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import ItemCachePlan
@@ -24,6 +25,7 @@ from map_reduce.messages.call_cache import CachedCallResult
 from map_reduce.messages.entry_names import REUSED_KEYS_PREFIX, USED_IDS_PREFIX
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.item_cache import (
+    JOURNAL_FILE,
     RESULTS_FILE,
     RUN_IDS_FILE,
     ItemQuery,
@@ -96,7 +98,7 @@ class JobItemCaches:
         assignment.look_up = lambda request: run(results.look_up(attempt, link, request))
 
         def put(name: str, path: Path) -> None:
-            if name == RUN_IDS_FILE or name.startswith(RESULTS_FILE):
+            if name == RUN_IDS_FILE or name.startswith((RESULTS_FILE, JOURNAL_FILE)):
                 results.put(name, path)
             elif put_other is None:
                 discard_file(path)
@@ -107,11 +109,10 @@ class JobItemCaches:
 
     def _open_results(self, job_id: str, plan: ItemCachePlan) -> ItemResults:
         owner = EntryOwner(job_id, plan.label)
-        open_writer = partial(
-            CallResultWriter, self._store, owner=owner, scratch=self._scratch, is_automatic=True
-        )
-        collector = ResultCollector(self._driver, open_writer, is_collecting=not self._alone)
-        return ItemResults(owner, plan, self._store, self._claims[job_id], collector)
+        open_writer = partial(CallResultWriter, self._store, owner=owner, scratch=self._scratch)
+        open_automatic = partial(open_writer, is_automatic=True)
+        collector = ResultCollector(self._driver, open_automatic, is_collecting=not self._alone)
+        return ItemResults(owner, plan, self._store, self._claims[job_id], collector, open_writer)
 
     def store_due_results(self) -> None:
         """Start to store the results that have waited long enough. Call this periodically."""
@@ -161,6 +162,7 @@ class ItemResults:
         store: CacheStore,
         claims: ResultClaims,
         collector: ResultCollector,
+        open_writer: Callable[[str], CallResultWriter],
     ) -> None:
         self.collector = collector
         self._plan = plan
@@ -171,6 +173,8 @@ class ItemResults:
         self._readers = {
             one.key: CallResultReader(store, one.key, is_automatic=True) for one in plan.functions
         }
+        # A fused step's results are not automatic, so they outlast epochs.
+        self._writers = {one.key: open_writer(one.key) for one in plan.functions}
         self._keys_with_paid_use: set[str] = set()
         self._lock = threading.Lock()
         self._has_read_notes = False
@@ -180,9 +184,13 @@ class ItemResults:
 
     def look_up(self, attempt: AttemptId, link: ReplyLink, request: bytes) -> Steps[None]:
         """Send an attempt a result for its item, or the reply that there is none."""
+        query = msgpack_decoder(ItemQuery).decode(request)
+        if query.keys:
+            reader = self._readers[query.key]
+            link.reply(build_reply(reader.find, query.keys, reader.has_old_results))
+            return
         reply = ItemReply()
         try:
-            query = msgpack_decoder(ItemQuery).decode(request)
             self._claims.settle(attempt, query.taken, query.declined)
             if query.digest:
                 reply = yield from self._find(attempt, query)
@@ -199,6 +207,9 @@ class ItemResults:
             self._store.put(self._plan.notes_key, note, path, self._owner)
             return
         try:
+            if name.startswith(JOURNAL_FILE):
+                self._writers[name.split("-")[1]].add_journal(path)
+                return
             data = path.read_bytes()
             new = msgpack_decoder(NewResults).decode(data)
         except (OSError, *NOT_DECODABLE) as error:
@@ -213,6 +224,8 @@ class ItemResults:
         """Free the indexes, and store the remaining results."""
         for reader in self._readers.values():
             reader.close()
+        for writer in self._writers.values():
+            writer.close()
         self.collector.close()
 
     def _to_row(self, digest: bytes, result: CachedCallResult) -> AnswerRow:

@@ -49,6 +49,9 @@ def prune_feeds(
         has_end = isinstance(output, plan.CountItems) or any(
             map(is_terminal_operation, feed.operations)
         )
+        # Reading a bad row again in full would repeat its call.
+        if any(isinstance(operation, plan.FusedOperation) for operation in feed.operations):
+            return feed
         if (has_end or not stores_whole) and isinstance(source, PrunedSource):
             return replace(feed, unread=source.unread)
         return feed

@@ -62,7 +62,8 @@ def _list_steps_fused_with_limits(last: steps.Step) -> Iterator[steps.Step]:
     while unseen:
         step = unseen.pop()
         # A branch or a step with call limits ends its stage, which is cached as usual.
-        ends_stage = consumers[step] > 1 or _has_call_limits(step)
+        call = step.item_operation
+        ends_stage = consumers[step] > 1 or (isinstance(call, CallItems) and call.policy.has_limits)
         if isinstance(step, steps.ItemStep | steps.ConcatStep) and not ends_stage:
             yield step
             unseen += step.inputs

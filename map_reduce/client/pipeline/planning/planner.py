@@ -9,8 +9,8 @@ into stages
   called twice, and each branch reads its own copy;
 - before and after a step with ``concurrency``, ``rate`` or ``retry``. This way, its records are
   counted before the first call, and a failure in another step never repeats a call;
-- before a ``write``, but only with the cache or ``on_bad_record``. The earlier steps then stay
-  cached, and each record of the last stage is one item, which can be skipped on its own.
+- before a ``write``, but only with the cache, ``on_bad_record`` or a default. The earlier steps
+  then stay cached, and each record of the last stage is one item, which can be skipped on its own.
 
 A sort stores its items first, so that sampling their keys does not call any function twice.
 
@@ -136,7 +136,10 @@ def plan_pipeline(
     Raises:
         ConfigError: the plan would have too many stages.
     """
-    new_planner = partial(_Planner, last, output, is_stable, skips, keeps_sides, is_cached)
+    fuses = action.name != steps.ESTIMATE
+    new_planner = partial(
+        _Planner, last, output, is_stable, skips, keeps_sides, is_cached, fuses=fuses
+    )
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         # Deduplicating with shuffles would make all calls, even for a preview. Where possible,
         # ``client/pipeline/preview.py`` finds the duplicates instead.
@@ -161,9 +164,11 @@ class _Planner(StageBuilder):
         is_cached: bool,
         *,
         dedupes: bool,
+        fuses: bool,
     ) -> None:
         super().__init__(is_stable)
         self._dedupes = dedupes
+        self._fuses = fuses
         self._skips = skips
         self._isolates_write = skips or is_cached
         self._sources: dict[steps.SourceFacts, int] = {}
@@ -201,7 +206,8 @@ class _Planner(StageBuilder):
         if flow.is_fresh_group and isinstance(output, plan.CountItems):
             # Only the number of items is needed, so the reduce tasks need not store their contents.
             flow = self._add_to_group(flow, action, plan.MapItems(plan.drop_contents))
-        if isinstance(output, plan.StoreReceipts) and self._isolates_write:
+        has_default = any(plan.has_default(one) for feed in flow.feeds for one in feed.operations)
+        if isinstance(output, plan.StoreReceipts) and (self._isolates_write or has_default):
             flow = self._store_write_input(flow, action)
         is_result = isinstance(output, plan.StoreItems) and self._is_last_output(flow)
         if not is_result:
@@ -310,6 +316,11 @@ class _Planner(StageBuilder):
 
             return plan_deduplicated_calls(self, self._plan_sort, step, operation, flow)
         if isinstance(operation, plan.CallItems):
+            if self._fuses and _can_fuse(operation):
+                if operation.batch_size:
+                    # A call stage needs a label for its batches, and keys can contain later labels.
+                    self.label(operation, step)
+                return self.add(flow, step, plan.fuse_call(operation))
             return self.add(self._materialize_call_input(flow, step, operation), step, operation)
         if isinstance(operation, plan.PlaceByPosition | plan.NumberBatches):
             # These operations need each item's position, which is known once all are stored.
@@ -406,6 +417,12 @@ def _find_limits(
 
 def _is_map(step: steps.Step) -> bool:
     return isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.MapItems)
+
+
+def _can_fuse(call: plan.CallItems) -> bool:
+    """Return whether a step is a ``with_column`` or has ``per_item``, without limits or a seed."""
+    is_by_item = call.columns is not None or call.policy.per_item
+    return is_by_item and type(call) is plan.CallItems and not call.policy.has_limits
 
 
 def _has_calls(flow: Flow) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -13,15 +14,25 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from map_reduce.execution.cache.by_item.fused_results import FusedResults
 from map_reduce.execution.cache.by_item.memo import STATE, AttemptLog, ItemMemo, Losses
 from map_reduce.execution.cache.by_item.sites import ItemFunction, Site, replace_functions
+from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.counting import CountingMap
+from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.cache import CachedFunction, ItemCachePlan
-from map_reduce.messages.item_cache import RESULTS_FILE, RUN_IDS_FILE, NewResults, UseRecord
+from map_reduce.messages.item_cache import (
+    JOURNAL_FILE,
+    RESULTS_FILE,
+    RUN_IDS_FILE,
+    NewResults,
+    UseRecord,
+)
 from map_reduce.messages.work import MapOutput, Outcome, ReduceOutput
 from map_reduce.pickling import PROCESS
 from map_reduce.plan import plan
+from map_reduce.util.job_local import JobLocal
 from map_reduce.util.user_warnings import join_warnings
 
 FLUSH_S = 1.0
@@ -30,6 +41,9 @@ FLUSH_BYTES = 4 << 20
 
 _latest_job: dict[str, tuple[dict[CachedFunction, ItemMemo], Losses]] = {}
 """What this process keeps between the attempts of its latest job, by the job's id."""
+
+_digesters: JobLocal[dict[int, StageDigester]] = JobLocal(lambda: defaultdict(StageDigester))
+"""The digester of each fused step, by the number of its label."""
 
 
 class AttemptItemCache:
@@ -58,6 +72,7 @@ class AttemptItemCache:
         self._log = AttemptLog(tracker, counters, losses, self._flush_if_due)
         self._digesters = ExitStack()
         self._active: set[ItemMemo] = set()
+        self._fused: dict[int, FusedResults] = {}
         self._flushed_s = perf_counter()
         self._waiting_bytes = 0
 
@@ -76,6 +91,27 @@ class AttemptItemCache:
     def wrap_operation(self, operation: plan.ItemOperation) -> plan.ItemOperation:
         """Return an operation whose functions use the cache."""
         return replace_functions(operation, partial(self._wrap, operation.label.number))
+
+    def open_results(self, step: plan.CallItems) -> FusedResults:
+        """Return the cached results of a fused ``with_column``, or of a step with ``per_item``."""
+        number = step.label.number
+        if number not in self._fused:
+            cached = self._functions[number, 0]
+            digester = _digesters.get()[number]
+            self._digesters.enter_context(digester.attempt())
+            tokens = self._plan.tokens
+
+            def hand_over(name: str, path: Path) -> None:
+                self._tracker.on_entry(f"{JOURNAL_FILE}{cached.key}-{name}", path)
+
+            journal = JournalWriter(self._output.with_name("journal"), tokens, hand_over)
+            self._fused[number] = FusedResults(step, cached, tokens, digester, self._log, journal)
+        return self._fused[number]
+
+    @property
+    def is_storable(self) -> bool:
+        """Whether the attempt's output can be cached."""
+        return self._log.is_storable
 
     def wrap_job_map(self, function: ItemFunction) -> ItemFunction:
         """Return a job's map function, which now uses the cache."""
@@ -110,9 +146,15 @@ class AttemptItemCache:
         # The last results can reveal that a function has state.
         self._flush()
         log = self._log
-        warnings = log.losses.list_warnings()
-        tally = replace(outcome.tally, warnings=join_warnings(outcome.tally.warnings, warnings))
-        counts = replace(outcome.counts, results_reused=len(log.reused_ids))
+        warnings = [*log.losses.list_warnings(), *log.warnings]
+        tally = replace(
+            outcome.tally,
+            warnings=join_warnings(outcome.tally.warnings, warnings),
+            uncertain=int(outcome.tally.uncertain or not log.is_storable),
+            answers=log.found_ids.get_attempt_ids(),
+            file_change=max((one.files.change for one in self._fused.values()), default=""),
+        )
+        counts = replace(outcome.counts, results_reused=len(log.reused_ids) + log.found_count)
         return replace(outcome, tally=tally, counts=counts)
 
     def _wrap(self, step: int, site: Site) -> Callable[..., Any]:
@@ -142,6 +184,8 @@ class AttemptItemCache:
                 new = NewResults(memo.cached.key, memo.list_tokens(), results)
                 self._hand_over(RESULTS_FILE + os.urandom(8).hex(), new)
         log.new.clear()
+        for fused in self._fused.values():
+            fused.journal.flush()
         self._flushed_s = perf_counter()
         self._waiting_bytes = 0
 

@@ -28,8 +28,9 @@ from map_reduce.execution.cache.by_item.edits import apply_edit, find_edit
 from map_reduce.execution.cache.by_item.recording import Recording
 from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
 from map_reduce.execution.calls.outcomes import pickle_result
+from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.files.earlier_reads import EarlierReads
-from map_reduce.execution.files.file_log import OPEN_LOGS, FileLog, paused
+from map_reduce.execution.files.file_log import FileLog, pass_on, paused
 from map_reduce.execution.files.named_paths import list_paths
 from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.tracking.state_watch import StateWatch
@@ -47,6 +48,7 @@ from map_reduce.messages.item_cache import CHUNK_BITS
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
+from map_reduce.util.user_warnings import Warnings
 
 SLOW_S = 0.001
 """A call is stored if it takes this long."""
@@ -125,7 +127,9 @@ class AttemptLog:
         on_new: is called with the size of each new result.
         new: the results that the node has not received yet, by memo.
         used_ids: the results in the current partial output, both reused and new.
-        reused_ids: the results that the attempt has reused.
+        reused_ids: the results that the attempt's memos have reused.
+        found_count, found_ids: the results that its fused steps have reused.
+        is_storable: whether the attempt's output can be cached.
     """
 
     def __init__(
@@ -143,22 +147,26 @@ class AttemptLog:
         self.new: dict[ItemMemo, list[tuple[bytes, CachedCallResult]]] = {}
         self.used_ids: list[int] = []
         self.reused_ids: list[int] = []
+        self.found_count = 0
+        self.found_ids = UsedResultIds()
+        self.warnings: Warnings = ()
+        self.is_storable = True
+
+    def add_found(self, name: str, ids: list[int]) -> None:
+        self.found_count += len(ids)
+        self.warnings = self.warnings or self.found_ids.add(name, ids)
 
     def add_result(self, name: str, result: CachedCallResult) -> None:
         self.used_ids.append(result.id)
         self.losses.saved_s[name] += result.duration_s
 
 
-class _Call:
-    """A watched call. It records what the user's code does, which can run in several steps."""
+class WatchedCall:
+    """Records what the user's code does in a call, which can run in several steps."""
 
-    def __init__(self, log: AttemptLog, arguments: Sequence[Any], digest: bytes) -> None:
+    def __init__(self, log: AttemptLog, files: FileLog) -> None:
         self.log = log
-        self.arguments = arguments
-        self.digest = digest
-        item = arguments[-1]
-        self.row = dict(item) if type(item) is dict else None
-        self.files = FileLog()
+        self.files = files
         self.duration_s = 0.0
         self.counts: dict[str, int] = {}
         self.needs_origin = False
@@ -179,6 +187,17 @@ class _Call:
             tracker.was_origin_queried |= was_queried
             for name, count in counters.items() - before.items():
                 self.counts[name] = self.counts.get(name, 0) + count - before.get(name, 0)
+
+
+class _Call(WatchedCall):
+    """A call that a memo watches."""
+
+    def __init__(self, log: AttemptLog, arguments: Sequence[Any], digest: bytes) -> None:
+        super().__init__(log, FileLog())
+        self.arguments = arguments
+        self.digest = digest
+        item = arguments[-1]
+        self.row = dict(item) if type(item) is dict else None
 
 
 class _Lookup:
@@ -225,12 +244,6 @@ class _Lookup:
             any(one.startswith(path + os.sep) for one in known) or not os.path.exists(path)
             for path in {*map(os.path.abspath, paths)} - known
         )
-
-
-def _pass_on(files: Sequence[FileState]) -> None:
-    """Add a result's files to the split or the stage that contains the result."""
-    for log in OPEN_LOGS.get():
-        log.add_states(files)
 
 
 class ItemMemo:
@@ -341,7 +354,7 @@ class ItemMemo:
             return None
         for name, count in stored.counters.items():
             Counter(name).add(count)
-        _pass_on(stored.files)
+        pass_on(stored.files)
         call.log.add_result(self.cached.name, stored)
         call.log.reused_ids.append(stored.id)
         # A step with call limits does not record its durations, but its calls are worth a lookup.
@@ -377,7 +390,7 @@ class ItemMemo:
         for part in result if is_recorded else [result]:
             call.files.add_result(part)
         files = call.files.finish(self._earlier)
-        _pass_on(files)
+        pass_on(files)
         if call.needs_origin:
             log.losses.add(name, _ORIGIN, call.duration_s)
             return

@@ -41,7 +41,7 @@ def replace_functions(
     has_function = isinstance(
         operation, plan.MapItems | plan.FilterItems | plan.FlatMapItems | plan.MapBatches
     )
-    if not has_function or isinstance(operation, plan.WriteOperation):
+    if not has_function or isinstance(operation, plan.WriteOperation | plan.FusedBatches):
         return operation
     function: Any = getattr(operation, "function")  # noqa: B009  mypy does not narrow the type
     expands = isinstance(operation, plan.FlatMapItems | plan.MapBatches)
