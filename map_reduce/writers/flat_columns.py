@@ -1,18 +1,21 @@
 """Holds a batch of a Parquet file's rows as columns, until the types of the whole file are known.
 
 A *flat* column has short scalars of one type. It is stored in Arrow's layout, so its cells do not
-become Python objects again. Other columns are lists. The conversion is lossless and chooses no
-types, so the file and any errors are the same as for rows.
+become Python objects again. A column of embeddings is one matrix, and other columns are lists. The
+conversion is lossless and chooses no types, so the file and any errors are the same as for rows.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from datetime import timezone
 from functools import cached_property
+from operator import attrgetter
 from typing import Any
 
-from map_reduce.util.native import compiled
+from map_reduce.util.native import compiled, kinds_of
+from map_reduce.writers.nested_arrays import convert_nested_arrays, is_nested_array
 
 ROWS_MIN = 256
 """Minimum number of rows for a batch to become columns. ``short_parts.py`` is faster with rows."""
@@ -22,7 +25,18 @@ def to_flat_columns(rows: list[Any], width: int) -> list[Any] | None:
     """Return the argument for :class:`FlatColumns`, or None for a few rows or a data frame."""
     if compiled is None or len(rows) < ROWS_MIN:
         return None
-    return compiled.to_flat_columns(rows, width)
+    columns = compiled.to_flat_columns(rows, width)
+    return columns and [_stack_vectors(one) if type(one) is list else one for one in columns]
+
+
+def _stack_vectors(cells: list[Any]) -> Any:
+    """Return a matrix if all cells are numeric vectors of one type and length, or else the list."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or kinds_of(cells) != {numpy.ndarray}:
+        return cells
+    if len({*map(attrgetter("dtype", "shape"), cells)}) > 1 or cells[0].ndim != 1:
+        return cells
+    return numpy.array(cells) if is_nested_array(cells[0][None]) else cells
 
 
 class FlatColumns:
@@ -41,11 +55,15 @@ class FlatColumns:
 class BufferedCells(Sequence[Any]):
     """Cells of one type in an Arrow array. Only errors and rare casts need the original values."""
 
-    def __init__(self, layout: tuple[Any, ...]) -> None:
+    def __init__(self, layout: Any) -> None:
         # Imported lazily, because it imports pyarrow.
         from map_reduce.writers.plain_arrays import assemble_array
 
-        self.array = assemble_array(*layout)
+        if is_nested_array(layout):
+            self.array = convert_nested_arrays([layout]).flatten()
+            self._values = [*layout]
+        else:
+            self.array = assemble_array(*layout)
 
     def __len__(self) -> int:
         return len(self.array)

@@ -190,7 +190,8 @@ def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
     if isinstance(output, plan.StorePairs):
         return f"store the items by key for {output.label.name}"
     if isinstance(output, plan.StoreBest):
-        return f"store the top {format_count(output.count, 'item')} of each task, for {output.label.name}"
+        items = format_count(output.count, "item")
+        return f"store the top {items} of each task, for {output.label.name}"
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         return f"store the first {format_count(output.limit, 'item')} of each task"
     if not isinstance(output, plan.Shuffle):

@@ -63,7 +63,7 @@ def test_only_new_items_are_sent(embed, arguments):
 @may_start_over
 def test_per_item_mode_reuses_results_cached_for_whole_batches(embed):
     embed(TEXTS, concurrency=4)
-    assert embed(TEXTS, per_item=True) == []
+    assert embed(TEXTS, per_item=True, concurrency=4) == []
     assert embed(TEXTS[::-3], per_item=True) == []
 
 
