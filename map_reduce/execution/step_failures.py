@@ -7,14 +7,12 @@ Several steps run inside one map or reduce function. Each step wraps its excepti
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from map_reduce.execution.diagnostics.error_text import find_pair_hint, is_pair, user_frames
 from map_reduce.plan.labels import StepLabel
 from map_reduce.util.column_names import find_name
-
-if TYPE_CHECKING:
-    from map_reduce.execution.calls.outages import StreakWatch
 
 _TUPLE_AS_ROW = (
     r"tuple indices must be integers or slices, not str"
@@ -40,19 +38,19 @@ class KnownCrash(Exception):
 
 
 class CallReport(NamedTuple):
-    """Describes a failure that a fused step has found itself (``calls/fused.py``).
+    """Describes a failure that a fused step has found itself (``pipeline/fused_calls.py``).
 
     Attributes:
         position: the item's position in its batch.
         has_default: whether the item gets the step's default.
         is_final: whether the failure needs no confirmation.
-        streak: the step's consecutive failures, if this failure extends them.
+        on_final: receives a final failure when it is reported, and can stop the job.
     """
 
     position: int
     has_default: bool
     is_final: bool
-    streak: StreakWatch | None
+    on_final: Callable[[Any], None] | None
 
 
 class StepFailure(Exception):

@@ -180,7 +180,7 @@ class CallItems(ItemOperation, frozen=True):
 
 
 class FusedCall(ItemOperation, frozen=True):
-    """A ``with_column`` without call limits, which needs no stage (``calls/fused.py``)."""
+    """A ``with_column`` without call limits, which needs no stage (``pipeline/fused_calls.py``)."""
 
     function: Callable[[Any], Any]
     rule: ResultRule | None

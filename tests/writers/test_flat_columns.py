@@ -8,6 +8,7 @@ from contextlib import closing
 from datetime import date, datetime, timezone
 from decimal import Decimal
 
+import numpy
 import pyarrow as pa
 import pytest
 from pyarrow import parquet
@@ -39,6 +40,7 @@ FLAT = [
     [datetime(1970, 1, 1, tzinfo=timezone.utc), datetime.max.replace(tzinfo=timezone.utc)],
 ]
 OTHERS = [[2**63], ["\ud800"], ["a" * 2000], [Decimal("1.5")], [[1], []], [{"a": 1}], [1, "a"]]
+LIST_OF_DOUBLES = pa.schema([("", pa.list_(pa.float64()))]).serialize().to_pybytes()
 TYPES = [
     *(pa.int8(), pa.uint64(), pa.float32(), pa.decimal128(10, 2), pa.large_string()),
     *(pa.binary(1), pa.date64(), pa.timestamp("ms"), pa.timestamp("ns", "Europe/Berlin")),
@@ -82,6 +84,27 @@ def save(path, batches, schema=UNKNOWN):
             return file.finish().inline or path.read_bytes(), file.encoded_bytes
         except OutputError as error:
             return str(error), file.encoded_bytes
+
+
+def test_stacked_vectors_give_the_same_file_or_error_as_rows(tmp_path, monkeypatch):
+    kinds = ["f2", "f4", ">f4", "f8", "i1", "u8", "?", "U1", "c8"]
+    for seed in range(100):
+        rng = random.Random(seed)
+        batches = []
+        for _ in range(rng.randint(1, 2)):
+            shape = rng.choice([(3,), (3,), (0,), (2, 2)])
+            vector = numpy.full(shape, rng.choice([0.5, 1, 100])).astype(rng.choice(kinds))
+            pool = rng.choice([[vector], [vector], [vector, vector[:1]], [vector, None]])
+            batches.append([{"a": rng.choice(pool)} for _ in range(5)])
+        schema = Schema((Column("a", arrow=LIST_OF_DOUBLES),)) if seed % 3 == 0 else UNKNOWN
+        outcomes = []
+        for rows_min in (2, sys.maxsize):
+            monkeypatch.setattr(flat_columns, "ROWS_MIN", rows_min)
+            try:
+                outcomes.append(save(tmp_path / f"{seed}-{rows_min}", batches, schema)[0])
+            except OutputError as error:
+                outcomes.append(str(error))
+        assert outcomes[0] == outcomes[1], seed
 
 
 @pytest.mark.parametrize("is_fixed", [False, True])

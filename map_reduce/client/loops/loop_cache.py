@@ -51,7 +51,7 @@ class _ScriptFileCheck(FileCheck):
     """Passes on an outdated result as ``is_kept``, and leaves the decision to a worker."""
 
     def is_current(self, stored: CachedCallResult) -> bool:
-        return not stored.files or (self._rules.is_local and super().is_current(stored))
+        return not stored.files or (self.rules.is_local and super().is_current(stored))
 
     def resolve(self, outdated: Sequence[CachedCallResult]) -> CachedCallResult:
         return outdated[0]

@@ -61,6 +61,7 @@ class RunSummary(NamedTuple):
             return f"Stopped after {time} and at least {calls}" if self.calls else ""
         parts = (
             self.calls and (f"{calls} ({self.file_change})" if self.file_change else calls),
+            not self.calls and self.file_change,
             self.reused and f"{self.reused:,} from the cache",
             self.results_reused and f"{format_count(self.results_reused, 'result')} reused by item",
             self.failed and f"{self.failed:,} failed",

@@ -14,7 +14,7 @@ from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
-    from map_reduce.execution.cache.by_item.fused_results import FusedResults
+    from map_reduce.execution.calls.outcomes import RecordCall
     from map_reduce.execution.files.task_files import TaskFiles
     from map_reduce.execution.operations.held_records import HeldItemWatch
     from map_reduce.execution.outputs.part_size import PartSizeMeter
@@ -22,12 +22,22 @@ if TYPE_CHECKING:
     from map_reduce.plan.plan import CallItems, ItemOperation
 
 
+class CallCache(Protocol):
+    """Caches the results of a fused step (``cache/by_item/fused_results.py``)."""
+
+    def restore(self, call: RecordCall) -> None: ...
+
+    def run(self, call: RecordCall, invoke: Callable[[], tuple[Any, Exception | None]]) -> None: ...
+
+    def store(self, call: RecordCall) -> None: ...
+
+
 class ItemCache(Protocol):
     """Caches the slow calls of an attempt's functions (``cache/by_item/attempt.py``)."""
 
     def wrap_operation(self, operation: ItemOperation) -> ItemOperation: ...
 
-    def open_results(self, step: CallItems) -> FusedResults: ...
+    def open_results(self, step: CallItems) -> CallCache: ...
 
     def wrap_job_map(self, function: Callable[..., Any]) -> Callable[..., Any]: ...
 

@@ -306,8 +306,8 @@ class BadRecordFilter:
             raise failure
         if self._on_failure is not None:
             self._on_failure(failure)
-        if failure.is_final and failure.report and failure.report.streak:
-            failure.report.streak.add_failure(failure)
+        if failure.is_final and failure.report and failure.report.on_final:
+            failure.report.on_final(failure)
         if failure.is_final or failure.fault is not Fault.RECORD:
             self._record_transient_failure()
         # The cache can omit a whole record, but not one of its items.

@@ -41,7 +41,7 @@ RUN_BYTES_MAX = 256 << 10
 def can_have_runs(spec: JobSpec, stage: StageTasks) -> bool:
     """Return whether a stage's results and bad records are independent of its parts' tasks."""
     # Bad records are identified by their numbers in a part, and each part has its cache entries.
-    if spec.rules.skips or stage.has_default or spec.cache is not None:
+    if spec.rules.skips or spec.cache is not None:
         return False
     # Calls with limits are slow, and have their own journals.
     if stage.calls is not None:

@@ -143,7 +143,7 @@ def test_step_without_limits_repeats_its_calls_and_names_the_file(server, projec
     assert "prompt.txt' has changed" in str(asked.explain())
     run = asked.start()
     assert [row["answer"] for row in run.result()] == answers("2")
-    assert re.match(r"reused 0 of 3 calls \(the file .*prompt.txt' has changed\)", run.report.cache)
+    assert "prompt.txt' changed" in run.report.cache
 
 
 def test_estimate_offers_the_codes_without_a_call(server, project):

@@ -232,8 +232,10 @@ def test_crashing_batch_with_a_default_counts_by_its_items(read, function, dedup
         )
         return rows.start()
 
-    handle = start("skip:5")
+    # A fused step can run its rows one by one, so it finds the row that crashes.
+    lost = 5 if dedupe else 1
+    handle = start(f"skip:{lost}")
     defaults = [row["n"] for row in handle.result() if row["m"] is None]
-    assert (len(defaults), 4 in defaults, handle.skipped_total) == (5, True, 5)
+    assert (len(defaults), 4 in defaults, handle.skipped_total) == (lost, True, lost)
     with pytest.raises(BadRecordsError):
-        start("skip:4").result()
+        start(f"skip:{lost - 1}").result()

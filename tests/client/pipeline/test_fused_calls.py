@@ -136,7 +136,9 @@ def test_results_are_shared_with_limits_and_previews(read, calls, batch_size):
 )
 def test_default_does_not_allow_failures_of_later_steps(read, batch_size, add_failure):
     rows = read(ROWS).with_column("m", double, "n", batch_size=batch_size, default=None)
-    with pytest.raises(Exception, match=r"(?s)step [23].*ZeroDivisionError|ZeroDivisionError.*step"):
+    with pytest.raises(
+        Exception, match=r"(?s)step [23].*ZeroDivisionError|ZeroDivisionError.*step"
+    ):
         add_failure(rows).collect()
 
 

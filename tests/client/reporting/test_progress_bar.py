@@ -202,7 +202,7 @@ def test_the_summary_counts_the_rows_of_batches(screen, tmp_path, monkeypatch):
         for texts in "1234", "1234", "1234x":
             rows = inline.read([{"text": text} for text in texts], options=Options(cache=True))
             rows.with_column(
-                "n", lambda texts: [*map(int, texts)], "text", batch_size=8, default=0
+                "n", lambda texts: [*map(int, texts)], "text", batch_size=8, default=0, retry=1
             ).sort("n").collect()
     assert re.findall(r"(\d) input rows in .*: (.*)", screen.getvalue()) == [
         ("4", "1 call"),

@@ -3,6 +3,7 @@
 import pytest
 
 from map_reduce import Options
+from map_reduce.fingerprints.items import ItemDigester
 
 torch = pytest.importorskip("torch")
 
@@ -39,6 +40,35 @@ def test_changed_setting_invalidates_cached_work(server):
     assert step.collect() == [describe(0)]
     with torch.no_grad():
         assert step.collect() == [describe(0)]
+
+
+def test_only_settings_that_change_numbers_repeat_the_calls_of_a_column(server, tmp_path):
+    def multiply(vectors):
+        with open(tmp_path / "calls", "a") as file:
+            file.write(f"{len(vectors)}\n")
+        return [str((vector[None] @ vector[:, None]).dtype) for vector in vectors]
+
+    def run(numbers, **limits):
+        rows = server.read(numbers, options=Options(cache=True))
+        rows = rows.map(lambda number: {"vector": torch.full((3,), float(number))})
+        rows = rows.with_column("type", multiply, "vector", batch_size=8, **limits)
+        types = {row["type"] for row in rows.select("type").collect()}
+        return types, sum(map(int, (tmp_path / "calls").read_text().split()))
+
+    with torch.autocast("cpu"):
+        assert run([1, 2]) == run([2, 1]) == run([2], retry=1) == ({"torch.bfloat16"}, 2)
+    assert run([1, 2]) == ({"torch.float32"}, 4)
+    with torch.no_grad():
+        assert run([2, 3]) == ({"torch.float32"}, 5)
+
+
+def test_tensors_are_identified_by_type_shape_and_elements():
+    digest = ItemDigester(with_code=True).digest
+    numbers = torch.arange(6)
+    assert digest([numbers[::2]]) == digest([torch.tensor([0, 2, 4])])
+    assert digest([numbers[::6]]) == digest([torch.tensor([0])])
+    others = numbers, numbers + 1, numbers.reshape(2, 3), numbers.view(torch.float64), numbers[:0]
+    assert len({digest([one]) for one in others}) == len(others)
 
 
 def test_row_of_tensor_has_only_its_own_storage(server):

@@ -12,7 +12,7 @@ tries the rows one by one, or leaves them to another worker (``skipping/batch_ru
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.batch_calls import BatchCall
@@ -25,13 +25,11 @@ from map_reduce.execution.diagnostics.error_frames import release_call_frames
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline.result_rules import build_items, make_picker
+from map_reduce.execution.pipeline.staged_functions import CallCache
 from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.execution.step_failures import CallReport, StepFailure
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.plan import plan
-
-if TYPE_CHECKING:
-    from map_reduce.execution.cache.by_item.fused_results import FusedResults
 
 _UNKNOWN_ORIGIN = Origin("", None)
 
@@ -60,7 +58,7 @@ class FusedCalls:
     def __init__(
         self,
         step: FusedStep,
-        cache: FusedResults | None,
+        cache: CallCache | None,
         trace: Callable[[Any, Callable[[Any], Any], Any], Any],
     ) -> None:
         self.count = StepCount(step.call.label)
@@ -173,8 +171,8 @@ class FusedCalls:
             step.streak.add_success()
         for at, error in failed:
             # A failed batch extends the streak only once, whatever its length.
-            streak = step.streak if at == 0 and len(failed) == len(rows) else None
-            report = CallReport(at, plan.has_default(step.call), is_final(error), streak)
+            on_final = step.streak.add_failure if at == 0 and len(failed) == len(rows) else None
+            report = CallReport(at, plan.has_default(step.call), is_final(error), on_final)
             item = [rows[at]] if self._is_batched else rows[at]
             if count.skipper is None or not count.skipper.skip(
                 StepFailure(count.label, item, error, call=report), count.level
