@@ -16,7 +16,6 @@ from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.item_runs import find_series
 from map_reduce.client.cache.last_run import save_run_metadata
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
-from map_reduce.client.cache.old_calls import check_old_calls
 from map_reduce.client.cache.outdated_splits import read_dependencies
 from map_reduce.client.cache.plan_fingerprints import Fingerprinter
 from map_reduce.client.inputs.files.line_numbers import uses_key
@@ -75,20 +74,14 @@ def plan_item_cache(
     """
     functions, tokens, codes = _describe(lookup, work, sources)
     memo_keys = {one.key for one in functions}
-    if not isinstance(work, Job):
-        steps = work.list_calls()
-        for number, calls in describe_steps(work, lookup).items():
-            if number > 0:
-                continue
-            step = steps[number]
-            # A round of a preview has no other plan for the cache.
-            if cache is None:
-                check_old_calls(lookup, calls, step.function, step.policy, step.label.text, job_id)
-                calls.warn_if_results_not_reused(lookup.store, lookup.job_name)
-                calls.record_run(lookup.store, lookup.job_name, job_id)
-                codes.append(calls.code)
-            cached = CachedFunction(step.label.number, 0, step.label.text, calls.key)
-            functions.append(replace(cached, has_version=lookup.cache.version is not None))
+    if not isinstance(work, Job) and any(stage.fused_calls for stage in work.stages):
+        described = describe_steps(work, lookup)
+        has_version = lookup.cache.version is not None
+        for label in (call.label for stage in work.stages for call in stage.fused_calls):
+            calls = described[-label.number]
+            functions.append(
+                CachedFunction(label.number, 0, label.text, calls.key, has_version=has_version)
+            )
             tokens = tuple(sorted({*tokens, *calls.fingerprint.tokens}))
     if not functions:
         return None

@@ -125,10 +125,10 @@ class FusedCalls:
         if self._cache is not None:
             self._cache.store(call)
 
-    def _invoke(self, call: RecordCall, given: Any) -> tuple[Any, Exception | None]:
+    def _invoke(self, call: RecordCall, given: Any) -> tuple[Any, BaseException | None]:
         try:
             return self._trace(given, self._run_function, call.item), None
-        except Exception as error:
+        except BaseException as error:
             if self.count.skipper is None:
                 raise
             return None, error

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import sys
 import threading
 import uuid
 
@@ -160,6 +161,17 @@ def test_crash_gets_the_default_only_in_its_own_step(read, batch_size):
     rows = read(range(20)).map(lambda n: {"n": exit_at_four(n)})
     with pytest.raises(WorkerDiedError):
         rows.with_column("m", double, "n", batch_size=batch_size, default=-1).collect()
+
+
+def test_exit_of_the_function_gets_the_default(read):
+    rows = read(ROWS[:2]).with_column("m", lambda n: n or sys.exit(), "n", default=-1)
+    assert [row["m"] for row in rows.collect()] == [-1, 1]
+
+
+def test_preview_repeats_no_call(read, calls):
+    rows = read(ROWS).with_column("m", calls.wrap("call"), "n")
+    assert rows.filter(lambda row: row["m"] > 15, retry=1).take(1) == [{"n": 16, "m": 16}]
+    assert calls.count("call") <= len(ROWS)
 
 
 def test_outage_stops_the_run_despite_the_default(read):

@@ -127,7 +127,7 @@ def find_head(stages: tuple[PlannedStage, ...]) -> int | None:
     head = max(whole, default=0)
     rest = stages[head:]
     reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
-    saves = (len(stages) == 1 and not head) or any(one.call or one.fused_calls for one in rest)
+    saves = (len(stages) == 1 and not head) or any(stage.call for stage in rest)
     return head if saves and not reads_inside else None
 
 

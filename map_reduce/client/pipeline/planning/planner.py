@@ -168,7 +168,6 @@ class _Planner(StageBuilder):
     ) -> None:
         super().__init__(is_stable)
         self._dedupes = dedupes
-        self._fuses = fuses
         self._skips = skips
         self._isolates_write = skips or is_cached
         self._sources: dict[steps.SourceFacts, int] = {}
@@ -177,6 +176,12 @@ class _Planner(StageBuilder):
         ordered = steps.topological_order(last)
         has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
         self._is_preview = has_limit and all(isinstance(step, STREAMING) for step in ordered)
+        self._fusable = {*ordered} if fuses else set()
+        if has_limit:
+            # A preview's rounds repeat fused steps, but never a call stage (``preview.py``).
+            self._fusable &= steps.find_upstream(
+                ordered, lambda one: not isinstance(one, STREAMING)
+            )
         consumers = Counter(earlier for step in ordered for earlier in step.inputs)
         self._limits = _find_limits(ordered, consumers)
         shows_order = not isinstance(output, plan.CountItems)
@@ -316,7 +321,7 @@ class _Planner(StageBuilder):
 
             return plan_deduplicated_calls(self, self._plan_sort, step, operation, flow)
         if isinstance(operation, plan.CallItems):
-            if self._fuses and _can_fuse(operation):
+            if step in self._fusable and _can_fuse(operation):
                 if operation.batch_size:
                     # A call stage needs a label for its batches, and keys can contain later labels.
                     self.label(operation, step)

@@ -92,7 +92,7 @@ class FusedResults:
         if call.is_restored:
             self._add_rows(call)
 
-    def run(self, call: RecordCall, invoke: Callable[[], tuple[Any, Exception | None]]) -> None:
+    def run(self, call: RecordCall, invoke: Callable[[], tuple[Any, BaseException | None]]) -> None:
         """Conclude a call with the outcome of ``invoke``, and record what else it has done."""
         watched = WatchedCall(self._log, self._recorder.create_log(call))
         outcome = watched.run(invoke)
