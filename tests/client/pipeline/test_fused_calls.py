@@ -116,7 +116,7 @@ def test_results_are_shared_with_limits_and_previews(read, calls, batch_size):
     def add(**limits):
         return rows.with_column("m", function, "n", batch_size=batch_size, **limits)
 
-    assert add().take(20) == add().collect()
+    assert add().collect() == add().take(20)
     before = calls.count("call")
     assert before == (3 if batch_size else 20)
     assert add(calls_max=0).collect() == add().sort("m").collect()
