@@ -7,7 +7,8 @@ Several steps run inside one map or reduce function. Each step wraps its excepti
 from __future__ import annotations
 
 import re
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from map_reduce.execution.diagnostics.error_text import find_pair_hint, is_pair, user_frames
 from map_reduce.plan.labels import StepLabel
@@ -36,6 +37,22 @@ class KnownCrash(Exception):
         self.cause = cause
 
 
+class CallReport(NamedTuple):
+    """Describes a failure that a fused step has found itself (``pipeline/fused_calls.py``).
+
+    Attributes:
+        position: the item's position in its batch.
+        has_default: whether the item gets the step's default.
+        is_final: whether the failure needs no confirmation.
+        on_final: receives a final failure when it is reported, and can stop the job.
+    """
+
+    position: int
+    has_default: bool
+    is_final: bool
+    on_final: Callable[[Any], None] | None
+
+
 class StepFailure(Exception):
     """Raised when the function of a pipeline step fails. Wraps the ``error`` and the ``item``.
 
@@ -44,9 +61,15 @@ class StepFailure(Exception):
     """
 
     def __init__(
-        self, label: StepLabel, item: Any, error: BaseException, is_whole: bool = False
+        self,
+        label: StepLabel,
+        item: Any,
+        error: BaseException,
+        is_whole: bool = False,
+        call: CallReport | None = None,
     ) -> None:
         super().__init__(label, item, error)
+        self.call = call
         self.is_whole = is_whole
         self.label = label
         self.item = item

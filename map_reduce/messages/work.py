@@ -478,6 +478,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
             (``execution/shuffle/repartitioning.py``).
         files: set in every run with the cache, whose attempts observe the files that they access.
         gpu_group: the same for loops that can share a GPU (``client/jobs/gpu_groups.py``).
+        skips_need_default: whether ``skips`` applies only to the failures that get a default.
         needs_gpu_node: whether the tasks can call an ``on_gpu`` function, and the cluster had a
             node with a GPU when the job was submitted.
         gpu_stages: the stages to which ``needs_gpu_node`` applies, or () for the whole job.
@@ -504,6 +505,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     has_order_partition: bool = False
     files: FileTracking | None = None
     gpu_group: str = ""
+    skips_need_default: bool = False
     needs_gpu_node: bool = False
     gpu_stages: tuple[Count, ...] = ()
     starts_gpu_processes: bool = False

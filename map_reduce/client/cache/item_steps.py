@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.cache.store import EntryOwner
-from map_reduce.client.cache.call_keys import derive_call_key, is_named_function
+from map_reduce.client.cache.call_keys import derive_call_key, describe_steps, is_named_function
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.item_runs import find_series
 from map_reduce.client.cache.last_run import save_run_metadata
@@ -74,6 +74,16 @@ def plan_item_cache(
             If the job has such a plan, its run has been recorded with :func:`list_item_code`.
     """
     functions, tokens, codes = _describe(lookup, work, sources)
+    memo_keys = {one.key for one in functions}
+    if not isinstance(work, Job) and any(stage.fused_calls for stage in work.stages):
+        described = describe_steps(work, lookup)
+        has_version = lookup.cache.version is not None
+        for label in (call.label for stage in work.stages for call in stage.fused_calls):
+            calls = described[-label.number]
+            functions.append(
+                CachedFunction(label.number, 0, label.text, calls.key, has_version=has_version)
+            )
+            tokens = tuple(sorted({*tokens, *calls.fingerprint.tokens}))
     if not functions:
         return None
     if cache is None:
@@ -84,7 +94,7 @@ def plan_item_cache(
     series = find_series()
     run = series or os.urandom(16).hex()
     planned = ItemCachePlan(run, bool(series), lookup.job_name, registry, (*functions,), tokens)
-    if stored:
+    if stored & memo_keys:
         splits = (split for read in (cache.inputs if cache else ()) for split in read.splits)
         entries = (one.entry for split in filter(None, splits) for one in split.ranges)
         summaries = filter(None, read_dependencies(lookup.store, entries).values())
@@ -119,6 +129,8 @@ def _describe(
     lookup: CacheLookup, work: Job | plan.PipelinePlan, sources: Sequence[object]
 ) -> _Functions:
     """Return the functions, with the keys of any earlier names that the user has taken over."""
+    if not lookup.cache.per_item:
+        return _Functions([], (), [])
     described = _derive_keys(lookup, work, sources)
     is_renamed = lookup.names.choose(described.codes)
     return _derive_keys(lookup, work, sources) if is_renamed else described
