@@ -263,7 +263,7 @@ def test_probing_is_throttled_until_a_batch_succeeds(service):
     probes = []
     for _ in range(10):
         batch = make_batch_call("abcdefgh")
-        subsets = service.search.iter_subset_calls(batch, ItemSnapshot(batch.item))
+        subsets = service.search.iter_subset_calls(batch, ItemSnapshot(batch.item).restore)
         probes.append(len([probe.conclude(None, ValueError()) for probe in subsets]))
     assert probes == [4, 4, 1, 0, 1, 0, 0, 0, 1, 0]
     service.run([make_batch_call("ab")], script=[0.2])

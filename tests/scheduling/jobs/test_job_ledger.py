@@ -181,8 +181,8 @@ def test_total_loss_names_what_was_skipped_if_stage_has_no_output():
         (Tally(records_skipped=100), (OutputPart(1, b"", None),), ""),
     ]:
         earlier = Tally(records_skipped=7, keys_skipped=3, defaults=2)
-        ledger = make_ledger(1, earlier=earlier, has_default=True)
-        commit(ledger, ledger.maps[0], map_output(tally=own))
+        ledger = make_ledger(1, earlier=earlier)
+        commit(ledger, ledger.maps[0], map_output(tally=replace(own, defaults=own.records_skipped)))
         tally = ledger.final_tally(parts)
         assert (tally.total_loss, tally.defaults) == (expected, 2 + own.records_skipped)
 

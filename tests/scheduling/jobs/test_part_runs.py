@@ -78,8 +78,8 @@ def test_runs_end_at_large_parts_and_at_inputs():
 
 @pytest.mark.parametrize(
     "change",
-    [{"begins_small": False}, {"records_at_a_time": 0}, {"has_default": True}],
-    ids=["visible boundaries", "limit", "bad records"],
+    [{"begins_small": False}, {"records_at_a_time": 0}],
+    ids=["visible boundaries", "limit"],
 )
 def test_each_part_keeps_its_task(change):
     cluster = RunCluster(map(source_part, range(PARTS)), STAGE._replace(**change))
