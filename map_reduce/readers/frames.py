@@ -24,6 +24,9 @@ from map_reduce.util.user_warnings import warn
 
 BATCH_ROWS = 1 << 12
 
+SMALL_FRAME_ROWS_MAX = 20
+"""Number of rows up to which Python converts a frame with dates and gaps faster than Arrow."""
+
 _UNIFORM_OBJECTS = ("string", "bytes", "boolean", "empty")
 """Results of pandas' ``infer_dtype`` for object columns that Arrow stores unchanged."""
 
@@ -104,6 +107,36 @@ def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
     if compiled is not None:
         return compiled.rows_of(tuple(names), tuple(map(tuple, columns)))
     return [dict(row) for row in map(zip, repeat(names), zip(*columns, strict=True))]
+
+
+def list_small_frame(frame: Any) -> list[dict[Any, Any]] | None:
+    """Return the same rows as :class:`DataFrameRows` for a small, plain pandas frame, or else None.
+
+    All cells are converted like those of an object column, which avoids a Series and an Arrow array
+    for each column.
+    """
+    if not is_pandas(frame) or len(frame) > SMALL_FRAME_ROWS_MAX:
+        return None
+    index = frame.index
+    names = frame.columns.tolist()
+    if index.name is not None or index.dtype.kind != "i" or len({*names}) < len(names):
+        return None
+    rows = frame.to_numpy(object).tolist()
+    # Getting the dtypes takes longer than all the rest, and they matter only for other values.
+    if not all(kinds_of(row) <= {int, float, bool, str} and all(map(eq, row, row)) for row in rows):
+        if not all(map(_is_plain_dtype, frame.dtypes.tolist())):
+            return None
+        rows = [*map(_python_values, rows)]
+        if not all(kinds_of(row) <= _NATIVE_TYPES for row in rows):
+            return None
+    return [dict(zip(names, row, strict=True)) for row in rows]
+
+
+def _is_plain_dtype(dtype: Any) -> bool:
+    # Arrow treats the other extension types differently: it replaces time zones, for example.
+    if type(dtype).__module__.startswith("numpy"):
+        return dtype.kind in "biufMO"
+    return type(dtype).__name__ in ("StringDtype", "Int64Dtype")
 
 
 class RowsWithBadRecords(list[Any]):

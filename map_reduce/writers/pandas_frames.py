@@ -8,7 +8,10 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import types
 
-_EXACT_INT_MAX = 1 << 53
+EXACT_INT_MAX = 1 << 53
+
+THREADED_ROWS_MIN = 10_000
+"""Number of rows from which pyarrow may use threads. Waking them takes 30 to 130 µs a table."""
 
 
 def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
@@ -30,7 +33,7 @@ def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
         else:
             exact_columns[name] = pandas.Series(column.to_pylist(), dtype=object)
         table = table.set_column(at, name, pa.nulls(table.num_rows))
-    frame = table.to_pandas()
+    frame = table.to_pandas(use_threads=table.num_rows >= THREADED_ROWS_MIN)
     for name, series in exact_columns.items():
         frame[name] = series
     return frame
@@ -71,4 +74,4 @@ def _fits_floats(integers: Any) -> bool:
     from pyarrow import compute
 
     extremes = compute.min_max(integers).as_py().values()
-    return all(abs(number or 0) <= _EXACT_INT_MAX for number in extremes)
+    return all(abs(number or 0) <= EXACT_INT_MAX for number in extremes)

@@ -139,9 +139,10 @@ def iterate_results(results: Any) -> Iterator[Any]:
     if type(results) is GeneratorType:
         return results
     if _is_frame(results):
-        from map_reduce.readers.frames import DataFrameRows
+        from map_reduce.readers.frames import DataFrameRows, list_small_frame
 
-        return iter(DataFrameRows.of(results))
+        rows = list_small_frame(results)
+        return iter(DataFrameRows.of(results) if rows is None else rows)
     if type(results) is not list and hasattr(type(results), "to_pylist"):
         # Iterating over an Arrow array yields Arrow scalars, which equal no Python value.
         return iter(results.to_pylist())

@@ -24,7 +24,7 @@ def as_frame_or_items(result: Any) -> Any:
     if isinstance(result, pa.Array | pa.ChunkedArray):
         return [row["value"] for row in DataFrameRows.of(pa.table({"value": result}))]
     if is_pandas(result):
-        is_series = hasattr(result, "to_frame") and hasattr(result, "index")
+        is_series = hasattr(type(result), "to_frame") and hasattr(result, "index")
         if is_series and (result.index.name is not None or result.index.dtype.kind not in "iu"):
             return result.to_frame("value" if result.name is None else result.name)
         return result

@@ -56,9 +56,18 @@ def call_with_frame(
     function: ItemFunction, format: str, batch: list[Any], schema: Schema = UNKNOWN
 ) -> Any:
     """Convert a batch to a data frame of the given format, and call the function with it."""
-    table = items_to_table(batch, None, TableTypes("frame", schema))
-    result = function(_FRAME_MAKERS[format](table))
+    result = function(_make_frame(format, batch, schema))
     return _await_result(result) if inspect.isawaitable(result) else as_frame_or_items(result)
+
+
+def _make_frame(format: str, batch: list[Any], schema: Schema) -> Any:
+    if format == "pandas":
+        # Imported lazily, because it requires pandas.
+        from map_reduce.writers.small_frames import build_small_frame
+
+        if (frame := build_small_frame(batch, schema)) is not None:
+            return frame
+    return _FRAME_MAKERS[format](items_to_table(batch, None, TableTypes("frame", schema)))
 
 
 async def _await_result(result: Awaitable[Any]) -> Any:

@@ -4,7 +4,9 @@ import functools
 import os
 import random
 from collections import defaultdict
+from datetime import datetime
 from itertools import accumulate
+from operator import itemgetter
 
 import pytest
 from waiting import take_time
@@ -103,6 +105,26 @@ def test_function_gets_and_returns_frames(read, sales, format, function):
     best = read(sales).map_groups("city", function, format=format)
     assert repr(by_id(best)) == repr(loop_over_groups(ROWS, top_two))
     assert by_id(best.to_arrow().to_pylist()) == loop_over_groups(ROWS, top_two)
+
+
+@pytest.mark.long
+def test_dtypes_of_a_group_depend_only_on_its_own_rows(read):
+    def describe(frame):
+        dtype = str(frame["n"].dtype)
+        frame.rename(columns={"n": "old"}, inplace=True)
+        frame.loc[0, "dtype"] = dtype
+        return frame.head(1)
+
+    cells = {"int64": [1, 2], "Int64": [1, None], "float64": [1, 0.5], "object": [None, None]}
+    cells["datetime64[us]"] = [datetime(2026, 1, 1), None]
+    rows = [
+        {"k": f"{name} {copy}", "n": n} for copy in range(20) for name in cells for n in cells[name]
+    ]
+    firsts = read(rows).map_groups("k", describe, format="pandas").collect()
+    assert sorted(firsts, key=itemgetter("k")) == [
+        {"k": row["k"], "old": row["n"], "dtype": row["k"].split()[0]}
+        for row in sorted(rows[::2], key=itemgetter("k"))
+    ]
 
 
 @pytest.mark.parametrize("is_async", [False, True])
