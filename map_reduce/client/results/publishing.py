@@ -17,6 +17,7 @@ killed. In a folder, only files that have a save marker (``save_markers.py``) ar
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import re
 import time
@@ -116,7 +117,7 @@ class SaveLocation(Destination):
         self._manifest = manifest
         self._mode = mode
         self._written: dict[str, Path] = {}
-        self._scratch_files = 0
+        self._scratch_numbers = itertools.count(1)
         self._is_locked = False
         self._cleanup = contextlib.ExitStack()
 
@@ -144,8 +145,7 @@ class SaveLocation(Destination):
 
     def scratch(self) -> Path:
         """Create a temporary local file, which is deleted unless renamed to a path from ``new``."""
-        self._scratch_files += 1
-        path = self._scratch_folder / f".scratch-{self._scratch_files}.unfinished"
+        path = self._scratch_folder / f".scratch-{next(self._scratch_numbers)}.unfinished"
         path.touch()
         return path
 

@@ -182,12 +182,19 @@ def run_logging_errors(call: Callable[[], object], name: str) -> None:
 
 
 def map_concurrently(
-    call: Callable[[T], R], items: Sequence[T], threads_max: int = CONCURRENT_CALLS_MAX
+    call: Callable[[T], R],
+    items: Sequence[T],
+    threads_max: int = CONCURRENT_CALLS_MAX,
+    *,
+    always_waits: bool = False,
 ) -> list[R]:
     """Apply ``call`` to all items concurrently, and return the results in order.
 
     The calling thread takes part in the work. After an exception, no more calls are started, and
     the exception of the earliest failed item is raised.
+
+    Args:
+        always_waits: whether to wait for the running calls even after Ctrl-C.
     """
     results: dict[int, R] = {}
     errors: dict[int, Exception] = {}
@@ -210,11 +217,13 @@ def map_concurrently(
     try:
         started = [*filter(try_start_thread, threads)]
         work()
+        for thread in started:
+            thread.join()
     finally:
         # After Ctrl-C, the other threads must not start any more calls.
         waiting.clear()
-    for thread in started:
-        thread.join()
+        for thread in filter(threading.Thread.is_alive, threads if always_waits else ()):
+            thread.join()
     if errors:
         raise errors[min(errors)]
     return [results[number] for number in range(len(items))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -232,6 +233,22 @@ def test_concurrent_map_keeps_order_and_starts_only_needed_threads(monkeypatch):
         started.clear()
         assert map_concurrently(str, range(count), 3) == [*map(str, range(count))]
         assert len(started) == helpers
+
+
+def test_concurrent_map_can_wait_for_running_calls_after_ctrl_c():
+    together, finished = threading.Barrier(2, timeout=60), []
+    caller = threading.current_thread()
+
+    def call(item):
+        together.wait()
+        if threading.current_thread() is caller:
+            raise KeyboardInterrupt
+        time.sleep(0.05)
+        finished.append(item)
+
+    with pytest.raises(KeyboardInterrupt):
+        map_concurrently(call, range(2), 2, always_waits=True)
+    assert len(finished) == 1
 
 
 def test_concurrent_map_stops_after_errors_and_raises_that_of_earliest_item():
