@@ -35,16 +35,24 @@ class Batch(NamedTuple):
     """Number of bytes of the split that were read up to the end of this batch."""
 
     path: str = ""
-    """Path of the file that contains the records, or "" if they do not come from a file."""
+    """Path of the file that contains the records, or "" if they do not come from a file.
+
+    Whole files have their paths as keys, and can share a batch: see :meth:`path_at`.
+    """
 
     number: int | None = None
-    """The record's number in its file or input, for a batch that consists of a single record.
+    """The record's number in its file or input, for a single record. It is 0 for whole files.
 
     If this is None, the number follows from ``keys`` or ``positions``.
     """
 
     unit: str = "line"
     """Unit of the record numbers in a file, such as "line". Empty if the file is one record."""
+
+    def path_at(self, index: int) -> str:
+        """Return the path of the file that contains the record at ``index``, or ""."""
+        path: str = self.keys[index] if self.number == 0 and not self.unit else self.path
+        return path
 
     @property
     def is_live(self) -> bool:
@@ -139,7 +147,7 @@ def describe_record(
         origin = batch.find_origin(batch.keys[index])
         return f"{batch.unit} {origin.number} of {origin.file}"
     key = batch.keys[index]
-    path = batch.path
+    path = batch.path_at(index)
     if path:
         if not batch.unit:
             return path
@@ -193,7 +201,7 @@ def record_location(split: Split, batch: Batch, index: int) -> Origin:
     if batch.find_origin is not None:
         return batch.find_origin(batch.keys[index])
     if batch.number is not None:
-        return Origin(batch.path, batch.number)
+        return Origin(batch.path_at(index), batch.number)
     if batch.path:
         return Origin(batch.path, record_key(split, batch, index))
     if isinstance(split, InlineItems | BlockItems):

@@ -64,9 +64,10 @@ class WholeText(RecordKind):
         self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         for data, bytes_in in self.whole(lines, chunks):
-            yield range(1), [self._value(lines, data)], bytes_in
+            yield range(1), [self.decode(lines, data)], bytes_in
 
-    def _value(self, lines: Lines, data: bytes) -> Any:
+    def decode(self, lines: Lines, data: bytes) -> Any:
+        """Return the record for a file's bytes after its byte-order mark."""
         form = lines.format
         try:
             text = data.decode(form.encoding, form.errors)
@@ -82,7 +83,7 @@ class WholeBytes(WholeText):
 
     is_text = False
 
-    def _value(self, lines: Lines, data: bytes) -> bytes:
+    def decode(self, lines: Lines, data: bytes) -> bytes:
         return data
 
 

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from map_reduce.errors import InputChangedError, InputUnreadableError, blames_no_file
+from map_reduce.errors import InputChangedError, InputError, InputUnreadableError, blames_no_file
 from map_reduce.messages.splits import FileText, FileTexts, TextFormat
-from map_reduce.readers.kinds import detect_format, get_record_kind
+from map_reduce.readers.kinds import WholeText, detect_format, get_record_kind
 from map_reduce.readers.record_kind import TAIL_BYTES
 from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.compressed_files import (
@@ -118,6 +118,26 @@ def read_text_streams(
                     text = text._replace(first_line=split.first_line + text.first_line)
                 yield text
         file.check_unchanged(split)
+
+
+def read_small_file(split: FileText, kind: WholeText) -> Any:
+    """Return the record of a small, local whole file, which is read with a single call.
+
+    Returns None if the file is large or compressed, or has any problem. :func:`read_text_streams`
+    then reads the file, or reports the problem.
+    """
+    if split.end > CHUNK_BYTES or is_address(split.path):
+        return None
+    try:
+        with open_file(split.path) as file:
+            data = file.read(split.end)
+            file.check_unchanged(split)
+        if len(data) < split.end or (kind.is_text and detect_compression(data, split.path)):
+            return None
+        format, start, _ = detect_format(data, split.format, split.path)
+        return kind.decode(Lines(split.path, format, start), data[start:])
+    except (InputError, OSError):
+        return None
 
 
 def read_pipe_streams(path: str, format: TextFormat, chunk_bytes: int) -> Iterator[Text]:

@@ -356,8 +356,13 @@ class InputSplitter:
         else:
             from map_reduce.client.inputs.files import text_splits
 
+            is_local = self._session.is_embedded and not self._session.uses_engine
             cuts = text_splits.FileSplitPlanner(
-                files, self._slots, self._file_bytes, self._task_bytes_max
+                files,
+                self._slots,
+                self._file_bytes,
+                self._task_bytes_max,
+                has_local_readers=is_local,
             )
             contents = ()
             readers = self._find_readers(cuts.stamps, cuts.parts())

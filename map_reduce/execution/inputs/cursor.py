@@ -191,7 +191,7 @@ class SplitCursor:
             if value.key is not None or batch.unit == KEY_UNIT:
                 key = value.key
             elif batch.path and not batch.unit:  # The key of a whole file is its path.
-                key = batch.path
+                key = batch.path_at(index)
             value = value.value
         return TaskInput(key, value, self.origin())
 
@@ -220,7 +220,7 @@ class SplitCursor:
             self._located = remaining, number
         # Each call returns a new tuple. Pickle would write a shared one only once, which would
         # change the size of stored items, and with it the boundaries of later tasks.
-        return batch.path, batch.unit, number
+        return batch.path if batch.unit else batch.path_at(self._index()), batch.unit, number
 
     def failure(
         self,

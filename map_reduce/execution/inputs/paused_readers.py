@@ -35,7 +35,7 @@ class ReadRequest:
 
     Attributes:
         can_pause: whether the batches so far are valid for a later task.
-        file: the file that is being read, or None for a block.
+        file: the file that is being read, or None if no file is open.
     """
 
     needed: range

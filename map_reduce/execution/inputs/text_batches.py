@@ -32,8 +32,8 @@ from map_reduce.messages.splits import (
 from map_reduce.readers import split_reader
 from map_reduce.readers.columns import read_columns
 from map_reduce.readers.columns.cells import CellSelection
-from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.split_reader import files_in_split, read_text_streams
+from map_reduce.readers.kinds import WholeText, get_record_kind
+from map_reduce.readers.split_reader import files_in_split, read_small_file, read_text_streams
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.system.files import DELETABLE
@@ -42,6 +42,9 @@ from map_reduce.util.running_task import running_task
 
 SCAN_FACTOR = 4
 """Multiplier for the chunk size when text is scanned for cells, which creates no Python objects."""
+
+BATCH_FILES_MAX = 64
+"""Maximum number of whole files in a batch. On a network disk, the first waits for all others."""
 
 LONG_RECORD_BYTES = 8 << 20
 """Size from which a record is named in the crash trace while it is being read."""
@@ -56,7 +59,7 @@ def read_text_batches(
 ) -> Iterator[Batch]:
     """Yield the records of files or of a text block. ``read_batches`` describes the arguments."""
     if isinstance(split, FileTexts):
-        return _read_files(files_in_split(split), 0, keep_bad, wanted, request)
+        return _read_files(_gather_small_files(split), 0, keep_bad, wanted, request)
     if isinstance(split, FileText):
         return _read_files((split,), split.first_line, keep_bad, wanted, request)
     return _read_block(split, require_block(block), keep_bad, wanted, request)
@@ -233,8 +236,44 @@ def _read_records(
         number += len(records)
 
 
+class _SmallFiles(NamedTuple):
+    """Consecutive whole files that have been read, with one record each."""
+
+    paths: list[str]
+    records: list[Any]
+    size_bytes: int
+
+
+def _gather_small_files(split: FileTexts) -> Iterator[FileText | _SmallFiles]:
+    """Yield a split's files in order, but read runs of small whole files into one batch each.
+
+    A batch takes longer to set up than such a file takes to read.
+    """
+    kind = None if split.common is None else get_record_kind(split.common.format)
+    if not isinstance(kind, WholeText) or kind.is_in_archive or is_address(split.prefix):
+        yield from files_in_split(split)
+        return
+    paths: list[str] = []
+    records: list[Any] = []
+    size_bytes = 0
+    for file in split.texts():
+        record = read_small_file(file, kind)
+        if record is not None:
+            paths.append(file.path)
+            records.append(record)
+            size_bytes += file.end
+        is_full = len(paths) == BATCH_FILES_MAX or size_bytes >= split_reader.CHUNK_BYTES
+        if paths and (is_full or record is None):
+            yield _SmallFiles(paths, records, size_bytes)
+            paths, records, size_bytes = [], [], 0
+        if record is None:
+            yield file
+    if paths:
+        yield _SmallFiles(paths, records, size_bytes)
+
+
 def _read_files(
-    splits: Iterable[FileText],
+    splits: Iterable[FileText | _SmallFiles],
     position: int,
     keep_bad: bool,
     wanted: CellSelection | None,
@@ -244,6 +283,13 @@ def _read_files(
     first_position = position
     bytes_before = 0
     for split in splits:
+        if isinstance(split, _SmallFiles):
+            request.file = None
+            positions = range(position, position + len(split.paths))
+            position = positions.stop
+            bytes_before += split.size_bytes
+            yield Batch(positions, split.paths, split.records, bytes_before, split.paths[0], 0, "")
+            continue
         request.file = split
         if is_address(split.path):
             # The server can close a paused reader's connection.

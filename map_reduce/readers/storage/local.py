@@ -49,7 +49,7 @@ class OpenFile(io.FileIO):
             reason = "its content was changed"
         elif now.st_size < split.file_size or not split.ending:
             reason = f"it had {split.file_size} bytes and now has {now.st_size}"
-        elif tail_checksum(read_tail(self, split.file_size), now) != split.ending:
+        elif tail_checksum(read_tail(self.fileno(), split.file_size), now) != split.ending:
             reason = "it was rewritten or replaced by another file"
         else:
             return
@@ -102,13 +102,13 @@ def changed_error(path: str, reason: str) -> InputChangedError:
     )
 
 
-def read_tail(file: OpenFile, size: int) -> bytes:
+def read_tail(descriptor: int, size: int) -> bytes:
     """Read the bytes that were at the end of the file when its length was ``size``.
 
     Raises OSError.
     """
     start = max(0, size - TAIL_BYTES)
-    return file.read_at(start, size - start)
+    return read_at(descriptor, size - start, start)
 
 
 def tail_checksum(last: bytes, status: os.stat_result) -> int:
@@ -132,7 +132,7 @@ def has_file(path: str, fingerprint: int) -> bool:
     try:
         with open_file(path) as file:
             status = os.fstat(file.fileno())
-            return file_fingerprint(read_tail(file, status.st_size), status) == fingerprint
+            return file_fingerprint(read_tail(file.fileno(), status.st_size), status) == fingerprint
     except (InputError, OSError):
         return False
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from functools import cache
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.system.paths import join_path, real_path, to_extended_path
@@ -26,12 +25,16 @@ def find_aliases(matched: Iterable[str], named: Collection[str] = ()) -> set[str
     Raises:
         InputUnreadableError: a matched link leads to another of the paths, in a different folder.
     """
-    real_folder = cache(real_path)
+    distinct = dict.fromkeys([*named, *matched])
+    links = {path for path in distinct if os.path.islink(to_extended_path(path))}
+    prefixes = {path[: path.rfind("/") + 1] for path in distinct}
+    real_prefixes = {prefix: join_path(real_path(prefix or os.curdir), "") for prefix in prefixes}
+    if not links and len({*real_prefixes.values()}) == len(prefixes):
+        return set()
     by_file: defaultdict[str, list[str]] = defaultdict(list)
-    for path in dict.fromkeys([*named, *matched]):
-        folder, name = os.path.split(path)
-        is_link = os.path.islink(to_extended_path(path))
-        file = real_path(path) if is_link else join_path(real_folder(folder or os.curdir), name)
+    for path in distinct:
+        folder, slash, name = path.rpartition("/")
+        file = real_path(path) if path in links else real_prefixes[folder + slash] + name
         by_file[file].append(path)
     aliases: set[str] = set()
     for file, paths in by_file.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import stat
 import time
 from functools import lru_cache
 
@@ -28,7 +29,9 @@ from map_reduce.system.files import (
     changed_at_ns,
     file_identity,
     has_other_writer,
+    open_descriptor,
 )
+from map_reduce.system.paths import to_extended_path
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +48,7 @@ Many new files cause only one such wait, because they all age at the same time.
 """
 
 RECENT_S = 60.0
-"""Maximum age of a file for which an unterminated last line is logged."""
+"""Age up to which a file is likely to be still growing."""
 
 
 def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:
@@ -53,7 +56,7 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
     try:
         status = os.fstat(file.fileno())
         size = status.st_size
-        last = read_tail(file, size)
+        last = read_tail(file.fileno(), size)
         kind = get_record_kind(format)
         # If the whole file is one record, it has no last line that could be incomplete.
         if size and not last.endswith(b"\n") and (kind.unit or not CAN_SEE_WRITERS):
@@ -62,7 +65,7 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
                 _wait_for_stable_size(path, status)
             status = os.fstat(file.fileno())
             size = _last_complete_line(path, file, format, size, status.st_size)
-            last = read_tail(file, size)
+            last = read_tail(file.fileno(), size)
         stamp = FileStamp(path, *file_identity(status), size, status.st_mtime_ns)
         if format.rows.guesses_encoding and size > DETECTION_BYTES:
             changed_ns = changed_at_ns(status)
@@ -77,6 +80,31 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
     checksum = tail_checksum(last, status)
     whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, format, checksum)
     return replace(whole, fingerprint=file_fingerprint(last, status)), stamp
+
+
+def snapshot_whole_file(path: str, format: TextFormat) -> FileText | None:
+    """Return the split for a file that is one record, and that only this machine reads.
+
+    The file is opened only if it is new, because a checksum is needed only if it grows. Returns
+    None if :func:`snapshot_file` has to wait for the file, or to report an error.
+    """
+    try:
+        status = os.stat(extended := to_extended_path(path))
+        size = status.st_size
+        is_new = time.time() - status.st_mtime < RECENT_S
+        if not stat.S_ISREG(status.st_mode) or (is_new and not CAN_SEE_WRITERS):
+            return None
+        checksum = 0
+        if is_new or not os.access(extended, os.R_OK):
+            # A file object would take twice as long.
+            descriptor = open_descriptor(path, os.O_RDONLY)
+            try:
+                checksum = tail_checksum(read_tail(descriptor, size), status)
+            finally:
+                os.close(descriptor)
+    except OSError:
+        return None
+    return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, checksum)
 
 
 def _guess_encoding(stamp: FileStamp, changed_ns: int, format: TextFormat) -> TextFormat:

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.inputs.files.growing_files import snapshot_file
+from map_reduce.client.inputs.files.growing_files import snapshot_file, snapshot_whole_file
 from map_reduce.client.inputs.files.small_files import group_small_files
 from map_reduce.client.inputs.items.chunking import tapered_weights
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, blames_no_file
 from map_reduce.messages import FileStamp, FileText, FileTexts, LineCount, TextFormat, UnreadFile
-from map_reduce.readers.kinds import detect_format, get_record_kind
+from map_reduce.readers.kinds import WholeText, detect_format, get_record_kind
 from map_reduce.readers.split_reader import (
     Text,
     open_split,
@@ -184,6 +184,7 @@ class FileSplitPlanner:
     Args:
         job_bytes: the total size of the job's files, if the job has other inputs too.
         bytes_max: a further limit on the target split size, or 0.
+        has_local_readers: whether all workers run on this machine. Whole files then need no stamps.
 
     Raises (also :meth:`plan`):
         InputMissingError, InputUnreadableError: a file cannot be opened or read.
@@ -192,9 +193,18 @@ class FileSplitPlanner:
     """
 
     def __init__(
-        self, files: FileInput, slots: int, job_bytes: int = 0, bytes_max: int = 0
+        self,
+        files: FileInput,
+        slots: int,
+        job_bytes: int = 0,
+        bytes_max: int = 0,
+        *,
+        has_local_readers: bool = False,
     ) -> None:
         self._files = files
+        self._needs_stamps = not (
+            has_local_readers and isinstance(get_record_kind(files.format), WholeText)
+        )
         self._slots = slots
         self._size_bytes = max(1, files.size_bytes)
         job_bytes = max(job_bytes, files.size_bytes)
@@ -315,6 +325,9 @@ class FileSplitPlanner:
     def _inspect(self, number: int) -> DividedFile:
         """Divide the file at this index. If the file is local, also record its stamp."""
         path = self._files.paths[number]
+        is_plain = not (self._needs_stamps or path in self._files.stored)
+        if is_plain and (split := snapshot_whole_file(path, self._files.format)):
+            return number, split.end, [split]
         with open_input(path, self._files) as (file, whole, stamp):
             if stamp is not None:
                 self._stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
