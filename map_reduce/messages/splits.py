@@ -266,7 +266,7 @@ class Storage(msgspec.Struct, frozen=True, array_like=True):
         return "Storage(…)"
 
 
-class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True, gc=False):
     """A split of a file that the node opens itself: the bytes start … end, aligned to lines.
 
     A compressed file is either a single split, with start 0 and end = file_size, or several splits
@@ -316,7 +316,7 @@ class LineCount(msgspec.Struct, frozen=True, array_like=True):
     ends_open: tuple[bool, bool] = (False, True)
 
 
-class SmallFile(msgspec.Struct, frozen=True, array_like=True):
+class SmallFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One file of a :class:`FileTexts` split. The fields after ``name`` are as in FileText."""
 
     name: str  # the path without the common prefix

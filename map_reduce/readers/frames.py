@@ -24,7 +24,7 @@ from map_reduce.util.user_warnings import warn
 
 BATCH_ROWS = 1 << 12
 
-SMALL_FRAME_ROWS_MAX = 20
+SMALL_FRAME_ROWS_MAX = 50
 """Number of rows up to which Python converts a frame with dates and gaps faster than Arrow."""
 
 _UNIFORM_OBJECTS = ("string", "bytes", "boolean", "empty")

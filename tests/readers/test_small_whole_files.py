@@ -118,8 +118,8 @@ def test_each_file_of_a_batch_has_its_own_path(server, tmp_path):
     assert numbers.map(lambda number: (origin().file, number)).collect() == [*expected.items()]
     stored = numbers.map(abs, concurrency=4).map(lambda number: (origin().file, number))
     assert stored.collect() == [*expected.items()]
-    job = server.startup(lambda path, text: [(path, int(text))], lambda _, own: own[0], files)
-    assert dict(job) == expected
+    job = server.startup(files, lambda path, text: [(path, int(text))], lambda _, own: own[0])
+    assert job.result() == expected
     with pytest.raises(MapError, match=r"107\.txt"):
         numbers.map(lambda number: 1 / (number - 107)).collect()
     skipping = server.read(files, options=Options(on_bad_record="skip:1"))

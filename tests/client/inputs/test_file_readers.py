@@ -36,7 +36,7 @@ class Hosts:
     A lowercase letter is a node without slots.
     """
 
-    uses_engine = is_quiet = False
+    is_embedded = uses_engine = is_quiet = False
 
     def __init__(self, letters):
         self.letters = letters
