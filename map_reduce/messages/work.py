@@ -870,7 +870,7 @@ OutputT = TypeVar("OutputT", MapOutput, ReduceOutput)
 
 
 class Running(msgspec.Struct, frozen=True, array_like=True):
-    """The progress of a running attempt."""
+    """The progress of a running attempt. The counts include the record that it is processing."""
 
     attempt: AttemptId
     records: int

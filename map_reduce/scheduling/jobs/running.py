@@ -79,10 +79,13 @@ class RunningAttempts:
             attempt.progressed_s = now_s
         if not isinstance(attempt.task, ReduceTask):
             piece_records = attempt.task.place[1] - attempt.id.first
+            # The heartbeat includes the record that is being mapped, which is not done yet.
+            records = max(0, running.records - 1)
+            bytes_in = running.bytes_in * records // max(1, running.records)
             self._count(
                 attempt,
-                max(attempt.counts.records_in, running.records - piece_records),
-                max(attempt.counts.bytes_in, running.bytes_in - attempt.piece_bytes),
+                max(attempt.counts.records_in, records - piece_records),
+                max(attempt.counts.bytes_in, bytes_in - attempt.piece_bytes),
             )
 
     def count_items(self, total: int, failures: Failures) -> ItemProgress:

@@ -109,7 +109,7 @@ def test_records_in_partial_outputs_count_once_in_progress():
     cluster, attempt = begin()
     cluster.feed(AttemptsRunning("job", NODE, (Running(attempt, 4, 0),)))
     report(cluster, attempt, 0, 3)
-    cluster.feed(AttemptsRunning("job", NODE, (Running(attempt, 6, 0),)))
+    cluster.feed(AttemptsRunning("job", NODE, (Running(attempt, 7, 0),)))
     assert cluster.scheduler.progress(0.0).records == 6
 
 

@@ -51,9 +51,16 @@ def test_stale_heartbeat_changes_neither_progress_nor_its_time():
         node.report(attempt, records, 10 * records, now_s)
     node.report(node.start(task=ReduceTask(0, first=0, last=1)), 7, 7)
     assert (attempt.bytes_done, attempt.progressed_s, attempt.heard_s) == (50, 2, 4)
-    assert (node.progress.records, node.progress.input_bytes) == (5, 50)
+    assert (node.progress.records, node.progress.input_bytes) == (4, 40)
     node.running.end(attempt, 5.0)
     assert (node.progress.records, node.progress.input_bytes) == (0, 0)
+
+
+def test_record_that_is_being_mapped_is_not_done():
+    node = Node()
+    node.progress.add(Counts(59, 590))
+    node.report(node.start(), 1, 10)
+    assert (node.running.count_items(60, Failures()).done, node.progress.input_bytes) == (59, 590)
 
 
 def test_attempt_behind_other_jobs_starts_with_any_sign_of_work():
@@ -83,14 +90,14 @@ def test_timeouts_start_with_first_attempt_and_fire_only_after_their_limits():
 def test_items_of_backups_and_partial_outputs_are_not_counted_twice():
     node = Node()
     plain, calling = node.start(), node.start()
-    node.report(plain, 4, 40, failures=Failures(count=1))
+    node.report(plain, 5, 50, failures=Failures(count=1))
     node.report(node.start(task=plain.task), 3, 30, failures=Failures(count=1))
     for first in (2, 4):
         node.running.advance_to_next_task(calling, calling.task.divide(first, 20), Counts(2, 20))
         node.progress.add(Counts(2, 20))
     calling.piece_skips = 2
     calls = CallStatus(Allowance(), finished=9, failures=Failures(count=5))
-    node.report(calling, 5, 50, calls=calls, failures=Failures(count=3))
+    node.report(calling, 6, 60, calls=calls, failures=Failures(count=3))
     assert (calling.counts, calling.size_bytes) == (Counts(1, 10), 60)
     progress = node.running.count_items(99, Failures(count=2))
     assert (progress.done, progress.total, progress.failures.count) == (4 + 9, 99, 1 + 5)

@@ -962,7 +962,7 @@ def test_progress_includes_running_attempts_and_never_decreases():
     cluster.join(A, B, slots=1)
     cluster.take_all()
     (at, attempt), _ = cluster.running()
-    cluster.feed(AttemptsRunning("job", at, (Running(attempt, 7, 70),)))
+    cluster.feed(AttemptsRunning("job", at, (Running(attempt, 8, 80),)))
     shown = cluster.scheduler.progress(2.5)
     assert (shown.phase, shown.records, shown.input_bytes_done) == ("map", 7, 70)
     assert (shown.map_tasks_total, shown.reduce_tasks_total, shown.elapsed_s) == (2, 0, 2.5)

@@ -263,7 +263,7 @@ def test_progress_includes_call_statistics_and_leases_are_renewed(reaches_attemp
     orders = scheduler.handle(Tick(), 0.0)
     for now_s in (1, 2):
         status = CallStatus(start.work.calls.allowance, 5, 3, 2, 20, 4 * now_s, now_s)
-        running = Running(start.attempt, 5, 1000, calls=status)
+        running = Running(start.attempt, 6, 1000, calls=status)
         orders += scheduler.handle(AttemptsRunning("job", start.node, (running,)), now_s)
         orders += scheduler.handle(Tick(), now_s)
     progress = scheduler.progress(2.0)

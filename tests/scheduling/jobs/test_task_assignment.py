@@ -213,7 +213,7 @@ def test_running_progress_excludes_partial_outputs_and_outdated_reports():
     running, progress = cluster.running, cluster.progress
     attempt = cluster.start(cluster.nodes[0], make_task(first=10))
     attempt.task.attempts_begun = 3
-    for records in (30, 25):
+    for records in (31, 25):
         running.record_status(attempt, Running(attempt.id, records, 10 * records), 1)
         assert (progress.records, progress.input_bytes) == (30, 300)
     for at, left in [(20, 20), (30, 10)]:
@@ -222,7 +222,7 @@ def test_running_progress_excludes_partial_outputs_and_outdated_reports():
         assert (progress.records, progress.input_bytes, done.attempts) == (left, 10 * left, ())
     assert (attempt.task.attempts_begun, attempt.task.withdrawn) == (3, 2)
     assert (attempt.size_bytes, attempt.piece_items) == (800, 22)
-    running.record_status(attempt, Running(attempt.id, 50, 500), 2)
+    running.record_status(attempt, Running(attempt.id, 51, 510), 2)
     assert (progress.records, progress.input_bytes) == (30, 300)
     running.end(attempt, 3)
     assert (progress.records, progress.input_bytes, attempt.task.attempts) == (0, 0, ())
@@ -238,7 +238,7 @@ def test_item_progress_counts_finished_calls_and_ignores_backups():
     calling.piece_items, calling.piece_skips = 5, 1
     calls = CallStatus(Allowance(), finished=35, failures=Failures(4))
     for attempt, status in [(original, None), (backup, None), (calling, calls)]:
-        report = Running(attempt.id, 7, 0, calls=status, failures=Failures(2))
+        report = Running(attempt.id, 8, 0, calls=status, failures=Failures(2))
         cluster.running.record_status(attempt, report, 1)
     items = cluster.running.count_items(5000, Failures(10))
     assert (items.done, items.total, items.failures.count) == (1237, 5000, 15)
