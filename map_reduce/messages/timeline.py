@@ -106,6 +106,7 @@ class JobTasks(Response, frozen=True):
         idle_slots: the number of these slots for which the job has no task.
         idle_warning: the script's explanation of why the running map tasks are not divided.
         slow_nodes: the nodes on which most tasks take much longer than on the others.
+        work_unit: the name of the work that a loop cannot divide, "item" or "chunk". "" for a job.
     """
 
     job_id: str
@@ -113,12 +114,13 @@ class JobTasks(Response, frozen=True):
     now_ms: int
     timeline: Timeline
     slow: tuple[SlowTask, ...]
-    waiting: int
-    waits_for: str
-    partitions: tuple[int, ...]
-    per_bar: int
+    waiting: int = 0
+    waits_for: str = ""
+    partitions: tuple[int, ...] = ()
+    per_bar: int = 1
     reduced: float = 0.0
     slots: int = 0
     idle_slots: int = 0
     idle_warning: str = ""
     slow_nodes: tuple[Address, ...] = ()
+    work_unit: str = ""

@@ -117,6 +117,7 @@ class CallDispatcher(BaseDispatcher):
     """
 
     def __init__(self, context: LoopContext, job: Job, pool: PoolArguments) -> None:
+        super().__init__()
         self.session = context.session
         self._context = context
         # Capture the user's source line now, because the receiver thread's stack has no user
@@ -180,6 +181,7 @@ class CallDispatcher(BaseDispatcher):
             queue = self._queues.get(key) or _CallQueue()
             count = len(calls.calls)
             entry = self._added, calls, needs
+            self.submitted.add(kind, count, calls.chunk_length)
             # Ctrl-C can follow any call, so the only call among these updates comes last.
             self._queues[key] = queue
             self._added += count
@@ -204,7 +206,7 @@ class CallDispatcher(BaseDispatcher):
             while cancels and self._queues:
                 queue = self._queues.popitem()[1]
                 dropped += (calls for _, calls, _ in queue.ranges)
-                self._ended += queue.calls
+            self._record_dropped(*dropped)
             self._can_send.notify()
         if not any(dispatcher.is_open and dispatcher._threads for dispatcher in [*_DISPATCHERS]):
             interrupts.CTRL_C.unwatch()
@@ -293,7 +295,7 @@ class CallDispatcher(BaseDispatcher):
             number, calls, _ = queue.ranges.popleft()
             if not calls.recipient.mark_running():
                 queue.calls -= len(calls.calls)
-                self._ended += len(calls.calls)
+                self._record_dropped(calls)
                 continue
             if len(calls.calls) > capacity:
                 queue.ranges.appendleft((number + capacity, calls.slice(capacity), needs))
@@ -327,6 +329,7 @@ class CallDispatcher(BaseDispatcher):
                 workers_max=self._workers_max,
                 prints_here=self._prints_here,
                 sends_early_results=True,
+                submitted=self.submitted,
             )
             self._run = run
             first = run.items_added
@@ -415,6 +418,8 @@ class CallDispatcher(BaseDispatcher):
             batch.answered.append(span := (outcomes.first - first, outcomes.end - first))
             batch.missing -= outcomes.end - outcomes.first
             self._ended += outcomes.end - outcomes.first
+            ranges = [*batch.select(*span)]
+            self.submitted.done += sum(calls.items for calls in ranges)
             if not batch.missing:
                 del self._running[first]
                 if self._queues:
@@ -423,15 +428,23 @@ class CallDispatcher(BaseDispatcher):
             bad = outcomes.bad[index] if index < len(outcomes.bad) else None
             values.insert(number - outcomes.first, _describe_skipped(bad))
         taken = 0
-        for calls in batch.select(*span):
+        for calls in ranges:
             calls.recipient.take(calls.first, values[taken : taken + len(calls.calls)])
             taken += len(calls.calls)
 
     def _fail(self, ranges: list[CallRange], error: BaseException) -> None:
         for calls in ranges:
             with self._can_send:
-                self._ended += len(calls.calls)
+                self._record_dropped(calls)
             calls.fail(error)
+
+    def _record_dropped(self, *ranges: CallRange) -> None:
+        """Count calls that end without an outcome from a worker. The caller holds the lock."""
+        for calls in ranges:
+            self._ended += len(calls.calls)
+            # An aborted job keeps its total, which shows how far it got.
+            if self._abort_error is None:
+                self.submitted.total -= calls.items
 
 
 def _describe_stop() -> Exception:

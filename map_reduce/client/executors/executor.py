@@ -125,17 +125,24 @@ class ClusterExecutor(concurrent.futures.Executor):
             RuntimeError: the executor was shut down, or its initializer failed. Any other error is
                 set on the future.
         """
+        return self._submit((fn, args, kwargs), get_call_kind(fn))
+
+    def _submit(
+        self,
+        unpacked: tuple[Callable[..., T], tuple[Any, ...], dict[str, Any]],
+        kind: str,
+        chunk_length: int = 1,
+    ) -> Future[T]:
         self._dispatcher.check_open()
         future: Future[T] = Future()
         signals.make_interruptible(future)
         try:
-            call, needs = self._packer.pack((fn, args, kwargs))
+            call, needs = self._packer.pack(unpacked)
         except MapReduceError as error:
             FutureRecipient(future).take(0, [error])
         else:
-            self._dispatcher.add(
-                CallRange(FutureRecipient(future), 0, [call]), needs, get_call_kind(fn)
-            )
+            calls = CallRange(FutureRecipient(future), 0, [call], chunk_length)
+            self._dispatcher.add(calls, needs, kind)
         return future
 
     def map(
@@ -164,7 +171,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         results = MapRecipient()
         rows = zip(*iterables, strict=False)
         if ahead is not None:
-            submitted = (self.submit(fn, *row) for row in rows)
+            submitted = self._submit_lazily(fn, rows)
             return _yield_buffered(deque(islice(submitted, ahead)), submitted, deadline_s)
         at_a_time = RANGE_CALLS if all(map(is_standard_collection, iterables)) else 1
         can_change_function = any(map(_can_run_user_code, iterables))
@@ -180,6 +187,15 @@ class ClusterExecutor(concurrent.futures.Executor):
                 break
             self._queue_calls(function, next_rows, results)
         return results.results(deadline_s)
+
+    def _submit_lazily(
+        self, function: Callable[..., T], rows: Iterable[tuple[Any, ...]]
+    ) -> Iterator[Future[T]]:
+        self._dispatcher.submitted.open_inputs += 1
+        try:
+            yield from (self.submit(function, *row) for row in rows)
+        finally:
+            self._dispatcher.submitted.open_inputs -= 1
 
     def _queue_calls(
         self, function: SharedFunction, rows: Sequence[tuple[Any, ...]], results: MapRecipient
@@ -336,9 +352,9 @@ def pickle_definitions(
 
 
 def get_call_kind(function: Any) -> str:
-    """Return the function's name, which is used to group calls of similar duration."""
+    """Return the function's name, which users see and which groups calls of similar duration."""
     function = function.func if isinstance(function, partial) else function
-    return str(getattr(function, "__qualname__", type(function)))
+    return str(getattr(function, "__qualname__", type(function).__qualname__))
 
 
 def _close_in_a_thread(dispatcher: CallDispatcher | InlineDispatcher) -> None:

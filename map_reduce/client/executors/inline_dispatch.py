@@ -30,6 +30,7 @@ class InlineDispatcher(BaseDispatcher):
     was_interrupted = False
 
     def __init__(self, context: LoopContext, job: Job) -> None:
+        super().__init__()
         self._context = context
         self._job = job
         self._idle_runs: list[LoopRun] = []

@@ -10,7 +10,7 @@ from typing import Any
 
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase
 
-from map_reduce.client.executors.executor import ClusterExecutor
+from map_reduce.client.executors.executor import ClusterExecutor, get_call_kind
 from map_reduce.client.executors.pool_arguments import check_pool_arguments
 from map_reduce.client.loops.context import LoopContext
 from map_reduce.errors import ConfigError
@@ -81,9 +81,12 @@ class _PerParallelBackend(AutoBatchingMixin, JoblibBackend):  # type: ignore[mis
     def _new_executor(self) -> ClusterExecutor:
         """Create an executor. It starts no work until its first call is submitted."""
         is_local = self._context.session.is_private
-        return ClusterExecutor(
+        executor = ClusterExecutor(
             self._context, self._options, "joblib", self._pool, shares_memmaps=is_local
         )
+        # joblib submits only a few batches ahead, so their number is not the total.
+        executor._dispatcher.submitted.open_inputs = 1
+        return executor
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **given: Any) -> int:
         self.parallel = parallel
@@ -115,7 +118,9 @@ class _PerParallelBackend(AutoBatchingMixin, JoblibBackend):  # type: ignore[mis
 
     def submit(self, func: Callable[[], Any], callback: Any = None) -> Future[Any]:
         try:
-            future = self._executor.submit(func)
+            # ``func`` is a batch, whose items are tuples that start with the user's function.
+            items = getattr(func, "items", None) or [(func,)]
+            future = self._executor._submit((func, (), {}), get_call_kind(items[0][0]), len(items))
         except Exception as error:  # noqa: BLE001
             # joblib also submits from callbacks, where a raised exception would be lost.
             future = Future()

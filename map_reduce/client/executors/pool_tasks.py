@@ -120,6 +120,7 @@ class PoolTasks:
         set_length.__self__._cond = signals.Condition()  # type: ignore[attr-defined]
         with self.changed, deferred_signals:
             self._sources += 1
+            self._dispatcher.submitted.open_inputs += 1
             threading.Thread(
                 target=self._feed, args=(recipient, *entry), name="map-reduce-imap", daemon=True
             ).start()
@@ -193,6 +194,8 @@ class PoolTasks:
                     break
             set_length(count)
         finally:
+            with self.changed:
+                self._dispatcher.submitted.open_inputs -= 1
             self.close()
 
     def _submit(self, recipient: _ResultRecipient, task: PoolTask) -> int:
@@ -211,8 +214,11 @@ class PoolTasks:
                 function(*arguments)
             unpacked = function, tuple(arguments), dict(keywords)
             call, needs = self._packer.pack(unpacked)
-            kind = get_call_kind(arguments[0] if function is run_chunk else function)
-            self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
+            is_chunk = function is run_chunk
+            calls = CallRange(recipient, number, [call], len(arguments[1]) if is_chunk else 1)
+            self._dispatcher.add(
+                calls, needs, get_call_kind(arguments[0] if is_chunk else function)
+            )
         except Exception as error:  # noqa: BLE001  the error becomes the task's result
             recipient.submit_error = error
             recipient.take(number, [error])

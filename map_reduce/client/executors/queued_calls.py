@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from concurrent import futures
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from map_reduce.client.loops.job_status import SubmittedItems
 from map_reduce.client.reporting.tracebacks import (
     USER_ERRORS,
     ShortTraceback,
@@ -37,6 +38,9 @@ class BaseDispatcher:
     _threads: Sequence[threading.Thread] = ()
     _broken: Exception | None = None
     _clean_up_error: FunctionError | None = None
+
+    def __init__(self) -> None:
+        self.submitted = SubmittedItems()
 
     def check_clean_up(self) -> None:
         """Raise FunctionError, once, if the clean-up of a worker has failed."""
@@ -86,14 +90,24 @@ class Recipient(Protocol):
 
 
 class CallRange(NamedTuple):
-    """Consecutive calls for one recipient, starting at its call number ``first``."""
+    """Consecutive calls for one recipient, starting at its call number ``first``.
+
+    ``chunk_length`` is the number of the user's items in each call.
+    """
 
     recipient: Recipient
     first: int
     calls: Sequence[SerializedCall]
+    chunk_length: int = 1
+
+    @property
+    def items(self) -> int:
+        return len(self.calls) * self.chunk_length
 
     def slice(self, start: int, end: int | None = None) -> CallRange:
-        return CallRange(self.recipient, self.first + start, self.calls[start:end])
+        return CallRange(
+            self.recipient, self.first + start, self.calls[start:end], self.chunk_length
+        )
 
     def fail(self, error: BaseException) -> None:
         self.recipient.take(self.first, [error] * len(self.calls))

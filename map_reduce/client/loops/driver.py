@@ -245,8 +245,11 @@ class LoopDriver:
         scheduler = self._scheduler
         scheduler.tick()
         self.on_tick()
-        scheduler.metrics.mark(now_s, scheduler.ledger, len(scheduler.attempts), scheduler.slots)
         self.progress = describe_progress(self._identity, scheduler, "map", scheduler.failures)
+        assert self.progress.items is not None
+        scheduler.metrics.mark(
+            now_s, scheduler.ledger, self.progress.items, len(scheduler.attempts), scheduler.slots
+        )
         for link in self._links.values():
             link.drop_unused_data()
             if self._session.uses_engine:

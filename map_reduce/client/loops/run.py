@@ -19,7 +19,7 @@ from map_reduce.client.inputs.items.chunking import pickle_chunks
 from map_reduce.client.jobs.task_settings import check_placement, make_task_rules
 from map_reduce.client.loops.dependencies import BatchDependencies, SharedBytes
 from map_reduce.client.loops.driver import LoopDriver, RunUpdate
-from map_reduce.client.loops.job_status import LoopIdentity
+from map_reduce.client.loops.job_status import LoopIdentity, SubmittedItems
 from map_reduce.client.reporting.titles import make_title
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.job import Job
@@ -83,6 +83,7 @@ class LoopRun:
             unlabelled, and are forwarded even from a cluster.
         sends_early_results: see :class:`LoopSettings`. Use it only for an executor's calls.
         joins_gpu_group: whether the loop can share a GPU with this thread's other loops.
+        submitted: the counts that users see, if the loop's items are an executor's calls.
 
     Attributes:
         is_running: whether :meth:`close` has not been called yet.
@@ -105,6 +106,7 @@ class LoopRun:
         prints_here: bool = False,
         sends_early_results: bool = False,
         joins_gpu_group: bool = False,
+        submitted: SubmittedItems | None = None,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
@@ -159,7 +161,7 @@ class LoopRun:
         assert isinstance(job.map, LoopFunction)
         step = job.map.label.text.removeprefix("step 1, ")
         identity = LoopIdentity(
-            self.id, job.name, title, owner, time.time(), length, step, has_default
+            self.id, job.name, title, owner, time.time(), length, step, has_default, submitted
         )
         self._driver = LoopDriver(session, identity, self._scheduler, self._data)
 

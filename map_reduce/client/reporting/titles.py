@@ -24,7 +24,7 @@ def make_title(name: str, splits: Sequence[Split], source_names: Sequence[str] =
     script = _script_file_name()
     if data and source_names:
         name = name.removeprefix(f"{source_names[0]}: ")
-    title = _truncate_middle(_shorten(name), NAME_LENGTH_MAX)
+    title = _truncate_middle(shorten_name(name), NAME_LENGTH_MAX)
     if data and not name.startswith(data[:FILE_LENGTH_MAX]):
         title += f" on {_truncate_middle(data, FILE_LENGTH_MAX)}"
     title += f" ({_truncate_middle(script, FILE_LENGTH_MAX)})" if script else ""
@@ -37,7 +37,7 @@ def _truncate_middle(text: str, length_max: int) -> str:
     return text if len(text) <= length_max else f"{text[: half - 3]}...{text[-half:]}"
 
 
-def _shorten(name: str) -> str:
+def shorten_name(name: str) -> str:
     """Return the innermost name in a nested function's qualified name."""
     names = [part for part in name.split(".<locals>.") if part != "<lambda>"]
     return names[-1] if names else "lambda"

@@ -23,12 +23,11 @@ attempts, and backups use at most a quarter of the slots.
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, insort
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from map_reduce.messages import AttemptId
+from map_reduce.scheduling.jobs.stragglers import TaskTimes
 from map_reduce.scheduling.jobs.tasks import Attempt, NodeState, Task
 
 BACKUP_AFTER_S_MIN = 1.0
@@ -59,50 +58,6 @@ BACKUP_SLOTS_FRACTION = 0.25
 """Maximum fraction of the slots that backups can use. Two backups are always allowed."""
 
 TIMEOUT_FRACTION = 0.5
-SIZES_KEPT_MAX = 501
-LAG_WEIGHT = 0.5
-LATENCY_S = 0.1
-
-
-class TaskTimes:
-    """Estimates the duration of a phase's tasks from its most recently committed tasks."""
-
-    def __init__(self) -> None:
-        self._last: deque[tuple[float, float]] = deque()  # (seconds, seconds per byte)
-        # The same values as in _last, but sorted, so that the medians are cheap to compute.
-        self._seconds: list[float] = []
-        self._rates: list[float] = []
-
-    def record_duration(self, node: NodeState, seconds: float, size_bytes: int) -> None:
-        """Record the duration of a committed task, and update its node's slowness estimate."""
-        expected_s = self.expected_s(size_bytes)
-        if expected_s:
-            node.lag += LAG_WEIGHT * (seconds / expected_s - node.lag)
-            node.tasks_timed += 1
-            node.tasks_late += is_late(seconds, expected_s)
-        if len(self._last) == SIZES_KEPT_MAX:
-            for kept, old in zip((self._seconds, self._rates), self._last.popleft(), strict=True):
-                del kept[bisect_left(kept, old)]
-        rate = seconds / max(1, size_bytes)
-        self._last.append((seconds, rate))
-        insort(self._seconds, seconds)
-        insort(self._rates, rate)
-
-    def expected_s(self, size_bytes: int) -> float | None:
-        """Return the expected duration for this input size, or None before the first commit."""
-        if not self._last:
-            return None
-        return max(_median(self._seconds), _median(self._rates) * size_bytes)
-
-
-def is_late(seconds: float, expected_s: float) -> bool:
-    """Return whether a task has taken over twice as long as expected, allowing for latency."""
-    return seconds > 2 * expected_s + LATENCY_S
-
-
-def _median(ordered: list[float]) -> float:
-    half = len(ordered) // 2
-    return ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
 
 
 class IdleNodes(NamedTuple):

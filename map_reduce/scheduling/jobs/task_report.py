@@ -5,14 +5,14 @@ Nothing here changes the state of the job.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Sequence
 
-from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, get_split_path
-from map_reduce.messages.identifiers import Address
+from msgspec.structs import replace
+
+from map_reduce.messages import BARS_MAX, JobTasks, get_split_path
 from map_reduce.scheduling.jobs.scheduler import JobScheduler
-from map_reduce.scheduling.jobs.speculation import is_late
 from map_reduce.scheduling.jobs.states import JobPhase
+from map_reduce.scheduling.jobs.stragglers import RunningWork
 from map_reduce.scheduling.jobs.tasks import Attempt, ReduceTask
 from map_reduce.scheduling.jobs.time_left import reduced_fraction
 
@@ -23,10 +23,7 @@ STALLED_S = 2.0
 """Time without progress after which the report describes an attempt as stalled."""
 
 LARGE = 2.0
-"""A task is reported as large or slow if it exceeds the typical value by this factor."""
-
-LATE_TASKS_MIN = 3
-"""Minimum number of late tasks on a slow node. Fewer are more likely to have slow records."""
+"""A task is reported as large if its input exceeds the average by this factor."""
 
 
 def describe_tasks(scheduler: JobScheduler, now_s: float, idle_warning: str = "") -> JobTasks:
@@ -37,56 +34,27 @@ def describe_tasks(scheduler: JobScheduler, now_s: float, idle_warning: str = ""
     """
     now_s = scheduler.awake_time_s(now_s)
     ledger = scheduler.ledger
-    timeline = scheduler.timeline
-    in_flight = list(scheduler.attempts.values())
-    slowest = heapq.nsmallest(
-        SLOW_TASKS_MAX, in_flight, key=lambda other: (other.is_queued, other.since_s)
+    queue = scheduler.map_queue if ledger.maps_missing else scheduler.final_queue
+    work = RunningWork(
+        [*scheduler.nodes],
+        scheduler.attempts.values(),
+        scheduler.timeline,
+        scheduler.nodes.slots_total,
+        can_idle=not (queue or scheduler.ending) and scheduler.calls is None,
+        expected_s=scheduler.backups.expected_s,
+        explain=lambda attempt: _explain_delay(scheduler, attempt, now_s),
     )
     waiting = 0 if scheduler.ending else len(scheduler.map_queue) + len(scheduler.final_queue)
     bars, per_bar = _build_histogram(ledger.partition_bytes)
-    return JobTasks(
-        job_id=scheduler.spec.job_id,
-        epoch=scheduler.epoch,
-        now_ms=round(1000 * (now_s - timeline.began_s)),
-        timeline=timeline.snapshot([other for other in in_flight if not other.is_queued], now_s),
-        slow=tuple(_describe_slow_task(scheduler, attempt, now_s) for attempt in slowest),
+    return replace(
+        work.describe(scheduler.spec.job_id, scheduler.epoch, now_s),
         waiting=waiting,
         waits_for=_explain_waiting(scheduler) if waiting else "",
         partitions=bars,
         per_bar=per_bar,
         reduced=reduced_fraction(ledger),
-        slots=scheduler.nodes.slots_total,
-        idle_slots=_count_idle_slots(scheduler),
         idle_warning=idle_warning if scheduler.phase is JobPhase.MAP else "",
-        slow_nodes=_find_slow_nodes(scheduler, now_s),
     )
-
-
-def _count_idle_slots(scheduler: JobScheduler) -> int:
-    """Return the number of slots without a task, unless the job limits its calls on purpose."""
-    queue = scheduler.map_queue if scheduler.ledger.maps_missing else scheduler.final_queue
-    if queue or scheduler.ending or scheduler.calls is not None:
-        return 0
-    return max(0, scheduler.nodes.slots_total - len(scheduler.attempts))
-
-
-def _find_slow_nodes(scheduler: JobScheduler, now_s: float) -> tuple[Address, ...]:
-    """Return the nodes on which most of the finished and overdue tasks are late."""
-    slow = []
-    for node in scheduler.nodes:
-        overdue = sum(_is_overdue(scheduler, other, now_s) for other in node.attempts.values())
-        late = node.tasks_late + overdue
-        if late >= LATE_TASKS_MIN and 2 * late > node.tasks_timed + overdue:
-            slow.append(node.member.address)
-    # If most nodes seem slow, the cause is in the data.
-    return tuple(slow) if 2 * len(slow) <= len(scheduler.nodes) else ()
-
-
-def _is_overdue(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> bool:
-    expected_s = scheduler.backups.expected_s(attempt)
-    if attempt.is_queued or not expected_s:
-        return False
-    return is_late(now_s - attempt.since_s, expected_s)
 
 
 def _build_histogram(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
@@ -113,23 +81,8 @@ def _explain_waiting(scheduler: JobScheduler) -> str:
     return "all slots are busy"
 
 
-def _describe_slow_task(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> SlowTask:
-    index, first = attempt.task.place
-    size_bytes = attempt.size_bytes
-    return SlowTask(
-        phase=attempt.task.phase,
-        task=index,
-        first=first,
-        node=attempt.node.member.address,
-        for_s=now_s - attempt.since_s,
-        expected_s=scheduler.backups.expected_s(attempt),
-        done=min(1.0, attempt.bytes_done / size_bytes) if size_bytes else None,
-        why=_explain_delay(scheduler, attempt, now_s),
-    )
-
-
 def _explain_delay(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
-    """Return the first applicable explanation for why an attempt has not finished yet."""
+    """Return the first applicable explanation for why an attempt has not finished yet, or ""."""
     task = attempt.task
     node = attempt.node
     for_s = now_s - attempt.since_s
@@ -137,7 +90,7 @@ def _explain_delay(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> s
     if quiet_s > SILENCE_FRACTION * scheduler.limits.node_silence_s_max:
         return f"its node has not answered for {quiet_s:.0f} s"
     if attempt.waits:
-        return "waiting for a free slot on its node"
+        return ""
     if attempt.behind_others_s:
         return "waiting for a slot that another job is using on its node"
     if not attempt.taken and for_s > STALLED_S:
@@ -148,16 +101,13 @@ def _explain_delay(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> s
         return f"started again: {len(task.endings)} failed before, the last with {_last(attempt)}"
     if task.losses:
         return "started again: a node or an output was lost"
-    expected_s = scheduler.backups.expected_s(attempt)
     usual_bytes = _average_input_bytes(scheduler, attempt)
     if usual_bytes and attempt.size_bytes > LARGE * usual_bytes:
         return f"reads {attempt.size_bytes / usual_bytes:.1f} times as much as an average task"
     still_s = now_s - max(attempt.since_s, attempt.progressed_s)
     if not isinstance(task, ReduceTask) and attempt.bytes_done and still_s > STALLED_S:
         return f"has processed at most a few records in {still_s:.0f} s"
-    if expected_s and for_s > LARGE * expected_s:
-        return f"takes {for_s / expected_s:.1f} times as long as others of its size"
-    return "runs"
+    return ""
 
 
 def _last(attempt: Attempt) -> str:

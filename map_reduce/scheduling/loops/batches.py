@@ -72,6 +72,11 @@ BACKUP_AFTER_TIMES = 3
 """
 
 
+def _count_items(attempt: Attempt) -> int:
+    """Return the number of an attempt's items, including those whose results it has sent early."""
+    return (cast(MapTask, attempt.task).end or 0) - attempt.id.first
+
+
 class BatchScheduler(LoopScheduler):
     """Assigns batches of items to any free slot."""
 
@@ -103,6 +108,10 @@ class BatchScheduler(LoopScheduler):
         """
         limit = self._settings.workers_max
         return limit if limit is not None and limit < max(2, self.slots) else math.inf
+
+    def _expected_s(self, attempt: Attempt) -> float | None:
+        work_s = self.metrics.item_s * _count_items(attempt)
+        return work_s + self.round_trip_s if work_s else None
 
     def handle_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, BatchEvent)
@@ -307,6 +316,7 @@ class BatchScheduler(LoopScheduler):
         self._end(attempt, "map")
         self._stop_all([*task.attempts])
         self.metrics.add(output.counts)
+        self.metrics.record_duration(attempt.node, output.counts.wall_s, _count_items(attempt))
         # A broken worker can release the very item before which it has sent all results (rule 8).
         if output.rest is not None and output.rest.first == task.first:
             self.ledger.count(output.tally, task.place)

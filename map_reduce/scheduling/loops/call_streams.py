@@ -569,6 +569,8 @@ class CallStreamScheduler(LoopScheduler):
             self._streams_allowed += (
                 math.inf if event.called_s is None else event.called_s / STREAM_COST_S
             )
+        if event.called_s:
+            self.metrics.record_duration(lane.attempt.node, event.called_s, len(event.results))
         self.ledger.count(event.tally)
         self.metrics.add_stream_time(event.counts)
         self._count_calls(lane, event.counts.calls_started, event.counts.calls_retried)

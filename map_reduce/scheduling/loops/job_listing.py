@@ -133,6 +133,6 @@ def _build_final_state(state: ShowLoop, failure: Failure) -> ShowLoop:
     """Return a loop's final state, using ``failure`` unless its script reported an outcome."""
     job = replace(state.job, ended_at_s=time.time())
     if _is_open(job):
-        progress = replace(job.progress, phase="cancelled", calls=None)
+        progress = replace(job.progress, phase="cancelled", calls=None, left=None)
         job = replace(job, progress=progress, failure=failure)
     return replace(state, job=job)

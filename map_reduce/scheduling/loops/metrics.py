@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from map_reduce.messages.jobs import Figures, Spread
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.jobs import Figures, ItemProgress, Spread
 from map_reduce.messages.work import Counts
+from map_reduce.scheduling.jobs.stragglers import TaskTimes
+from map_reduce.scheduling.jobs.tasks import NodeState
 from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator
 from map_reduce.scheduling.jobs.timeline import TimelineRecorder
 from map_reduce.scheduling.loops.ledger import LoopLedger
@@ -15,13 +18,19 @@ SPANS_MAX = 600
 
 SAMPLED_TIMES_MAX = 1000
 
+COMPARED_S = 0.5
+"""Usual duration of the groups of items by which nodes are compared.
+
+Single batches can be too short for that, because lateness allows for 0.1 s of latency.
+"""
+
 
 class LoopMetrics:
-    """A loop's metrics so far. ``length`` is its total number of items, if known."""
+    """A loop's metrics so far."""
 
-    def __init__(self, began_s: float, length: int | None) -> None:
+    def __init__(self, began_s: float) -> None:
         self.time_left = TimeLeftEstimator(reduces=False)
-        self._length = length
+        self._items_total = 0
         self.timeline = TimelineRecorder(began_s, spans_max=SPANS_MAX)
         self.attempts = self.failed = self.calls_started = self.calls_retried = 0
         self._sums = dict.fromkeys(Counts.__struct_fields__, 0.0)
@@ -30,6 +39,28 @@ class LoopMetrics:
         self._step = 1
         self._counted = 0
         self._longest_s = 0.0
+        self._task_times = TaskTimes()
+        self._timed_s = 0.0
+        self._timed_items = 0
+        # The duration and item count of each node's incomplete group (``COMPARED_S``).
+        self._groups: dict[Member, tuple[float, int]] = {}
+
+    @property
+    def item_s(self) -> float:
+        """The mean duration of the finished items, or 0 if there are none."""
+        return self._timed_s / max(1, self._timed_items)
+
+    def record_duration(self, node: NodeState, seconds: float, items: int) -> None:
+        """Record how long a node took for some items, and compare it with the other nodes."""
+        self._timed_s += seconds
+        self._timed_items += items
+        group_s, group_items = self._groups.pop(node.member, (0.0, 0))
+        group_s += seconds
+        group_items += items
+        if group_items * self.item_s < COMPARED_S:
+            self._groups[node.member] = group_s, group_items
+        else:
+            self._task_times.record_duration(node, group_s, group_items)
 
     def count_attempt(self, *, has_failed: bool) -> None:
         """Count an attempt at a batch, or at a single item of a call stream."""
@@ -45,15 +76,21 @@ class LoopMetrics:
         self._sums["user_s"] += counts.user_s
         self._sums["wall_s"] += counts.wall_s
 
-    def mark(self, now_s: float, ledger: LoopLedger, attempts: int, slots: int) -> None:
+    def mark(
+        self, now_s: float, ledger: LoopLedger, items: ItemProgress, attempts: int, slots: int
+    ) -> None:
         """Record the loop's progress. Cached results are excluded from the time estimate."""
-        if self._length is not None and (needed := self._length - ledger.items_reused) > 0:
-            share = (ledger.items_done - ledger.items_reused) / needed
+        if items.total != self._items_total:
+            # An executor has got more calls, so the earlier fractions no longer apply.
+            self._items_total = items.total
+            self.time_left = TimeLeftEstimator(reduces=False)
+        if (needed := items.total - ledger.items_reused) > 0:
+            share = (items.done - ledger.items_reused) / needed
             self.time_left.record_map_progress(min(1.0, share), now_s)
         if now_s >= self.timeline.next_mark_s:
             self.timeline.mark(
                 now_s,
-                records=ledger.items_done,
+                records=items.done,
                 input_bytes=int(self._sums["bytes_in"]),
                 tasks=ledger.tasks_done,
                 busy=min(attempts, slots),

@@ -23,6 +23,7 @@ from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt, T
 from map_reduce.scheduling.jobs import job_failures
 from map_reduce.scheduling.jobs.broken_workers import choose_worker
 from map_reduce.scheduling.jobs.retries import RetryPolicy
+from map_reduce.scheduling.jobs.stragglers import RunningWork
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.scheduling.loops.ledger import LoopBatch, LoopLedger
 from map_reduce.scheduling.loops.metrics import LoopMetrics
@@ -80,7 +81,7 @@ class LoopScheduler:
 
     def __init__(self, settings: LoopSettings, now_s: Callable[[], float]) -> None:
         self.ledger = LoopLedger(settings.untaken_bytes_max)
-        self.metrics = LoopMetrics(now_s(), settings.length)
+        self.metrics = LoopMetrics(now_s())
         self.nodes: dict[Member, NodeState] = {}
         self.pending_nodes: set[Member] = set()
         self.attempts: dict[AttemptId, Attempt] = {}
@@ -131,6 +132,22 @@ class LoopScheduler:
     def has_calls_to_await(self) -> bool:
         """After :meth:`end_calls`, whether calls can still be in flight."""
         return False
+
+    @property
+    def running_work(self) -> RunningWork:
+        return RunningWork(
+            self.nodes.values(),
+            self.attempts.values(),
+            self.metrics.timeline,
+            min(self.slots, self._settings.workers_max or self.slots),
+            can_idle=self.calls is None and self.ledger.peek() is None,
+            expected_s=self._expected_s,
+            explain=lambda attempt: "started again" if attempt.task.endings else "",
+        )
+
+    def _expected_s(self, attempt: Attempt) -> float | None:
+        """Return an attempt's expected duration, or None if it is unknown."""
+        return None
 
     def end_call_range(self) -> None:
         """Record that a cached item follows the items added so far."""

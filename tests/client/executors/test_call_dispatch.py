@@ -120,6 +120,19 @@ def pool(monkeypatch):
     pool.dispatcher.wait()
 
 
+def test_submitted_items_count_chunks_in_full_and_omit_cancelled_calls(pool):
+    first = pool.submit("first")
+    eventually(first.running)
+    assert pool.submit("cancelled").cancel()
+    chunk = CallRange(FutureRecipient(future := Future()), 0, [((b"", [], True), ("chunk",))], 57)
+    pool.dispatcher.add(chunk, NEEDS, "function")
+    submitted = pool.dispatcher.submitted
+    assert (submitted.done, submitted.total) == (0, 59)
+    pool.open()
+    assert (first.result(WAIT_S), future.result(WAIT_S)) == ("first", "chunk")
+    assert (submitted.done, submitted.total) == (58, 58)
+
+
 def get_outcome(future):
     error = future.exception(WAIT_S)
     kinds = (WorkerDiedError, TaskTimeoutError, KeyError, JobCancelledError)

@@ -14,9 +14,11 @@ from map_reduce.client.loops.job_status import LoopIdentity
 from map_reduce.client.loops.node_links import LinkClearedError, LoopCancelledError
 from map_reduce.errors import ClusterError, JobCancelledError, JobLostError, Refused
 from map_reduce.messages.identifiers import distance, identifier_of
+from map_reduce.messages.jobs import ItemProgress
 from map_reduce.messages.loops import LinesPrinted, LinkCleared, LoopCapacity
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Failure
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 RING = sorted(
@@ -116,7 +118,8 @@ def test_links_double_only_while_all_slots_are_busy(loop, monkeypatch):
     loop.driver.record_capacity(first, LoopCapacity(1))
     loop.turn(1)
     assert len(loop.links) == 2
-    loop.scheduler.attempts["id"] = SimpleNamespace(waits=True)
+    task, node = MapTask(0, size_bytes=0), loop.scheduler.nodes[first.member]
+    loop.scheduler.attempts["id"] = Attempt("id", task, node, 0, waits=True)
     loop.turn(1)
     assert [link.member for link in loop.links] == RING[:4]
 
@@ -152,7 +155,7 @@ def test_ticks_and_status_follow_their_intervals(loop, is_embedded):
         assert periodic.call_count == 4
     assert link.show.call_count == 2
     assert (loop.driver.progress.phase, loop.driver.progress.elapsed_s) == ("map", 0.5)
-    scheduler.metrics.mark.assert_called_with(100.5, scheduler.ledger, 0, 3)
+    scheduler.metrics.mark.assert_called_with(100.5, scheduler.ledger, ItemProgress(), 0, 3)
     assert scheduler.update_members.mock_calls == ([call(RING[:1])] * 4 if is_embedded else [])
     assert loop.watch.called is not is_embedded
 

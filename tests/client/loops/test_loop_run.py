@@ -96,7 +96,8 @@ def test_arguments_become_settings_and_identity(fakes):
     )
     assert (rules.timeout_s, rules.sends_lines) == (60, True)
     assert rules.avoided_nodes == (make_member(1), make_member(2))
-    assert fakes.identity == (run.id, "map(abs)", ANY, "ada", ANY, 9, "map(abs) at job.py:3", True)
+    step = "map(abs) at job.py:3"
+    assert fakes.identity == (run.id, "map(abs)", ANY, "ada", ANY, 9, step, True, None)
     assert run.latest == RunUpdate(batches_wanted=6)
     assert run.progress is fakes.driver.progress
     fakes.start()

@@ -11,15 +11,18 @@ from msgspec.structs import replace
 from map_reduce import Options
 from map_reduce.client import explain
 from map_reduce.client.loops import context, job_status
-from map_reduce.client.loops.job_status import LoopIdentity, describe_loop, describe_progress
+from map_reduce.client.loops.job_status import (
+    LoopIdentity,
+    SubmittedItems,
+    describe_loop,
+    describe_progress,
+)
 from map_reduce.client.reporting import job_warnings
 from map_reduce.messages.jobs import ItemProgress, Progress
 from map_reduce.messages.loops import LoopCapacity
 from map_reduce.messages.stages import StageProgress
 from map_reduce.messages.tally import Failures, StepFigures, Tally
-from map_reduce.messages.timeline import SLOW_TASKS_MAX, JobTasks, SlowTask
-from map_reduce.messages.work import AttemptId, Counts, Failure
-from map_reduce.scheduling.jobs.tasks import Attempt
+from map_reduce.messages.work import Counts, Failure
 
 MEMBER = make_member(1)
 IDENTITY = LoopIdentity(JOB_ID, "map(f)", "title", "ada", 7.0, 2000, "map(look at) at job.py:12")
@@ -116,19 +119,19 @@ def test_tally_reports_defaults_and_total_loss(scheduler, monkeypatch):
     assert describe(ManualScheduler(Clock(monkeypatch))).tally.total_loss == ""
 
 
-def test_slow_tasks_are_the_oldest_running_attempts(scheduler):
-    scheduler.metrics.timeline.snapshot = lambda running, now_s: len(running)
-    for task in reversed(range(SLOW_TASKS_MAX + 2)):
-        id_ = AttemptId(JOB_ID, "map", task, task % 2, first=70)
-        scheduler.attempts[id_] = Attempt(
-            id_, None, scheduler.nodes[MEMBER], 0, since_s=task, waits=task == 0
-        )
-    slow = tuple(
-        SlowTask("map", task, 70, MEMBER.address, 108 - task, None, None, "attempt 2" * (task % 2))
-        for task in range(1, SLOW_TASKS_MAX + 1)
-    )
-    expected = JobTasks(JOB_ID, 3, 8000, SLOW_TASKS_MAX + 1, slow, 0, "", (), 1)
-    assert describe_loop(IDENTITY, scheduler, 3, "map", None).tasks == expected
+def test_pool_is_described_by_its_functions_and_items_instead_of_its_chunks(scheduler):
+    submitted = SubmittedItems()
+    identity = IDENTITY._replace(name="Pool", length=None, submitted=submitted)
+    for function in ("a", "b", "main.<locals>.c", "b", "d"):
+        submitted.add(function, 2, 90)
+    for done, open_inputs, total, is_open in [(230, 0, 900, 0), (230, 1, 0, 1), (900, 0, 900, 1)]:
+        submitted.done, submitted.open_inputs = done, open_inputs
+        state = describe_loop(identity, scheduler, 1, "map", None)
+        [stage] = state.job.progress.stages
+        assert state.job.progress.items == ItemProgress(done, total, Failures(2))
+        assert (stage.name, stage.is_open) == ("Pool(b, c, d)", is_open)
+        assert state.job.title.startswith(stage.name)
+        assert state.tasks.work_unit == "chunk"
 
 
 def test_end_of_loop_issues_only_new_warnings(scheduler, monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, raised, scheduler_of
 
 from map_reduce.messages import AttemptId, AttemptsRunning, Running, TaskRules
-from map_reduce.scheduling.jobs import speculation
+from map_reduce.scheduling.jobs import speculation, stragglers
 from map_reduce.scheduling.jobs.effects import Stop, Withdraw
 from map_reduce.scheduling.jobs.events import AttemptTaken, AttemptWithdrawn
 from map_reduce.scheduling.jobs.speculation import backups_max
@@ -544,8 +544,8 @@ def test_backup_and_move_choose_least_loaded_suitable_node():
 
 
 def test_expected_duration_is_median_of_recent_tasks(monkeypatch):
-    monkeypatch.setattr(speculation, "SIZES_KEPT_MAX", 7)
-    rng, times, history = random.Random(0), speculation.TaskTimes(), []
+    monkeypatch.setattr(stragglers, "SIZES_KEPT_MAX", 7)
+    rng, times, history = random.Random(0), stragglers.TaskTimes(), []
     for _ in range(60):
         history = [*history[-6:], (rng.uniform(1, 9), rng.randint(1, 100))]
         times.record_duration(make_node(1), *history[-1])
@@ -555,7 +555,7 @@ def test_expected_duration_is_median_of_recent_tasks(monkeypatch):
 
 
 def test_node_lag_is_moving_average_of_relative_duration():
-    times, node = speculation.TaskTimes(), make_node(1)
+    times, node = stragglers.TaskTimes(), make_node(1)
     times.record_duration(node, 2.0, 0)
     assert node.lag == 1
     times.record_duration(node, 10.0, 0)

@@ -4,7 +4,7 @@ import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, scheduler_of
 
 from map_reduce.messages import BARS_MAX
-from map_reduce.scheduling.jobs.speculation import TaskTimes
+from map_reduce.scheduling.jobs.stragglers import TaskTimes
 from map_reduce.scheduling.jobs.task_report import describe_tasks
 
 
