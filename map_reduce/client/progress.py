@@ -65,6 +65,10 @@ class StageInfo(msgspec.Struct, frozen=True):
 def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
     """Return the stages of a pipeline, or an empty tuple for any other job."""
     has_ended = progress.phase in ENDED
+    # A job that ends without its scheduler, such as a cancelled loop, has outdated stages.
+    final_states = (
+        {"waiting": NOT_RUN, **dict.fromkeys(WORKING, progress.phase)} if has_ended else {}
+    )
     are_shown = [stage.phase != "skipped" and not stage.is_spare for stage in progress.stages]
     if not any(are_shown):
         are_shown = [True] * len(are_shown)
@@ -72,7 +76,7 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
         StageInfo(
             number=number,
             name=stage.name,
-            state=NOT_RUN if has_ended and stage.phase == "waiting" else stage.phase,
+            state=final_states.get(stage.phase, stage.phase),
             is_broadcast=stage.is_broadcast and stage.phase != "skipped",
             fraction=stage.fraction,
             tasks_done=stage.tasks_done,
@@ -83,7 +87,7 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             elapsed_s=stage.elapsed_s,
             is_reused=stage.is_reused,
             remaining_s=_remaining_s(progress) if stage.phase in WORKING else None,
-            is_open=stage.is_open,
+            is_open=stage.is_open and not has_ended,
             label=sum(are_shown[:number]) if are_shown[number - 1] else 0,
         )
         for number, stage in enumerate(progress.stages, 1)

@@ -397,8 +397,8 @@ def to_failure(error: MapReduceError, attempt: AttemptId, node: str) -> Failure:
 
 def describe_set_up_failure(attempt: AttemptId, node: str, text: str, is_local: bool) -> Failed:
     """Return the outcome for a failed ``per_worker`` function, which blames no record."""
-    headline, newline, details = text.partition("\n")
-    message = f"{headline}\n  {format_attempt(node, attempt)}{newline}{details}"
+    error, separator, frames = text.partition('\n  File "')
+    message = f"{error}\n  {format_attempt(node, attempt)}{separator}{frames}"
     return Failed(Failure(FunctionError.__name__, message), retry=is_local, is_local=is_local)
 
 

@@ -85,6 +85,7 @@ class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
         command: the name of the script, without its arguments, or "" if it is unknown.
         prints: the printed lines of each job, including jobs that have been released.
         ended: whether the script has exited.
+        written_s: the script's wall-clock time, whose changes show that the script is alive.
     """
 
     pid: int
@@ -93,6 +94,7 @@ class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
     jobs: tuple[ReportedJob, ...]
     prints: tuple[JobPrints, ...] = ()
     ended: bool = False
+    written_s: float = 0.0
 
 
 class StatusFileWriter:
@@ -188,7 +190,9 @@ class StatusFileWriter:
                 status = msgspec.structs.replace(status, parts=())
                 jobs.append(ReportedJob(status, tasks if isinstance(tasks, JobTasks) else None))
         prints = tuple(self._iter_printed_lines())
-        return ScriptJobs(os.getpid(), _program_name(), node, tuple(jobs), prints, ended)
+        return ScriptJobs(
+            os.getpid(), _program_name(), node, tuple(jobs), prints, ended, time.time()
+        )
 
     def _iter_printed_lines(self) -> Iterator[JobPrints]:
         """Yield each job's latest printed lines, newest job first, up to a total size limit."""

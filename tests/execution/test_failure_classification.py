@@ -212,11 +212,10 @@ def test_outcome_says_whether_to_retry_and_whom_to_suspect(monkeypatch):
         assert_fields(failed.suspect, phase="map", position=position, cause=cause)
     moved = make_failure(CallsMovedError((1, 2))).failed(ATTEMPT, "n")
     assert_fields(moved, retry=True, disconnected=(1, 2), cause=Cause.DISCONNECTED, suspect=None)
-    failure = Failure("FunctionError", f"a\n  on node n, {ATTEMPT}\nb\nc")
-    assert make_failure(SetUpAborted("a\nb\nc")).failed(ATTEMPT, "n") == Failed(failure, False)
-    assert describe_set_up_failure(ATTEMPT, "n", "a\nb\nc", True) == Failed(
-        failure, True, is_local=True
-    )
+    text = 'a\n  b\n  File "c"'
+    failure = Failure("FunctionError", f'a\n  b\n  on node n, {ATTEMPT}\n  File "c"')
+    assert make_failure(SetUpAborted(text)).failed(ATTEMPT, "n") == Failed(failure, False)
+    assert describe_set_up_failure(ATTEMPT, "n", text, True) == Failed(failure, True, is_local=True)
 
 
 def test_skipping_cannot_help_with_errors_of_the_job():

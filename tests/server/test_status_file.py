@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
+import time
 from pathlib import Path
 
 import msgspec
 import pytest
 from message_samples import sample
+from msgspec.structs import replace
 
 from map_reduce import ServerInterface
 from map_reduce.client.dashboard.script_source import ScriptSource
@@ -21,6 +23,7 @@ from map_reduce.messages import (
     JobTasks,
     Message,
     NodeStatus,
+    Progress,
     Request,
     WrittenLine,
 )
@@ -133,6 +136,37 @@ def test_dashboard_shows_jobs_of_scripts_without_cluster(
             shown.get_data(f"{kind}/{'1' * 64}")
     with pytest.raises(KeyError):
         shown.get_data("secrets")
+
+
+def test_job_of_silent_script_is_shown_as_ended_until_it_writes_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer_as_running(request: Request) -> Message:
+        reply = answer(request)
+        if isinstance(reply, NodeStatus):
+            return replace(reply, jobs=(replace(reply.jobs[0], progress=Progress("map")),))
+        is_status = isinstance(reply, JobStatus)
+        return replace(reply, progress=Progress("map"), failure=None) if is_status else reply
+
+    def get_states(after_s: float) -> tuple[str, str]:
+        times.append(times[-1] + after_s)
+        [entry] = shown.get_data("jobs")["jobs"]
+        return entry["state"], shown.get_data(f"job/{JOB}")["state"]
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    times = [0.0]
+    shown = ScriptSource(None, lambda: times[-1])
+    shown.get_data("jobs")
+    writer = StatusFileWriter(answer_as_running, printed(), scripts_folder)
+    writer.step()
+    assert get_states(1) == ("map", "map")
+    # Scripts write nothing while no page is open.
+    assert get_states(600) == ("map", "map")
+    assert [get_states(1) for _ in range(5)][-1] == ("cancelled", "cancelled")
+    assert "script has ended" in shown.get_data(f"job/{JOB}")["failure"]["what"]
+    monkeypatch.setattr(time, "time", lambda: 1.0)
+    writer.step()
+    assert get_states(1) == ("map", "map")
 
 
 @pytest.mark.long

@@ -54,7 +54,6 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
 
 QUERIED_MAX = 100
@@ -237,7 +236,10 @@ class ClusterSource:
         return {**values, "where": self._where}
 
     def cancel(self, job_id: str) -> None:
-        """Cancel a job. Raises JobLostError, ClusterError."""
+        """Cancel a job. Raises JobLostError if it is not running, and ClusterError."""
+        job = JobViewCache(self._session, self._past.source, job_id).view()
+        if job["state"] in ENDED and not job["can_resume"]:
+            raise JobLostError(f"it has already finished, and its state is {job['state']}")
         if not JobPoller(self._session, job_id, None).send(CancelJob(job_id)):
             raise JobLostError("this job no longer exists")
 
@@ -416,19 +418,17 @@ class JobViewCache:
         if status.waiting_for:
             members = [str(member) for member in self._session.last_members]
             job_view["waiting_for"] = [format_missing_nodes(status.waiting_for, members)]
-        if has_ended and job_view["timeline"] is not None and status.failure != SCRIPT_ABSENT:
+        if has_ended and job_view["timeline"] is not None and not job_view["can_resume"]:
             self._ended = job_view
         return job_view
 
     def _view_from_history(self) -> dict[str, Any]:
-        """Return the job's page from the history, with the full timeline if it was fetched earlier.
-
-        Raises JobLostError.
-        """
+        """Return the job's page from the history. Raises JobLostError."""
         past = find_past_job(self._history, self._job_id)
         if past is None:
             raise JobLostError("this job no longer exists")
-        timeline = self._timeline or past.timeline
+        # A cancelled loop has no timeline in the history, so use the last one that was fetched.
+        timeline = past.timeline if past.timeline.lanes else self._timeline
         self._ended = job_page_view(past, None, replicas=self._replicas, timeline=timeline)
         return self._ended
 

@@ -5,11 +5,13 @@ These functions are pure, and send no requests.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from map_reduce.client.cluster.findings import strip_rule_number
 from map_reduce.client.cluster.ring_report import RingReport
@@ -21,6 +23,7 @@ from map_reduce.client.reporting import step_table
 from map_reduce.client.reporting.progress_bar import format_counts
 from map_reduce.client.reporting.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
 from map_reduce.messages import (
+    ENDED,
     Failure,
     JobLine,
     JobStatus,
@@ -32,6 +35,7 @@ from map_reduce.messages import (
     Timeline,
 )
 from map_reduce.messages.identifiers import RING_SIZE, Member, distance
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 
 JsonObject = dict[str, Any]
 
@@ -49,7 +53,10 @@ _IN_USER_CODE = re.compile(r"  (?:in \w+, )?(?:at|near|after about) |  in .+ at 
 _ATTEMPTS_LINE = re.compile(r"The same (has )?happened in |This was the last of ")
 
 
-_NODE_LINE = re.compile(r"  on node ")
+_NODE_LINE = re.compile(r"  on node \S+, ")
+
+
+_CAUSE_LINE = re.compile(r"  (?:caused by|while handling|one of them is) ")
 
 
 HINTS: Mapping[str, str] = {
@@ -70,28 +77,42 @@ HINTS: Mapping[str, str] = {
 def failure_view(failure: Failure) -> JsonObject:
     """Parse a failure's message, as written by ``execution/failures.py``, into fields for the page.
 
-    Lines that belong to no other field are collected in ``notes``.
+    The error's own message comes first. Its lines can look like any other, so it is only delimited
+    by the lines that follow it. Later lines that belong to no other field are collected in
+    ``notes``.
     """
-    what: list[str] = []
-    where = on = ""
+    lines = failure.message.splitlines()
+    end = next(
+        (
+            number
+            for pattern in (_NODE_LINE, _FRAME, _ATTEMPTS_LINE)
+            for number, line in enumerate(lines)
+            if number and pattern.match(line)
+        ),
+        len(lines),
+    )
+    what = lines[:end]
+    where = what.pop().strip() if end > 1 and _IN_USER_CODE.match(what[-1]) else ""
+    on = ""
     frames: list[JsonObject] = []
+    causes: list[str] = []
     notes: list[str] = []
     tries: list[str] = []
-    for line in failure.message.splitlines():
-        if frame := _FRAME.fullmatch(line):
+    for line in lines[end:]:
+        if _ATTEMPTS_LINE.match(line):
+            tries.append(line)
+        elif _CAUSE_LINE.match(line):
+            causes.append(line.strip())
+        elif causes and not tries:
+            causes.append(line)
+        elif frame := _FRAME.fullmatch(line):
             frames.append({**frame.groupdict(), "source": ""})
         elif line.startswith("    ") and frames and not frames[-1]["source"]:
             frames[-1]["source"] = line.strip()
-        elif _IN_USER_CODE.match(line) and not where:
-            where = line.strip()
         elif _NODE_LINE.match(line) and not on:
             on = line.strip()
-        elif _ATTEMPTS_LINE.match(line):
-            tries.append(line)
-        elif line.startswith("  ") or frames or on:
-            notes.append(line.strip())
         else:
-            what.append(line)
+            notes.append(line.strip())
     return {
         "kind": failure.kind,
         "what": "\n".join(what),
@@ -99,6 +120,7 @@ def failure_view(failure: Failure) -> JsonObject:
         "on": on,
         "tries": " ".join(tries),
         "frames": frames,
+        "causes": "\n".join(causes),
         "notes": notes,
         "output": failure.output,
         "replays": bool(failure.call),
@@ -124,6 +146,10 @@ def job_page_view(
     progress = job.progress
     figures = job.figures
     current_timeline = timeline if tasks is None else tasks.timeline
+    if progress.phase in ENDED:
+        # The last report can be older than the job's end.
+        tasks = tasks and replace(tasks, slow=(), waiting=0, slow_nodes=())
+        current_timeline = current_timeline and _stop_running_spans(current_timeline)
     explanation = explain_from_metrics(figures, progress, combines=None, tally=job.tally)
     return {
         "id": job.job_id,
@@ -131,6 +157,7 @@ def job_page_view(
         "title": job.title or job.name,
         "owner": job.owner,
         "state": progress.phase,
+        "can_resume": job.failure == SCRIPT_ABSENT,
         "progress": _progress_view(progress),
         "pipeline": _pipeline_view(JobProgress.of(progress)),
         "left": _left_view(progress, tasks),
@@ -152,6 +179,13 @@ def job_page_view(
         "timeline": None if current_timeline is None else timeline_view(current_timeline),
         "tasks": None if tasks is None else _tasks_view(tasks),
     }
+
+
+def _stop_running_spans(timeline: Timeline) -> Timeline:
+    spans = (
+        replace(span, kind="stopped") if span.kind == "running" else span for span in timeline.spans
+    )
+    return replace(timeline, spans=tuple(spans))
 
 
 def _is_unbalanced(tasks: JobTasks) -> bool:
@@ -176,8 +210,11 @@ def _guess_straggler_s(tasks: JobTasks) -> float:
         for slow in tasks.slow
         if slow.expected_s and slow.for_s > max(LONG_TASK_S, 2 * slow.expected_s)
     ]
-    # If idle slots have not taken over a task's records, it finishes them at its own rate.
     if _is_unbalanced(tasks):
+        # The other tasks' throughput says nothing about a straggler that is left alone.
+        if guesses:
+            return math.inf
+        # If idle slots have not taken over a task's records, it finishes them at its own rate.
         guesses += [slow.for_s * (1 / slow.done - 1) for slow in tasks.slow if slow.done]
     return max(guesses, default=0.0)
 
@@ -205,6 +242,11 @@ def _explain_idle_slots(tasks: JobTasks) -> str:
             "All values of a key go to one reduce task, so other slots cannot help with a very "
             "frequent or slow key"
         )
+    if unit := tasks.work_unit:
+        count = len({(slow.task, slow.first) for slow in tasks.slow if slow.for_s >= LONG_TASK_S})
+        subject = f"One slow {unit} holds" if count == 1 else f"Slow {unit}s hold"
+        hint = ". Smaller chunks spread the items over more slots" if unit == "chunk" else ""
+        return f"{subject} up the job{hint}"
     return "No task is waiting, and the running tasks have not handed over any more records"
 
 

@@ -21,7 +21,9 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.jobs import ItemProgress
+from map_reduce.messages.stages import StageProgress
 from map_reduce.messages.tally import Failures
+from map_reduce.messages.timeline import Lane, Span
 from map_reduce.workers.crashes import describe_exception
 
 
@@ -54,6 +56,25 @@ def test_failure_message_is_parsed_into_fields() -> None:
         "inverse",
         "return 1 / number",
     )
+
+
+INDENTED = """2 validation errors for User
+name
+  Field required [type=missing]
+    For further information, see the manual
+  File "model.py", line 3, in check
+age
+  at least 18"""
+
+
+def test_error_with_indented_lines_and_its_cause_each_stay_in_one_piece() -> None:
+    error = ValueError(INDENTED)
+    error.__cause__ = TypeError(INDENTED)
+    shown = failure_view(failure(error, "an advice"))
+    assert shown["what"] == f"ValueError: {INDENTED}"
+    assert shown["causes"] == f"caused by TypeError: {INDENTED}"
+    assert (shown["notes"], shown["frames"]) == (["an advice"], [])
+    assert shown["where"].startswith("in map, at line 18")
 
 
 def test_unstructured_failure_message_is_shown_in_full() -> None:
@@ -91,6 +112,9 @@ def page(phase="map", for_s=10.0, expected_s=None, done=None, **balance):
         ({"phase": "reduce"}, "frequent or slow key"),
         ({"idle_warning": "it has state"}, "it has state"),
         ({"slow_nodes": (NODE,)}, "on a slow node"),
+        ({"slow_nodes": (NODE,), "work_unit": "item"}, "on a slow node"),
+        ({"work_unit": "item"}, "One slow item holds up the job"),
+        ({"work_unit": "chunk"}, "Smaller chunks"),
     ],
 )
 def test_idle_slots_are_shown_with_their_reason(fields, why) -> None:
@@ -111,6 +135,7 @@ def test_few_or_briefly_idle_slots_are_not_shown_but_a_slow_node_is() -> None:
     [
         ({"expected_s": 8.0}, True),
         ({"expected_s": 1.0, "for_s": 4.0}, True),
+        ({"expected_s": 1.0, "for_s": 4.0, "idle_slots": 17}, False),
         ({"expected_s": 1.0, "done": 1.0}, False),
         ({"done": 0.2}, True),
         ({"done": 0.2, "idle_slots": 17}, False),
@@ -119,3 +144,17 @@ def test_few_or_briefly_idle_slots_are_not_shown_but_a_slow_node_is() -> None:
 )
 def test_estimate_is_omitted_if_a_straggler_contradicts_it(fields, has_estimate) -> None:
     assert page(**fields)["left"] == ((1.0, 5.0) if has_estimate else None)
+
+
+@pytest.mark.parametrize("phase", ["done", "failed", "cancelled"])
+def test_finished_job_shows_no_running_work_from_its_last_report(phase) -> None:
+    timeline = Timeline((Lane(NODE, 0),), (Span(0, 0, 9, 9, 1, "running"),))
+    slow = (SlowTask("map", 0, 0, NODE, 9.0, None, None, "runs"),)
+    tasks = JobTasks("0" * 64, 1, 9, timeline, slow, waiting=3, slots=2, idle_slots=1)
+    progress = Progress(phase, stages=(StageProgress("map(f)", "map", is_open=True),))
+    status = JobStatus(tasks.job_id, "job", progress, (), 0, failure=None, master=None)
+    shown = job_page_view(status_to_past_job(status), tasks, replicas=1)
+    assert [span[-1] for span in shown["timeline"]["spans"]] == ["stopped"]
+    assert [state for state, _ in shown["pipeline"]["rows"]] == [phase]
+    assert (shown["tasks"]["slow"], shown["tasks"]["waiting"], shown["balance"]) == ([], 0, None)
+    assert not shown["progress"]["is_open"]

@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import subprocess
+import sys
 import time
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,8 +62,8 @@ def script() -> Iterator[ServerInterface]:
 
 
 @contextmanager
-def opened(browser: Any, link: str, **options: Any) -> Iterator[Any]:
-    """Open the link in a new browser context. Fail on page errors or external requests."""
+def opened(browser: Any, link: str, expected_error: str = "", **options: Any) -> Iterator[Any]:
+    """Open the link in a new browser context. Fail on other page errors or external requests."""
     context = browser.new_context(**options)
     context.set_default_timeout(WAIT_MS)
     wrong: list[str] = []
@@ -75,7 +78,7 @@ def opened(browser: Any, link: str, **options: Any) -> Iterator[Any]:
         yield page
     finally:
         context.close()
-    assert wrong == []
+    assert [error for error in wrong if not (expected_error and expected_error in error)] == []
 
 
 def fits(page: Any) -> None:
@@ -189,6 +192,122 @@ def test_job_page_explains_idle_slots_with_the_scripts_warning(
     assert result.result() == {"key": 0}
 
 
+def wait_at(number: int, blocked: int, gate: Path) -> int:
+    """Return the number. The item ``blocked`` first waits until the file ``gate`` exists."""
+    while number == blocked and not gate.exists():
+        time.sleep(0.05)
+    return number
+
+
+@contextmanager
+def running(gate: Path, work: Callable[[], object]) -> Iterator[None]:
+    """Run ``work`` in a thread, and open the gate at the end."""
+    with ThreadPoolExecutor(1) as thread:
+        future = thread.submit(work)
+        try:
+            yield
+        finally:
+            gate.touch()
+        future.result()
+
+
+def test_loop_page_blames_slow_item_and_shows_no_running_work_afterwards(
+    browser: Any, script: Any, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    function = partial(wait_at, blocked=199, gate=gate)
+    with opened(browser, script.dashboard()) as page:
+        with running(gate, lambda: list(script.map(function, range(200)))):
+            page.get_by_role("link", name="map(wait_at)").click()
+            page.locator(".balance", has_text="One slow item holds up the job").wait_for()
+            assert "leaves 1 of 2 slots idle" in page.locator(".balance").inner_text()
+            assert "depends on the slowest task" in page.locator(".under").inner_text()
+            assert page.get_by_text("still running").count() == 1
+        page.locator(".title .state.done").wait_for()
+        assert not re.search("still running|mapping|stopped", page.locator("main").inner_text())
+
+
+def test_pool_page_shows_function_and_items(browser: Any, script: Any, tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    named = types.FunctionType(wait_at.__code__, globals())
+    named.__qualname__ = EVIL
+    function = partial(named, blocked=899, gate=gate)
+    with script.pool() as pool, opened(browser, script.dashboard()) as page:
+        with running(gate, lambda: pool.map(function, range(900), chunksize=100)):
+            page.get_by_role("link", name=f"Pool({EVIL})").filter(has_text="800/900").click()
+            page.get_by_role("heading", name="800/900").wait_for()
+            assert "accepting" not in page.locator(".under").inner_text()
+            assert page.locator("main img").count() == 0
+            fits(page)
+        page.get_by_role("heading", name="900/900").wait_for()
+        assert "accepting more items" in page.locator(".under").inner_text()
+
+
+def test_pipeline_is_unfinished_while_its_last_item_runs(
+    browser: Any, script: Any, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    job = script.read(range(60)).map(partial(wait_at, blocked=59, gate=gate)).start("sixty")
+    with running(gate, job.result), opened(browser, f"{script.dashboard()}/job/{job.id}") as page:
+        page.locator(".balance").wait_for()
+        page.get_by_role("heading", name="59/60").wait_for()
+        assert not page.title().startswith("100")
+
+
+def test_job_of_killed_script_is_shown_as_ended(browser: Any) -> None:
+    code = (
+        "import time, map_reduce\n"
+        "list(map_reduce.ServerInterface(slots=1, quiet=True).map(time.sleep, [600]))"
+    )
+    with (
+        closing(DashboardServer(ScriptSource(None))) as shown,
+        opened(browser, shown.link()) as page,
+    ):
+        with subprocess.Popen([sys.executable, "-c", code]) as process:
+            try:
+                page.get_by_role("link", name="map(sleep)").click()
+                page.get_by_text("still running").wait_for()
+            finally:
+                process.kill()
+        page.get_by_text("Its script has ended").wait_for()
+        page.reload()
+        page.get_by_text("Its script has ended").wait_for()
+        assert not re.search("still running|mapping", page.locator("main").inner_text())
+
+
+def test_keyboard_focus_follows_link_while_its_job_runs_and_finishes(
+    browser: Any, script: Any, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    for blocked in (-1, 0):
+        job = script.read([0]).map(partial(wait_at, blocked=blocked, gate=gate)).start("focused")
+        if blocked:
+            job.result()
+    with opened(browser, f"{script.dashboard()}/job/{job.id}") as page:
+        with running(gate, job.result):
+            link = page.get_by_role("link", name="compare").element_handle()
+            link.focus()
+            page.wait_for_function("link => !link.isConnected", arg=link)
+            assert page.locator(":focus").inner_text() == "compare"
+            page.get_by_role("link", name="Jobs", exact=True).click()
+            page.get_by_role("link", name=job.id[:8]).focus()
+        page.locator("a:focus .state.done").wait_for()
+
+
+def test_confirming_cancellation_of_finished_job_says_so(
+    browser: Any, script: Any, tmp_path: Path
+) -> None:
+    gate = tmp_path / "gate"
+    job = script.read([0]).map(partial(wait_at, blocked=0, gate=gate)).start("late")
+    with opened(browser, f"{script.dashboard()}/job/{job.id}", expected_error="409") as page:
+        with running(gate, job.result):
+            page.get_by_role("button", name="Cancel job").click()
+        page.get_by_role("button", name="Yes, cancel it").click()
+        page.get_by_role("alert").filter(has_text="It has already finished").wait_for()
+        page.get_by_role("button", name="Close").click()
+        page.locator("dialog").wait_for(state="detached")
+
+
 def busy(number: int, item: str) -> list[tuple[str, int]]:
     """A map function that uses enough CPU time to appear in a profile."""
     print(item)
@@ -276,6 +395,10 @@ def test_job_can_be_searched_and_cancelled_after_confirmation(
         page.get_by_label("Find a job").fill("ENDLESS")
         page.get_by_role("link", name="another").wait_for(state="detached")
         page.get_by_role("link", name="endless").click()
+        page.get_by_role("heading", name="endless").wait_for()
+        page.go_back()
+        assert page.get_by_label("Find a job").input_value() == "ENDLESS"
+        page.get_by_role("link", name="endless").click()
         page.get_by_role("button", name="Cancel job").click()
         page.get_by_role("button", name="Keep it running").click()
         assert job.is_running
@@ -300,6 +423,9 @@ def test_bad_record_table_is_readable_at_all_viewport_widths(browser: Any, scrip
         for width in WIDTHS:
             page.set_viewport_size({"width": width, "height": 800})
             assert card.locator("td").first.bounding_box()["width"] > 250
+        for left, key in [(14, "Enter"), (13, "Space")]:
+            card.locator(".clipped").first.press(key)
+            assert card.locator(".clipped").count() == left
 
 
 class Changed:

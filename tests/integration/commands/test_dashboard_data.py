@@ -57,6 +57,15 @@ def test_job_details_describe_successful_and_failed_jobs(server: ServerInterface
         job.result()
 
 
+def test_cancelling_finished_job_says_that_it_has_finished(server: ServerInterface) -> None:
+    shown = ClusterSource(server._session, "here")
+    job = server.startup([1], inverse, lambda key, values: sum(values))
+    for finish in (job.wait, job.result):
+        finish()
+        with pytest.raises(JobLostError, match="already finished, and its state is done"):
+            shown.cancel(job.id)
+
+
 def test_unknown_job_raises_job_lost_error(server: ServerInterface) -> None:
     with pytest.raises(JobLostError):
         ClusterSource(server._session, "").get_data(f"job/{'0' * 64}")

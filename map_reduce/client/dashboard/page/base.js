@@ -32,18 +32,34 @@ export const table = (columns, rows) => h("div", { class: "scroll" }, h("table",
 /** Build a chart's legend from [CSS class, label] entries. Falsy entries are skipped. */
 export const legend = (...entries) => h("div", { class: "legend" }, entries.filter(Boolean).map(([kind, text]) => h("span", {}, kind && h("i", { class: kind }), text)));
 
-/** Return an update function that redraws ``element`` only if its data has changed. */
+// The selector of a focused element that was removed. It can return later in another part, as a finished job's link does.
+let lostFocus;
+addEventListener("focusin", () => { lostFocus = undefined; });
+
+/** Return a selector that finds a control or a link again after it is redrawn, or undefined. */
+function focusSelector(element) {
+  const name = ["data-key", "href"].find((one) => element.hasAttribute(one));
+  return name && `[${name}="${CSS.escape(element.getAttribute(name))}"]`;
+}
+
+/** Build a search field. Its text is stored in the browser's history, so that Back restores it. */
+export const searchField = (attributes, changed) => h("input", { ...attributes, type: "search", value: history.state?.search, oninput: ({ target }) => {
+  changed();
+  history.replaceState({ search: target.value }, "");
+} });
+
+/** Return an update function that redraws ``element`` only if its data has changed, and keeps the keyboard focus. */
 export function part(element, draw) {
   let before;
   return (values) => {
     const now = JSON.stringify(values);
     if (now === before) return;
     before = now;
-    const focused = element.contains(document.activeElement) ? document.activeElement.dataset.key : undefined;
+    if (element.contains(document.activeElement)) lostFocus = focusSelector(document.activeElement);
     const content = [draw(values)].flat(9).filter(Boolean);
     element.replaceChildren(...content);
     element.hidden = !content.length;
-    if (focused) element.querySelector(`[data-key="${CSS.escape(focused)}"]`)?.focus();
+    if (lostFocus) element.querySelector(lostFocus)?.focus({ preventScroll: true });
   };
 }
 

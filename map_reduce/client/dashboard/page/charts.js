@@ -84,7 +84,7 @@ export function timeline(line, now, phase, width, stageNames = {}) {
   s("path", { class: "lane", d: ground }),
   ticks.map((tick) => s("line", { class: "axis", x1: x(tick * 1000), x2: x(tick * 1000), y1: stages.length ? STAGE_HEIGHT + 4 : 0, y2: height + 4 })),
   stages.map(({ number, begun, ended }) => stageBand(number, stageNames[number], x(begun), x(ended), height)),
-  Object.entries(paths).map(([kind, parts]) => s("path", { class: kind !== "running" ? `of-${kind}` : phase === "map" || phase === "reduce" ? `of-${phase} of-running` : "of-stopped", d: parts.join("") })),
+  Object.entries(paths).map(([kind, parts]) => s("path", { class: kind !== "running" ? `of-${kind}` : `of-${phase === "reduce" ? phase : "map"} of-running`, d: parts.join("") })),
   named && [...names].map(([node, lanes]) => s("text", { x: 0, y: top[lanes[0]] + (above ? -4 : (high * lanes.length) / 2 + 3) }, node.length > letters ? `${node.slice(0, letters - 7)}…${node.slice(-6)}` : node)),
   ticks.map((tick) => {
     const at = x(tick * 1000);

@@ -12,11 +12,14 @@ const PROFILE_S_MIN = 0.3;
 const SKIPPED_SHOWN_MAX = 5;
 
 export const stateName = (name) => STATES[name] ?? name;
+// Progress in bytes is an estimate, and a job is not finished just because it has read its input.
+export const percentDone = (fraction) => percent(Math.min(fraction, 0.999));
 export const state = (name) => h("span", { class: `state ${name}` }, stateName(name));
 
 /** Show a job's page. ``scale`` is the shared length of the time axis when two jobs are compared. */
 export function jobView(main, id, told, scale = null) {
   const sections = {};
+  const expanded = new Set();
   const section = (name, draw, kind = "section", attributes = { class: "card" }) => {
     const element = h(kind, { ...attributes, hidden: true });
     sections[name] = part(element, draw);
@@ -29,7 +32,7 @@ export function jobView(main, id, told, scale = null) {
     section("failure", drawFailure, "section", { class: "card failure" }),
     section("cancelled", (about) => about && h("p", {}, h("strong", {}, user(sentence(about.what))))),
     section("far", drawProgress),
-    section("skipped", drawSkipped),
+    section("skipped", (about) => drawSkipped(about, expanded)),
     section("steps", drawSteps),
     section("stages", drawStages),
     section("timeline", drawTimeline),
@@ -86,7 +89,7 @@ export function jobView(main, id, told, scale = null) {
       runs: main.id === "main" && job.runs?.length > 0 && { id: job.id, runs: job.runs, time_s: progress.elapsed_s },
     };
     for (const [name, update] of Object.entries(sections)) update(values[name] || null);
-    if (main.id === "main") document.title = `${over ? job.state : progress.is_open ? "open" : `${Math.floor(progress.fraction * 100)} %`} · ${job.title} · map-reduce`;
+    if (main.id === "main") document.title = `${over ? job.state : progress.is_open ? "open" : percentDone(progress.fraction)} · ${job.title} · map-reduce`;
   };
   scale?.views.push(show);
   const resize = new ResizeObserver(show);
@@ -95,7 +98,7 @@ export function jobView(main, id, told, scale = null) {
     told(reply);
     if (reply.values) { job = reply.values; show(); }
     if (reply.gone) return 0;
-    return job && ENDED.includes(job.state) ? 15 : 1;
+    return job && ENDED.includes(job.state) && !job.can_resume ? 15 : 1;
   });
   return () => { end(); resize.disconnect(); };
 }
@@ -119,6 +122,7 @@ function drawTitle(job) {
 
 function confirmCancel(job) {
   const outcome = h("p", { class: "ill", role: "alert" });
+  const keep = h("button", { type: "button", autofocus: true, onclick: () => dialog.close() }, "Keep it running");
   const cancel = async ({ target }) => {
     target.disabled = true;
     try {
@@ -127,6 +131,8 @@ function confirmCancel(job) {
     } catch (error) {
       outcome.textContent = `The job was not cancelled. ${sentence(error.message || "open the page with a new link")}`;
       target.disabled = false;
+      keep.textContent = "Close";
+      keep.focus();
     }
   };
   const dialog = h("dialog", { class: "card", "aria-label": "Cancel this job?", onclose: () => dialog.remove() },
@@ -135,7 +141,7 @@ function confirmCancel(job) {
     h("p", {}, "Its tasks stop, and the program that waits for it gets an error. This cannot be undone."),
     outcome,
     h("div", { class: "buttons" },
-      h("button", { type: "button", autofocus: true, onclick: () => dialog.close() }, "Keep it running"),
+      keep,
       h("button", { type: "button", class: "danger", onclick: cancel }, "Yes, cancel it")));
   document.body.append(dialog);
   dialog.showModal();
@@ -194,6 +200,7 @@ function drawFailure(about) {
       h("h3", {}, "Your code"),
       failure.frames.map((frame) => h("pre", { class: "frame" }, user(`${frame.file}:${frame.line}, in ${frame.function}`), frame.source && h("b", {}, user(frame.source)))),
     ],
+    failure.causes && [h("h3", {}, "Related errors"), h("pre", { class: "record" }, user(failure.causes))],
     (failure.notes.length > 0 || failure.advice) && [
       h("h3", {}, "What to do next"),
       failure.notes.map((note) => h("p", {}, user(note))), failure.advice && h("p", {}, failure.advice),
@@ -218,7 +225,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, straggles,
     ["reduce", progress.reduces[1] > 0 ? `reduce: ${count(progress.reduces[0])} of ${many(progress.reduces[1], "task")} done` : `reduce: ${phase === "done" ? "done" : "not started"}`]);
   return [
     items && h("h2", {}, items.counts, pipeline && h("small", {}, user(pipeline.names[pipeline.current] ?? ""))),
-    h("div", { class: `far ${phase}${pipeline ? " whole" : ""}`, role: "progressbar", "aria-label": "Progress", "aria-valuenow": Math.round(progress.fraction * 100) },
+    h("div", { class: `far ${phase}${pipeline ? " whole" : ""}`, role: "progressbar", "aria-label": "Progress", "aria-valuenow": Math.floor(progress.fraction * 100) },
       parts.map((done) => h("span", {}, h("i", { "--part": done })))),
     h("div", { class: "under" },
       position,
@@ -266,7 +273,7 @@ function drawTimeline(about) {
     h("div", {}, chart),
     legend(
       ...[["map", "finished map task"], ["reduce", "finished reduce task"], ["failed", "failed or lost"], ["stopped", "stopped or moved"]].filter(([kind]) => kinds.has(kind)),
-      kinds.has("running") && [`${phase in STATES ? phase : "stopped"} pale`, "still running"],
+      kinds.has("running") && [`${phase === "reduce" ? phase : "map"} pale`, "still running"],
       line.hidden > 0 && ["", `${many(line.hidden, "task")} ran in slots that are not shown`]),
   ];
 }
@@ -412,15 +419,31 @@ export function compareView(main, one, other, told) {
   return () => ends.forEach((end) => end());
 }
 
-/** Render a user's string, truncated to two lines until it is clicked. */
-const clipped = (text) => h("span", { class: "clipped", onclick: ({ currentTarget }) => currentTarget.classList.remove("clipped") }, user(text));
+/** Render a user's string, truncated to two lines until it is activated. ``expanded`` keeps the keys of such strings across redraws. */
+function clipped(text, key, expanded) {
+  const expand = () => {
+    expanded.add(key);
+    element.classList.remove("clipped");
+    element.setAttribute("aria-expanded", "true");
+  };
+  const element = h("span", { class: "clipped", role: "button", tabindex: 0, "aria-expanded": "false", "data-key": key, onclick: expand, onkeydown: (event) => {
+    if (event.key !== "Enter" && event.key !== " ") return;
+    event.preventDefault();
+    expand();
+  } }, user(text));
+  if (expanded.has(key)) expand();
+  return element;
+}
 
-function drawSkipped(about) {
+function drawSkipped(about, expanded) {
   if (!about) return [];
   const shown = about.first.slice(0, SKIPPED_SHOWN_MAX);
   return [
     h("h2", {}, "Skipped", h("small", {}, about.total === 1 ? "1 bad record or key" : `${count(about.total)} bad records or keys`, about.state !== "done" && ", in finished tasks")),
-    shown.length > 0 && table([["record", "text half"], ["error", "text half"]], shown.map(([where, record, error]) => [[clipped(where), record && h("small", {}, h("code", {}, clipped(record)))], clipped(error)])),
+    shown.length > 0 && table([["record", "text half"], ["error", "text half"]], shown.map(([where, record, error]) => {
+      const cell = (name, text) => clipped(text, `${name} ${where}`, expanded);
+      return [[cell("where", where), record && h("small", {}, h("code", {}, cell("record", record)))], cell("error", error)];
+    })),
     about.total > shown.length && h("p", { class: "note next" }, `${count(about.total - shown.length)} more are not shown. `, h("code", {}, "job.bad_records()"), " returns all of them."),
   ];
 }

@@ -1,14 +1,14 @@
 // Shows the list of jobs.
 
-import { count, follow, h, many, moment, part, percent, time, user } from "./base.js";
-import { ENDED, state, stateName } from "./job.js";
+import { count, follow, h, many, moment, part, searchField, time, user } from "./base.js";
+import { ENDED, percentDone, state, stateName } from "./job.js";
 
 export function jobsView(main, told) {
   const running = h("section", { class: "card flush", hidden: true });
   const over = h("section", { class: "card flush", hidden: true });
   const empty = h("section", { class: "card", hidden: true });
   const now = h("span", { class: "note" });
-  const sought = h("input", { type: "search", placeholder: "Name, owner, state or id", "aria-label": "Find a job", oninput: () => show() });
+  const sought = searchField({ placeholder: "Name, owner, state or id", "aria-label": "Find a job" }, () => show());
   main.replaceChildren(h("div", { class: "title" }, h("h1", {}, "Jobs"), sought, now), running, over, empty);
   const parts = [part(running, list("Running", "progress")), part(over, list("Finished", "finished")), part(empty, drawEmpty)];
   document.title = "Jobs · map-reduce";
@@ -41,14 +41,14 @@ const list = (title, when) => ({ jobs, more }) => jobs.length > 0 && [
 
 function drawJob(job) {
   const place = job.program ? `in the script ${job.program}` : job.is_local && "in a script on this machine";
-  return h("li", {}, h("a", { href: `#/job/${job.id}`, "data-key": job.id },
+  return h("li", {}, h("a", { href: `#/job/${job.id}` },
     h("b", { title: job.title }, user(job.title), h("small", {}, h("code", {}, job.id.slice(0, 8)), [job.position, place].filter(Boolean).map((text) => [" · ", user(text)]))),
     h("span", { class: "owner", title: job.owner }, user(job.owner ?? "")),
     state(job.state),
     ENDED.includes(job.state)
       ? h("span", { class: "n" }, job.ended_at_s && moment(job.ended_at_s * 1000))
-      : job.is_open ? h("span", { class: "n" }, "accepting more items")
-      : h("span", { class: "n done-so-far" }, h("span", { class: "bar" }, h("i", { "--part": job.fraction })), percent(job.fraction),
+      : job.is_open ? h("span", { class: "n" }, job.items && `${job.items.counts}, `, "accepting more items")
+      : h("span", { class: "n done-so-far" }, h("span", { class: "bar" }, h("i", { "--part": job.fraction })), percentDone(job.fraction),
         job.items && h("small", { class: job.items.count > 0 && "ill" }, job.items.counts)),
     h("span", { class: "n" }, time(job.time_s))));
 }

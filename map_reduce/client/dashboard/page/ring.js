@@ -3,7 +3,7 @@
 // The outer ring shows each node's own arc, coloured by its position. Each inner ring in the same sector
 // shows an arc that the node replicates, which belongs to one of its predecessors.
 
-import { count, follow, h, illNodes, legend, many, missingNodes, moment, part, percent, s, say, sentence, short, size, table, user } from "./base.js";
+import { count, follow, h, illNodes, legend, many, missingNodes, moment, part, percent, s, say, searchField, sentence, short, size, table, user } from "./base.js";
 import { ENDED, state } from "./job.js";
 
 const R = 190;
@@ -29,7 +29,7 @@ export function ringView(main, told) {
   const picture = h("section", { class: "card", hidden: true });
   const about = h("section", { class: "card", hidden: true });
   const now = h("span", { class: "note" });
-  const sought = h("input", { type: "search", hidden: true, placeholder: "Find a node", "aria-label": "Find a node by its address", oninput: () => show() });
+  const sought = searchField({ hidden: true, placeholder: "Find a node", "aria-label": "Find a node by its address" }, () => show());
   const rows = h("section", { class: "card", hidden: true });
   main.replaceChildren(h("div", { class: "title" }, h("h1", {}, "Nodes"), sought, now), rows, h("div", { class: "ring" }, picture, about));
   document.title = "Nodes · map-reduce";
