@@ -162,7 +162,7 @@ def test_job_of_silent_script_is_shown_as_ended_until_it_writes_again(
     assert get_states(1) == ("map", "map")
     # Scripts write nothing while no page is open.
     assert get_states(600) == ("map", "map")
-    assert [get_states(1) for _ in range(5)][-1] == ("cancelled", "cancelled")
+    assert [get_states(1) for _ in range(10)][-1] == ("cancelled", "cancelled")
     assert "script has ended" in shown.get_data(f"job/{JOB}")["failure"]["what"]
     monkeypatch.setattr(time, "time", lambda: 1.0)
     writer.step()

@@ -23,18 +23,13 @@ from map_reduce.client.reporting.task_output import DuplicateLineFilter, task_la
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError
 from map_reduce.messages import ENDED, JobLine
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.timeouts import STATUS_STALE_S
 from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.server.status_file import JobPrints, ReportedJob, ScriptJobs, read_status_files
 from map_reduce.util.user_folders import scripts_folder
 
 REMEMBERED_JOBS_MAX = 200
 """Maximum number of jobs to remember, including those whose scripts have exited."""
-
-SILENT_S_MAX = 5.0
-"""Time without a new status after which a script counts as ended.
-
-A running script writes its status every second, but a killed one writes no final status.
-"""
 
 SCAN_GAP_S_MAX = 2.5
 """Maximum time that one gap between scans adds to a script's silence.
@@ -170,7 +165,7 @@ class ScriptSource:
             for key in list(self._scripts)[:-REMEMBERED_JOBS_MAX]:
                 del self._scripts[key]
             return {
-                key: replace(script, ended=script.ended or silent_s > SILENT_S_MAX)
+                key: replace(script, ended=script.ended or silent_s > STATUS_STALE_S)
                 for key, (script, silent_s) in self._scripts.items()
             }
 

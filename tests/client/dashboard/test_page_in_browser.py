@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 from map_reduce.client.cluster.findings import Finding
 from map_reduce.client.cluster.health import ClusterHealth
@@ -194,8 +195,8 @@ def test_job_page_explains_idle_slots_with_the_scripts_warning(
 
 def wait_at(number: int, blocked: int, gate: Path) -> int:
     """Return the number. The item ``blocked`` first waits until the file ``gate`` exists."""
-    while number == blocked and not gate.exists():
-        time.sleep(0.05)
+    if number == blocked:
+        eventually(gate.exists, WAIT_MS / 1000)
     return number
 
 
