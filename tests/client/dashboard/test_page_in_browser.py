@@ -255,7 +255,9 @@ def test_pipeline_is_unfinished_while_its_last_item_runs(
         assert not page.title().startswith("100")
 
 
-def test_job_of_killed_script_is_shown_as_ended(browser: Any) -> None:
+def test_job_of_killed_script_is_shown_as_ended(browser: Any, tmp_path: Path) -> None:
+    # A killed script cannot delete its temporary folder.
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
     code = (
         "import time, map_reduce\n"
         "list(map_reduce.ServerInterface(slots=1, quiet=True).map(time.sleep, [600]))"
@@ -264,7 +266,7 @@ def test_job_of_killed_script_is_shown_as_ended(browser: Any) -> None:
         closing(DashboardServer(ScriptSource(None))) as shown,
         opened(browser, shown.link()) as page,
     ):
-        with subprocess.Popen([sys.executable, "-c", code]) as process:
+        with subprocess.Popen([sys.executable, "-c", code], env=environment) as process:
             try:
                 page.get_by_role("link", name="map(sleep)").click()
                 page.get_by_text("still running").wait_for()
@@ -274,6 +276,16 @@ def test_job_of_killed_script_is_shown_as_ended(browser: Any) -> None:
         page.reload()
         page.get_by_text("Its script has ended").wait_for()
         assert not re.search("still running|mapping", page.locator("main").inner_text())
+
+
+def focus_link(page: Any, prefix: str) -> Any:
+    """Find and focus a link in one step, because a refresh could replace it in between."""
+    find_and_focus = """prefix => {
+        const link = document.querySelector(`a[href^="${prefix}"]`);
+        link?.focus();
+        return link;
+    }"""
+    return page.wait_for_function(find_and_focus, arg=prefix)
 
 
 def test_keyboard_focus_follows_link_while_its_job_runs_and_finishes(
@@ -286,12 +298,12 @@ def test_keyboard_focus_follows_link_while_its_job_runs_and_finishes(
             job.result()
     with opened(browser, f"{script.dashboard()}/job/{job.id}") as page:
         with running(gate, job.result):
-            link = page.get_by_role("link", name="compare").element_handle()
-            link.focus()
+            link = focus_link(page, "#/compare/")
             page.wait_for_function("link => !link.isConnected", arg=link)
             assert page.locator(":focus").inner_text() == "compare"
             page.get_by_role("link", name="Jobs", exact=True).click()
-            page.get_by_role("link", name=job.id[:8]).focus()
+            page.get_by_role("heading", name="Running").wait_for()
+            focus_link(page, f"#/job/{job.id}")
         page.locator("a:focus .state.done").wait_for()
 
 
