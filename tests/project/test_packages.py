@@ -120,7 +120,7 @@ def test_wheel_contains_exactly_the_required_files(wheel: Path) -> None:
         for path in files
         if path.parts[0] == "map_reduce" and path.parent not in (page, sources)
     }
-    assert package == {".py", ".pyi", ".sh", ".typed"}
+    assert package == {".py", ".sh", ".typed"}
     assert (info / "licenses" / "LICENSE").exists()
 
 

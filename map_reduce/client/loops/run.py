@@ -23,7 +23,7 @@ from map_reduce.client.jobs.task_settings import (
 )
 from map_reduce.client.loops.dependencies import BatchDependencies, SharedBytes
 from map_reduce.client.loops.driver import LoopDriver, RunUpdate
-from map_reduce.client.loops.job_status import LoopIdentity
+from map_reduce.client.loops.job_status import LoopIdentity, SubmittedItems
 from map_reduce.client.reporting.titles import make_title
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.job import Job
@@ -88,6 +88,7 @@ class LoopRun:
         sends_early_results: see :class:`LoopSettings`. Use it only for an executor's calls.
         joins_gpu_group: whether the loop can share a GPU with this thread's other loops.
         takes_any_function: whether the items are calls, whose functions are not part of ``job``.
+        submitted: the counts that users see, if the loop's items are an executor's calls.
 
     Attributes:
         is_running: whether :meth:`close` has not been called yet.
@@ -111,6 +112,7 @@ class LoopRun:
         sends_early_results: bool = False,
         joins_gpu_group: bool = False,
         takes_any_function: bool = False,
+        submitted: SubmittedItems | None = None,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
@@ -166,7 +168,7 @@ class LoopRun:
         assert isinstance(job.map, LoopFunction)
         step = job.map.label.text.removeprefix("step 1, ")
         identity = LoopIdentity(
-            self.id, job.name, title, owner, time.time(), length, step, has_default
+            self.id, job.name, title, owner, time.time(), length, step, has_default, submitted
         )
         self._driver = LoopDriver(session, identity, self._scheduler, self._data)
 

@@ -4,11 +4,11 @@ import os
 import sqlite3
 import subprocess
 import sys
-import time
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from waiting import take_time
 
 from map_reduce import Cache, Options, ServerInterface
 from map_reduce.errors import ConfigError
@@ -22,7 +22,7 @@ DAYS = [1, 2, 3]
 
 
 def log_call():
-    time.sleep(0.003)
+    take_time(0.003)
     with open("calls.log", "a") as log:
         log.write("x")
 
