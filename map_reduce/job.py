@@ -16,7 +16,6 @@ from map_reduce.calls import CallPolicy, Retry, choose_policy, is_async
 from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.files import *  # noqa: F403
 from map_reduce.util.redaction import redact_links
-from map_reduce.writers.formats import TASK_FORMATS, check_format
 
 __all__ = ["Cache", "Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
 __all__ += files.__all__
@@ -404,6 +403,9 @@ class Job(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.save_as:
+            # Imported lazily, because a loop saves no files.
+            from map_reduce.writers.formats import TASK_FORMATS, check_format
+
             check_format(self.save_as, TASK_FORMATS)
         check_options(self.options)
         if type(self.sort_values) is not bool and not callable(self.sort_values):

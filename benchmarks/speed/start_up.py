@@ -2,8 +2,9 @@
 
     python benchmarks/run.py speed/start_up [--rounds 3] [--runs 50] [--peers-python PATH]
 
-The first table is about readme_example.py, the README's classic job, in its own process: the time
-until its result is printed, and until it has ended. The second is about the same three lines as one
+The first table compares a fresh script with one tiny action to the same script with the standard
+Pool. The second is about readme_example.py, the README's classic job, in its own process: the time
+until its result is printed, and until it has ended. The third is about the same three lines as one
 of many jobs of a connected client. If Dask is installed, its LocalCluster does the same for
 comparison.
 """
@@ -14,18 +15,70 @@ import argparse
 import contextlib
 import json
 import os
+import resource
 import signal
 import statistics
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from lib import local_ring, measure
 
 OURS, DASK = "map-reduce", "Dask LocalCluster"
 TIMEOUT_S = 120.0
+
+STANDARD = "the standard Pool"
+TINY_SCRIPT = """
+def square(number):
+    return number * number
+
+{opening} as runner:
+    assert sum({action}) == 285
+"""
+SERVER = "from map_reduce import ServerInterface\nwith ServerInterface(slots=2, quiet=True)"
+TINY_ACTIONS = {
+    STANDARD: (
+        "from multiprocessing import get_context\nwith get_context('fork').Pool(2)",
+        "runner.map(square, range(10))",
+    ),
+    "server.map": (SERVER, "runner.map(square, range(10))"),
+    "Pool": ("from map_reduce import Pool\nwith Pool(2)", "runner.map(square, range(10))"),
+    "startup": (
+        SERVER,
+        "runner.startup(range(10), lambda _, n: [(0, square(n))], lambda _, values: sum(values))"
+        ".result().values()",
+    ),
+    "pipeline": (SERVER, "runner.read(range(10)).map(square).collect()"),
+}
+
+
+def show_tiny_actions(rounds: int, env: Mapping[str, str]) -> None:
+    clock_s: dict[str, list[float]] = {name: [] for name in TINY_ACTIONS}
+    processor_s: dict[str, list[float]] = {name: [] for name in TINY_ACTIONS}
+    with tempfile.TemporaryDirectory() as folder:
+        script = Path(folder, "tiny.py")
+        for _ in range(rounds):
+            for name, (opening, action) in TINY_ACTIONS.items():
+                script.write_text(TINY_SCRIPT.format(opening=opening, action=action))
+                used_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+                before = time.perf_counter()
+                measure.run([sys.executable, str(script)], env, TIMEOUT_S)
+                clock_s[name].append(time.perf_counter() - before)
+                total_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+                processor_s[name].append(total_s - used_s)
+    rows = []
+    for name in TINY_ACTIONS:
+        cells = [name]
+        for times_s in (clock_s, processor_s):
+            least_s = min(times_s[name])
+            cells += f"{1000 * least_s:.0f}", f"{least_s / min(times_s[STANDARD]):.1f}"
+        rows.append(cells)
+    print(f"\nA fresh script with one tiny action on two slots, least of {rounds}")
+    measure.print_table(("", "ms", "× Pool", "processor ms", "× Pool"), rows)
 
 
 def time_to_print(command: Sequence[str], env: Mapping[str, str]) -> tuple[float, float]:
@@ -113,6 +166,7 @@ def main() -> None:
         else:
             print(f"Left out, as not installed here: {DASK}.")
         print(measure.describe_machine())
+        show_tiny_actions(arguments.rounds, env)
         show_snippet(snippets, arguments.rounds, env)
         show_lines(lines, arguments.runs, env)
 

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.executors.pool import ServerPool, check_standard_arguments
+from map_reduce.client.executors.pool import ServerPool, check_processes, check_standard_arguments
 from map_reduce.client.reporting.tracebacks import ShortTraceback
 from map_reduce.client.server_interface import ServerInterface
 
@@ -50,12 +50,14 @@ class Pool(ServerPool):
         *,
         options: Options | None = None,
     ) -> None:
-        arguments = check_standard_arguments(
-            processes, initializer, initargs, maxtasksperchild, context
-        )
+        slots = check_processes(processes)
         with ShortTraceback(), contextlib.ExitStack() as owned:
-            server = ServerInterface(slots=arguments.workers_max, quiet=True)
+            server = ServerInterface(slots=slots, quiet=True)
             owned.callback(server.close)
+            # This imports many modules, so the fork server is started first.
+            arguments = check_standard_arguments(
+                processes, initializer, initargs, maxtasksperchild, context
+            )
             if not server.is_embedded:
                 server._print_cluster_notice()
             super().__init__(server._loops(), arguments, options, context, owned)

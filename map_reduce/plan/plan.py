@@ -9,7 +9,7 @@ protocol number loads it, so a change to a class needs a new ``PROTOCOL_NUMBER``
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import Any, Literal, Protocol
 
@@ -798,3 +798,18 @@ class PipelinePlan(msgspec.Struct, frozen=True):
             )
             for stage in self.stages
         )
+
+
+def list_parts(pipeline: PipelinePlan) -> Iterator[ItemOperation | StageOutput]:
+    """Yield all operations and outputs of a plan. Any of them can contain user functions."""
+    for stage in pipeline.stages:
+        yield from stage.operations
+        yield stage.output
+
+
+def list_item_steps(pipeline: PipelinePlan) -> tuple[object, ...]:
+    """Return the parts of a plan whose state can affect its items.
+
+    The function of a ``write`` is omitted, because it cannot change the items that are written.
+    """
+    return tuple(part for part in list_parts(pipeline) if not isinstance(part, WriteOperation))

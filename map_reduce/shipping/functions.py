@@ -9,7 +9,6 @@ import types
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.job import Job
 from map_reduce.pickling import markers
@@ -141,6 +140,9 @@ def recognise_sum(function: Any) -> Any:
     own = function.__globals__.get("__builtins__", builtins)
     if (own if isinstance(own, dict) else vars(own)).get("sum") is not sum:
         return function
+    # Imported lazily, because loops do not need it.
+    from map_reduce.counters import PlainSum
+
     is_sum = is_same_function(function.__code__, _plain_sum.__code__)
     return PlainSum(function) if is_sum else function
 

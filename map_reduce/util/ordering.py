@@ -34,7 +34,7 @@ from decimal import Decimal
 from functools import lru_cache
 from itertools import chain
 from numbers import Real
-from operator import ne
+from operator import itemgetter, ne
 from typing import Any, TypeVar
 
 from map_reduce.errors import shown
@@ -400,3 +400,8 @@ def _inherits_comparison(kind: type, value: Any) -> bool:
 
 def _is_number(value: Any) -> bool:
     return isinstance(value, Real | Decimal)
+
+
+def select_top_k(pairs: list[tuple[Any, Any]], count: int, reverse: bool) -> list[tuple[Any, Any]]:
+    """Return the first ``count`` (key, item) pairs of a stable sort. Raises IncomparableError."""
+    return in_order(pairs, itemgetter(0), descending=reverse)[:count]

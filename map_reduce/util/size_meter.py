@@ -19,7 +19,7 @@ PARTS_MAX, PARTS_PER_CONTAINER_MAX = 32, 12
 TINY_BYTES = 100
 """Size up to which numbers and strings are too small to be worth counting."""
 
-_SCALARS = frozenset((int, float, str, bytes, bool, type(None)))
+SCALARS = frozenset((int, float, str, bytes, bool, type(None)))
 DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType)
 
 
@@ -43,7 +43,7 @@ class SizeMeter:
 
     def add(self, sample: Any) -> None:
         """Add ``stride`` times the sample's size to the estimate, and choose the next stride."""
-        is_tiny = type(sample) in _SCALARS and sample.__sizeof__() <= TINY_BYTES
+        is_tiny = type(sample) in SCALARS and sample.__sizeof__() <= TINY_BYTES
         if is_tiny and self.stride == self._stride_max:
             return
         weight = self.stride if self._seen else 0
@@ -60,7 +60,7 @@ class SizeMeter:
             if id(part) in seen:
                 continue
             seen.add(id(part))
-            if type(part) in _SCALARS:
+            if type(part) in SCALARS:
                 total += weight * part.__sizeof__()
             elif not issubclass(type(part), DEFINITIONS):
                 total += weight * count_own_bytes(part)

@@ -16,10 +16,8 @@ import pickle
 from collections.abc import Callable, Iterator
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.failures import classify_library_error
 from map_reduce.execution.loops.submitted_calls import CallOutcome, SerializedCall, with_node_name
 from map_reduce.execution.user_code import script_imports
-from map_reduce.execution.user_code.functions import load_functions
 from map_reduce.pickling import buffers
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.environment import Secrets, receive_secrets
@@ -61,6 +59,9 @@ class PoolCalls(PreparedCalls):
         try:
             bundle = self._get_bundle()
         except FunctionError as error:
+            # Imported lazily, because the script imports this module too.
+            from map_reduce.execution.failures import classify_library_error
+
             # Fail only this call, so that the pool's other functions can still run. If another node
             # might succeed, fail the attempt instead, which moves it there.
             if running_task().has_fallback_node and classify_library_error(error).is_local:
@@ -83,6 +84,9 @@ class _AddedBundle:
     """A code bundle loaded from the shared file ``name``. Raises FunctionError if loading fails."""
 
     def __init__(self, name: str) -> None:
+        # Imported lazily, because the script imports this module too.
+        from map_reduce.execution.user_code.functions import load_functions
+
         data = buffers.map_file(running_task().shared_files[name])
         start = -_LENGTH_BYTES - int.from_bytes(data[-_LENGTH_BYTES:], "little")
         self._names, secrets, modules, *files = pickle.loads(data[start:])

@@ -9,13 +9,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from map_reduce.execution.diagnostics.error_text import explain_limit
 from map_reduce.execution.user_code import script_imports
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import THREAD_VARIABLES
 from map_reduce.util.user_warnings import warn
 from map_reduce.workers.child.reuse_check import ReuseCheck
-from map_reduce.workers.per_worker import TIMEOUT_S_MAX, PerWorker
 
 
 class Preparation(NamedTuple):
@@ -70,6 +68,9 @@ class PreparedCalls:
             if self._preparation.threads is not None:
                 _limit_threads(self._preparation.threads)
             if self._preparation.initializer is not None:
+                # Imported lazily, because the script imports this module too.
+                from map_reduce.workers.per_worker import TIMEOUT_S_MAX, PerWorker
+
                 # Running the initializer as a per_worker function excludes its time from the call's
                 # timeout, and makes the node keep the initialized worker.
                 self._error = PerWorker(self._initialize, TIMEOUT_S_MAX)()
@@ -81,6 +82,8 @@ class PreparedCalls:
             self._preparation.initializer()
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             from concurrent.futures.process import BrokenProcessPool
+
+            from map_reduce.execution.diagnostics.error_text import explain_limit
 
             frames = error.__traceback__ and error.__traceback__.tb_next
             lines = traceback.format_exception(type(error), error, frames)

@@ -34,8 +34,9 @@ from map_reduce.execution.outputs import result_writer
 from map_reduce.execution.pipeline import equal_items, later_steps
 from map_reduce.execution.pipeline.job_stages import JobProgram
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
+from map_reduce.execution.pipeline.pipeline_program import PipelineProgram
 from map_reduce.execution.pipeline.placed_items import PlacedKey
-from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, PipelineProgram
+from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
 from map_reduce.execution.saving import early_save, files, partitions

@@ -15,7 +15,7 @@ import pytest
 from planning import ACTION, read
 
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
-from map_reduce.execution.pipeline.program import watch_state
+from map_reduce.execution.pipeline.pipeline_program import PipelineProgram
 from map_reduce.execution.tracking import state_watch
 from map_reduce.execution.tracking.state_watch import StateWatch
 from map_reduce.plan import plan
@@ -117,7 +117,9 @@ class Table:
 
 def watch(function):
     pipeline = read([1]).filter(function)
-    return watch_state(plan_pipeline(pipeline._step, ACTION, plan.StoreItems()).plan)
+    return PipelineProgram(
+        plan_pipeline(pipeline._step, ACTION, plan.StoreItems()).plan
+    ).state_watch
 
 
 STATEFUL = {

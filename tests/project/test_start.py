@@ -8,9 +8,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+import map_reduce
 from map_reduce.system.processes import HAS_FORK_SERVER
 from map_reduce.util.native import compiled
 
@@ -19,15 +21,44 @@ pytestmark = pytest.mark.long
 SCRIPT = """
 import sys
 
-before = set(sys.modules)
-from map_reduce import ServerInterface
+from map_reduce import {name}
 
-with ServerInterface(quiet=True, slots=1) as server:
-    job = server.startup(["a b", "b"], lambda n, text: [(word, 1) for word in text.split()],
-                         lambda word, counts: sum(counts))
-    assert job.result(60) == {"a": 1, "b": 2}
-print(*sorted(set(sys.modules) - before))
+def list_modules(*arguments):
+    import sys
+    return [*sys.modules]
+
+with {name}({arguments}) as runner:
+    in_worker = {action}
+print(*{shown})
 """
+
+SERVER = "ServerInterface", "quiet=True, slots=1"
+ENTRY_POINTS = {
+    "server.map": (*SERVER, "[*runner.map(list_modules, [0])][0]"),
+    "Pool": ("Pool", "1", "runner.map(list_modules, [0])[0]"),
+    "startup": (
+        *SERVER,
+        "runner.startup([0], lambda *_: [(n, 1) for n in list_modules()], lambda *_: 1).result(60)",
+    ),
+    "pipeline": (*SERVER, "runner.read([0]).map(list_modules).collect()[0]"),
+}
+
+LINES_MAX = {
+    "server.map": (48_500, 41_000),
+    "Pool": (50_000, 46_500),
+    "startup": (67_500, 39_500),
+    "pipeline": (79_000, 61_000),
+}
+"""The maximum number of this library's lines in the script, and in the first worker.
+
+That worker's lines include those of the fork server. Before raising a limit, use
+``python -X importtime`` to find a module that only some jobs need, and import it lazily.
+"""
+
+WORKER_CODE = {
+    f"map_reduce.execution.{name}"
+    for name in ("attempt", "failures", "pipeline.program", "shuffle", "user_code.functions")
+}
 
 OF_NO_USE = {
     *("asyncio", "concurrent", "multiprocessing", "http", "email", "ssl", "urllib.request"),
@@ -35,14 +66,6 @@ OF_NO_USE = {
     *("Pyro4", "serpent", "tqdm", "psutil", "cryptography", "cloudpickle", "chardet"),
     "mmap",
 }
-
-SCRIPT_MODULES_MAX = 326
-WORKER_MODULES_MAX = 213
-"""The maximum number of this library's modules to import. Each takes about 0.7 ms.
-
-Before raising a limit, use ``python -X importtime`` to find a module that only some jobs need, and
-import it lazily.
-"""
 
 if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead
     OF_NO_USE |= {"tempfile", "shutil"}
@@ -103,15 +126,37 @@ def loaded_by(script: str) -> set[str]:
     return set(done.stdout.split())
 
 
-def of_this_library(modules: set[str]) -> list[str]:
-    return sorted(name for name in modules if name.partition(".")[0] == "map_reduce")
+def run_entry_point(entry_point: str, shown: str) -> set[str]:
+    name, arguments, action = ENTRY_POINTS[entry_point]
+    return loaded_by(SCRIPT.format(name=name, arguments=arguments, action=action, shown=shown))
 
 
-def test_small_job_imports_no_unneeded_modules() -> None:
-    loaded = loaded_by(SCRIPT)
-    assert "map_reduce.server.node" in loaded
-    assert sorted(loaded & OF_NO_USE) == []
-    assert len(of_this_library(loaded)) <= SCRIPT_MODULES_MAX
+def count_our_lines(modules: set[str]) -> int:
+    root = Path(map_reduce.__file__).parent.parent
+    stems = [root / name.replace(".", "/") for name in modules if name.startswith("map_reduce")]
+    files = [stem / "__init__.py" if stem.is_dir() else stem.with_suffix(".py") for stem in stems]
+    # The C extension has no source file here.
+    return sum(file.read_bytes().count(b"\n") for file in files if file.exists())
+
+
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+def test_script_imports_only_needed_code(entry_point: str) -> None:
+    loaded = run_entry_point(entry_point, "sys.modules")
+    assert "map_reduce.server.script_node" in loaded
+    assert sorted(loaded & WORKER_CODE) == []
+    if entry_point == "startup":
+        assert sorted(loaded & OF_NO_USE) == []
+    assert count_our_lines(loaded) <= LINES_MAX[entry_point][0]
+
+
+@pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+def test_fork_server_and_first_worker_import_only_needed_code(entry_point: str) -> None:
+    loaded = run_entry_point(entry_point, "in_worker")
+    assert "map_reduce.execution.attempt" in loaded
+    if entry_point == "startup":
+        assert sorted(loaded & OF_FEW_JOBS) == []
+    assert count_our_lines(loaded) <= LINES_MAX[entry_point][1]
 
 
 @pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
@@ -127,14 +172,6 @@ def test_workers_start_before_deferrable_imports() -> None:
     loaded = loaded_by(BEFORE_WORKERS)
     assert "map_reduce.workers.interpreter" in loaded
     assert sorted(loaded & TOO_EARLY) == []
-
-
-@pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
-def test_first_worker_imports_only_modules_needed_by_job() -> None:
-    loaded = loaded_by(IN_A_WORKER)
-    assert "map_reduce.execution.attempt" in loaded
-    assert sorted(loaded & OF_FEW_JOBS) == []
-    assert len(of_this_library(loaded)) <= WORKER_MODULES_MAX
 
 
 @pytest.mark.skipif(not HAS_FORK_SERVER, reason="each worker imports everything by itself")

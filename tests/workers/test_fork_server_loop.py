@@ -16,7 +16,7 @@ from map_reduce.workers.child import forkserver
 
 MOCKED = """os signal socket select gc signal_group OomGuard CgroupMemory read_process_memory
 set_variables set_worker_resources stop_library_threads is_fork_safe import_optional_modules
-import_pipeline_modules import_public_classes"""
+import_pipeline_modules import_public_classes prepare_workers"""
 SIGCHLD_PIPE, REQUESTS, FIRST_HANDLE = 3, 5, 100
 
 
@@ -134,6 +134,15 @@ def test_library_imports_are_deferred_for_small_scripts(system):
             function.reset_mock()
         system.serve(*script)
         assert [function.call_count for function in imports] == counts
+
+
+def test_preparations_are_shared_by_forks_until_they_expire(system):
+    def wait():
+        assert forkserver.prepare_workers.call_count == 1
+        system.now_s += forkserver.PREPARATION_AGE_S_MAX
+
+    system.serve(protocol.FORK, protocol.FORK, wait, protocol.FORK)
+    assert forkserver.prepare_workers.call_count == 2
 
 
 def test_each_import_is_confirmed_but_settings_are_applied_once(system):

@@ -43,7 +43,7 @@ def call(monkeypatch, tmp_path):
     PROCESS.main = ModuleType("__main__")
     monkeypatch.setattr(ReuseCheck, "demanded", "")
     monkeypatch.setattr(values, "_stores", JobLocal(values._Store))
-    monkeypatch.setattr(pool_calls, "load_functions", load)
+    monkeypatch.setattr("map_reduce.execution.user_code.functions.load_functions", load)
     monkeypatch.setattr(pool_calls, "receive_secrets", lambda secrets: None)
     monkeypatch.setattr(pool_calls, "script_imports", imports)
     monkeypatch.setattr(preparation, "script_imports", imports)

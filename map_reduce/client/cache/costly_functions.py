@@ -8,9 +8,9 @@ from typing import Any
 from map_reduce.analysis.harmless import HarmlessValues
 from map_reduce.client.cache.plan_fingerprints import list_functions
 from map_reduce.execution.cache.by_item.sites import is_users
-from map_reduce.execution.pipeline.program import list_parts
 from map_reduce.maps import is_ready_made
 from map_reduce.plan import plan
+from map_reduce.plan.plan import list_parts
 from map_reduce.reducers import Reducer
 
 

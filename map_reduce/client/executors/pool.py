@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import multiprocessing.pool
+import operator
 import os
 import sys
 import threading
@@ -56,6 +57,13 @@ automatically.
 """
 
 
+def check_processes(processes: int | None) -> int | None:
+    """Validate and return a pool's number of processes."""
+    if processes is not None and processes < 1:
+        raise ValueError("Number of processes must be at least 1")
+    return None if processes is None else operator.index(processes)
+
+
 def check_standard_arguments(
     processes: int | None,
     initializer: Callable[..., object] | None,
@@ -64,8 +72,7 @@ def check_standard_arguments(
     context: object = None,
 ) -> PoolArguments:
     """Validate a pool's arguments, raising the same errors as ``multiprocessing.Pool``."""
-    if processes is not None and processes < 1:
-        raise ValueError("Number of processes must be at least 1")
+    check_processes(processes)
     if maxtasksperchild is not None and not (
         isinstance(maxtasksperchild, int) and maxtasksperchild > 0
     ):

@@ -21,7 +21,6 @@ from map_reduce.client.inputs.items.lengths import count_items
 from map_reduce.client.inputs.items.snapshots import ItemSnapshot
 from map_reduce.client.loops import map_loop
 from map_reduce.client.loops.batch_feeder import BatchFeeder
-from map_reduce.client.loops.call_feeder import CallFeeder
 from map_reduce.client.loops.changed_inputs import (
     read_ahead,
     read_on_demand,
@@ -38,12 +37,12 @@ from map_reduce.client.pipeline.changed_variables import capture_variables, chec
 from map_reduce.client.reporting.failures import check_picklable
 from map_reduce.errors import ConfigError, FunctionError
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
 from map_reduce.execution.pipeline import spreading
 from map_reduce.job import Job, Options, Skip
 from map_reduce.messages.calls import CallLimits
 from map_reduce.plan.labels import StepLabel
 from map_reduce.session.cluster import Session
+from map_reduce.util.size_meter import SCALARS
 from map_reduce.util.user_warnings import get_collected_warnings, warning_scope
 
 REPEATED_BYTES_MIN = 1 << 20
@@ -151,7 +150,7 @@ def _needs_single_item_batches(iterables: Sequence[Iterable[Any]], length: int |
     ):
         return True
     first = chain.from_iterable(islice(iterable, SINGLE_ITEMS) for iterable in iterables)
-    return not PLAIN_TYPES.issuperset(map(type, first))
+    return not SCALARS.issuperset(map(type, first))
 
 
 def _find_packages(item: Any) -> set[str]:
@@ -222,6 +221,9 @@ def _start(
     if cache is not None:
         limits = replace(limits, cache_key=cache.key, files=cache.file_rules)
     run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
+    # Imported lazily, because most loops have no call limits.
+    from map_reduce.client.loops.call_feeder import CallFeeder
+
     return map_loop.StartedRun(
         run, CallFeeder(items, run, BatchDependencies(code), cache, equal_items, stand_in), warned
     )

@@ -15,7 +15,6 @@ from map_reduce.client.reporting.idle_slots import Reason
 from map_reduce.messages.stages import StageProgress
 from map_reduce.plan import plan
 from map_reduce.reducers.dicts import _DictReducer
-from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.reducers.ready_made import MEAN, SUM
 from map_reduce.util.plurals import format_count
 
@@ -216,6 +215,9 @@ def _is_sum_or_mean(reducer: object) -> bool:
     """
     if isinstance(reducer, _DictReducer):
         return any(map(_is_sum_or_mean, reducer.parts.values()))
+    # Imported lazily, because every pipeline imports this module.
+    from map_reduce.reducers.figures import FiguresReducer
+
     if isinstance(reducer, FiguresReducer):
         return any(_is_sum_or_mean(figure.reducer) for figure in reducer.figures)
     return reducer is SUM or reducer is MEAN

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from map_reduce.errors import FunctionError
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
+from map_reduce.execution.pipeline.pipeline_program import PipelineProgram
 from map_reduce.fingerprints import describe_change, fingerprint_code
 from map_reduce.fingerprints.sources import MODULE_PART
 from map_reduce.fingerprints.walk import UNKNOWN_PART
 from map_reduce.job import Cache
 from map_reduce.pickling.job_functions import JobFunctions
-from map_reduce.plan.plan import CallItems
+from map_reduce.plan.plan import CallItems, list_parts
 
 
 def _list_cache_key_inputs(given: object) -> list[object]:

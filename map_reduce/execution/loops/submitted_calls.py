@@ -22,14 +22,6 @@ from msgspec.structs import replace
 
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError, shown
-from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
-from map_reduce.execution.diagnostics.error_text import (
-    RECORD_CHARACTERS_MAX,
-    explain_limit,
-    format_error,
-    sanitize_text,
-    user_frames,
-)
 from map_reduce.execution.diagnostics.worker_health import HEALTH, Verdict
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.call_results import CallResultPickler
@@ -151,6 +143,9 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
     try:
         result = function(*arguments, **keywords)
     except BaseException as error:
+        # Imported lazily, because the script imports this module too.
+        from map_reduce.execution.diagnostics.error_causes import is_inline_interruption
+
         # Any error except an interruption of the script is delivered through the call's future.
         if is_inline_interruption(error):
             raise
@@ -232,6 +227,15 @@ def _make_failed_outcome(
 
     ``problem`` describes what went wrong. It is empty if the function itself raised the error.
     """
+    # Imported lazily, because the script imports this module too.
+    from map_reduce.execution.diagnostics.error_text import (
+        RECORD_CHARACTERS_MAX,
+        explain_limit,
+        format_error,
+        sanitize_text,
+        user_frames,
+    )
+
     # Programs catch these errors and continue, so avoid the side effects of a user's __repr__.
     given = shown([*arguments], RECORD_CHARACTERS_MAX, calls_repr=False)[1:].removesuffix("]")
     text = sanitize_text(f"in the call with {given}. ") if given else ""

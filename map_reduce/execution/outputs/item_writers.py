@@ -8,7 +8,6 @@ Except for saved files, all outputs use the format of a job's results: a sequenc
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
@@ -36,7 +35,7 @@ from map_reduce.messages.work import OutputPart
 from map_reduce.plan.places import digest_string
 from map_reduce.system.files import delete_file
 from map_reduce.util.native import compiled, kinds_of
-from map_reduce.util.ordering import IncomparableError, in_order
+from map_reduce.util.ordering import IncomparableError, select_top_k
 from map_reduce.writers.columns import columns_from_names
 
 if TYPE_CHECKING:
@@ -291,8 +290,3 @@ class TopKWriter(ItemWriter):
         self.keys[:] = [None] * len(self.values)
         super().flush()
         return super().finish()
-
-
-def select_top_k(pairs: list[tuple[Any, Any]], count: int, reverse: bool) -> list[tuple[Any, Any]]:
-    """Return the first ``count`` (key, item) pairs of a stable sort. Raises IncomparableError."""
-    return in_order(pairs, itemgetter(0), descending=reverse)[:count]

@@ -7,7 +7,6 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any
 
-from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.plan.plan import FrameFormat, PlanFunction
 from map_reduce.util.schema import Schema
 
@@ -49,6 +48,9 @@ async def _await_and_check(result: Awaitable[Any]) -> Any:
 def _reject_series(result: Any) -> Any:
     """Return the result, unless it is a Series, which could mean either a row or a column."""
     if hasattr(type(result), "to_frame"):
+        # Imported lazily, because the script imports this module too.
+        from map_reduce.execution.diagnostics.error_causes import reject_result
+
         error = TypeError(
             "the function returned a Series, which could be one row or one column. Return a data "
             "frame or a list: [series.to_dict()] for one row of pandas, or series.to_frame() for "

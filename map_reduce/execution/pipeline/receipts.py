@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce.errors import FunctionError, with_article
-from map_reduce.execution.shuffle.serialization import pickling_error
 from map_reduce.plan import plan
 from map_reduce.util.write_calls import writing
 
@@ -39,6 +38,9 @@ def _check_receipt(receipt: Any) -> None:
     If storing the receipt failed later, ``on_bad_record`` would write the items again in a search
     for a bad one. A FunctionError fails the job instead.
     """
+    # Imported lazily, because the script imports this module too.
+    from map_reduce.execution.shuffle.serialization import pickling_error
+
     kind = with_article(type(receipt).__name__)
     if inspect.isgenerator(receipt) or inspect.isawaitable(receipt):
         raise FunctionError(

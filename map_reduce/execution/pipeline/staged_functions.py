@@ -6,11 +6,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from map_reduce.execution.tracking.progress import (
-    RecordSource,
-    return_none,
-)
-from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.plan.labels import StepLabel
 
 if TYPE_CHECKING:
@@ -19,6 +14,8 @@ if TYPE_CHECKING:
     from map_reduce.execution.operations.held_records import HeldItemWatch
     from map_reduce.execution.outputs.part_size import PartSizeMeter
     from map_reduce.execution.pipeline.step_meter import StepMeter
+    from map_reduce.execution.tracking.progress import RecordSource
+    from map_reduce.execution.user_code.functions import LoadedFunctions
     from map_reduce.plan.plan import CallItems, ItemOperation
 
 
@@ -81,7 +78,7 @@ class StageTask(NamedTuple):
     locate: Callable[[], RecordSource]
     trace_step: Callable[[StepLabel, Any], None] | None = None
     end_step: Callable[..., None] = lambda error, has_expanded: None
-    signal_activity: Callable[[], None] = return_none
+    signal_activity: Callable[[], None] = lambda: None
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()
     has_idle_slots: Callable[[], bool] = lambda: False

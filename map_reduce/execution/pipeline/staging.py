@@ -23,16 +23,15 @@ import shutil
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
 
 from map_reduce.execution.outputs.result_writer import ResultWriter
-from map_reduce.execution.pipeline.program import PipelineProgram
+from map_reduce.execution.pipeline.pipeline_program import PipelineProgram
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.saving import partitions
-from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.work import OutputPart
 from map_reduce.plan import plan
@@ -43,6 +42,9 @@ from map_reduce.system.paths import to_extended_folder_path
 from map_reduce.util.running_task import running_task
 from map_reduce.writers.columns import PIPELINE, columns_from_names, name_columns
 from map_reduce.writers.formats import Header, look_up_format, make_packer
+
+if TYPE_CHECKING:
+    from map_reduce.execution.user_code.functions import LoadedFunctions
 
 log = logging.getLogger(__name__)
 

@@ -7,10 +7,10 @@ every node that reads the record builds the same entry.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from map_reduce.dht.records.lease import Lease
 from map_reduce.errors import ProtocolError, shortened
 from map_reduce.messages import (
     Failure,
@@ -22,9 +22,11 @@ from map_reduce.messages import (
     Timeline,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder, msgpack_decoder
-from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState
 from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.redaction import redact, redact_links
+
+if TYPE_CHECKING:
+    from map_reduce.scheduling.jobs.stored_state import JobEnd
 
 STEPS_MIN = 20
 """Steps are dropped from an oversized history entry only while it has more than this many."""
@@ -131,6 +133,10 @@ def entry_from_record(job_id: str, value: bytes | None) -> PastJob | None:
     Raises:
         ProtocolError: the value is not a valid job record.
     """
+    # Imported lazily, because a loop has no record.
+    from map_reduce.dht.records.lease import Lease
+    from map_reduce.scheduling.jobs.stored_state import JobState
+
     lease = Lease.decode(value)
     ending = JobState.decode(lease.payload).ending
     if ending is None or not ending.ended_at_s:

@@ -7,10 +7,12 @@ the number of tasks, or on the time and work of earlier masters.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.messages import TimeLeft
-from map_reduce.scheduling.jobs.ledger import Ledger
+
+if TYPE_CHECKING:
+    from map_reduce.scheduling.jobs.ledger import Ledger
 
 REPORT_S = 1.0
 """Approximate interval between node reports, which limits the precision of time measurements.

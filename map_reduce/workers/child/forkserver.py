@@ -35,6 +35,7 @@ from map_reduce.workers.child.preload import (
     import_public_classes,
     is_fork_safe,
     preload_modules,
+    prepare_workers,
     reseed_generators,
     stop_library_threads,
 )
@@ -60,6 +61,9 @@ SMALL_SCRIPT_FORKS = 2
 
 MANY_FORKS = 8
 """Number of forks after which it pays to import modules that the workers might not need."""
+
+PREPARATION_AGE_S_MAX = 1.0
+"""Maximum age of the preparations that a worker inherits. A cgroup's memory limit can change."""
 
 FORK_PAUSE_S = 0.5
 """Minimum interval between forks while memory is short.
@@ -142,6 +146,7 @@ class ForkServerLoop:
         self._workers: set[_ForkedChild] = set()
         self._oom_guard = _make_oom_guard()
         self._forked_s = 0.0
+        self._prepared_until_s = 0.0
         self._forks = 0
         # Workers by the file descriptor of their handle, until the slot closes that handle.
         self._by_handle: dict[int, _ForkedChild] = {}
@@ -215,7 +220,7 @@ class ForkServerLoop:
             return True
         if message not in (FORK, FORK_WITH_PIPELINES):
             return False
-        self._import_library_modules(with_pipelines=message == FORK_WITH_PIPELINES)
+        self._prepare_fork(with_pipelines=message == FORK_WITH_PIPELINES)
         if len(os.listdir("/proc/self/task")) > 1:
             _exit_unless_fork_safe()
         handle = socket.socket(fileno=descriptors[0])
@@ -226,9 +231,12 @@ class ForkServerLoop:
             os.close(descriptor)
         return True
 
-    def _import_library_modules(self, *, with_pipelines: bool) -> None:
-        """Import optional modules of this library before a fork, so that workers share them."""
+    def _prepare_fork(self, *, with_pipelines: bool) -> None:
+        """Fill caches and import optional modules of this library, so that workers share them."""
         known = len(sys.modules)
+        if time.monotonic() >= self._prepared_until_s:
+            prepare_workers()
+            self._prepared_until_s = time.monotonic() + PREPARATION_AGE_S_MAX
         self._forks += 1
         # Defer these imports, because a small script does not need them. If packages are preloaded,
         # deferring saves comparatively little, so import before the first fork.

@@ -72,7 +72,7 @@ PRELOAD_MEMORY_DIVISOR = 4
 _COMPANIONS = {"pandas": ("numpy", "pyarrow"), "pyarrow": ("numpy", "pyarrow.parquet")}
 """Extra modules to preload with each table package, even if the script has not imported them."""
 
-_PIPELINE_MODULE = "map_reduce.execution.pipeline.program"
+_PIPELINE_MODULE = "map_reduce.execution.pipeline.pipeline_program"
 """A module whose presence in ``sys.modules`` shows that the script runs pipelines."""
 
 AWAITED_FAILURES_MAX = 2

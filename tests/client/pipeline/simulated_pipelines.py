@@ -13,7 +13,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from map_reduce.errors import ClusterError
-from map_reduce.execution.pipeline.program import PipelineProgram
+from map_reduce.execution.pipeline.pipeline_program import PipelineProgram
 from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.job import Job
 from map_reduce.messages import InlineItems, StagePlan

@@ -8,7 +8,7 @@ from planning import ACTION, read
 from map_reduce import ServerInterface
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
 from map_reduce.execution.batches import Batch
-from map_reduce.execution.pipeline.program import PipelineProgram
+from map_reduce.execution.pipeline.pipeline_program import PipelineProgram
 from map_reduce.execution.tracking.work_stealing import RecordWindow, RemainingRecords
 from map_reduce.plan import plan
 from map_reduce.plan.task_boundaries import shows_borders

@@ -37,7 +37,6 @@ from map_reduce.client.pipeline.planning.flows import (
     merge,
     name_stage,
 )
-from map_reduce.client.pipeline.planning.join_planner import JoinPlanner
 from map_reduce.client.pipeline.planning.side_sizes import (
     find_count_only_steps,
     find_observable_orders,
@@ -92,7 +91,7 @@ class PlanWithSources(NamedTuple):
             ``rebalance`` among such steps.
         probe_ratios: the items of ``StageBuilder.probe_ratios``.
 
-    The other flags are as in ``StagePlan`` and ``PipelineProgram``.
+    The other flags are as in ``StagePlan`` and ``ConfiguredPlan``.
     """
 
     plan: PipelinePlan
@@ -188,7 +187,7 @@ class _Planner(StageBuilder):
         self._observable_orders = (
             {*ordered} if keeps_sides else find_observable_orders(ordered, shows_order)
         )
-        self._only_counted = find_count_only_steps(ordered, counts_result=not shows_order)
+        self._find_counted = partial(find_count_only_steps, ordered, counts_result=not shows_order)
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
@@ -288,8 +287,11 @@ class _Planner(StageBuilder):
             case steps.SortStep():
                 return self._plan_sort(step, flow, step.key)
         assert isinstance(step, steps.JoinStep)
+        # Imported lazily, because most pipelines have no join.
+        from map_reduce.client.pipeline.planning.join_planner import JoinPlanner
+
         return JoinPlanner(
-            self, step, step in self._observable_orders, step in self._only_counted
+            self, step, step in self._observable_orders, step in self._find_counted()
         ).add_stages(*inputs)
 
     def _plan_reduction(self, step: steps.ReduceStep) -> plan.ReduceGroups:

@@ -6,7 +6,6 @@ from typing import Any
 
 from map_reduce import reducers
 from map_reduce.client.pipeline import steps
-from map_reduce.execution.pipeline.rows import KeyAndValues, NewColumns
 from map_reduce.plan import plan
 
 ITEM_BYTES = 100
@@ -93,6 +92,9 @@ def _can_make_objects(step: steps.Step) -> bool:
     operation = step.item_operation
     if not isinstance(operation, plan.MapItems):
         return not (operation is None or isinstance(operation, plan.FilterItems))
+    # Imported lazily, because it imports code for the workers.
+    from map_reduce.execution.pipeline.rows import NewColumns
+
     function: Any = operation.function
     if issubclass(type(function), NewColumns):
         return any(map(callable, function.sources))
@@ -120,6 +122,9 @@ def find_observable_orders(ordered: list[steps.Step], shows_order: bool) -> set[
 
 def find_count_only_steps(ordered: list[steps.Step], *, counts_result: bool) -> set[steps.Step]:
     """Return the steps whose items are only counted, by ``count()`` or by ``aggregate``."""
+    # Imported lazily, because it imports code for the workers.
+    from map_reduce.execution.pipeline.rows import KeyAndValues
+
     inspected = set() if counts_result else {ordered[-1]}
     for step in ordered:
         function = steps.get_function(step.item_operation)
