@@ -45,9 +45,9 @@ ENTRY_POINTS = {
 
 LINES_MAX = {
     "server.map": (48_500, 41_000),
-    "Pool": (50_000, 46_500),
+    "Pool": (50_500, 46_500),
     "startup": (67_500, 39_500),
-    "pipeline": (79_000, 61_000),
+    "pipeline": (78_500, 61_000),
 }
 """The maximum number of this library's lines in the script, and in the first worker.
 
@@ -177,4 +177,4 @@ def test_workers_start_before_deferrable_imports() -> None:
 @pytest.mark.skipif(not HAS_FORK_SERVER, reason="each worker imports everything by itself")
 def test_later_workers_start_with_file_readers_preloaded() -> None:
     next_job = "    print(*server.startup([1], loaded, lambda name, ones: 2).result(60))\n"
-    assert "map_reduce.readers.split_reader" in loaded_by(IN_A_WORKER + 2 * next_job)
+    assert "map_reduce.readers.split_reader" in loaded_by(IN_A_WORKER + 4 * next_job)

@@ -125,8 +125,8 @@ def test_library_imports_are_deferred_for_small_scripts(system):
         forkserver.import_public_classes,
     )
     for script, counts in [
-        ([protocol.FORK_WITH_PIPELINES] * 3, [1, 1, 0]),
-        ([protocol.FORK] * 9, [7, 0, 1]),
+        ([protocol.FORK_WITH_PIPELINES] * 5, [1, 1, 0]),
+        ([protocol.FORK] * 9, [5, 0, 1]),
         ([protocol.IMPORT + b"a", protocol.FORK], [1, 0, 0]),
         ([protocol.IMPORT_PIPELINES], [1, 1, 0]),
     ]:

@@ -1,4 +1,5 @@
 """Executes the plan of a pipeline in worker processes.
 
-Start with ``plan/plan.py``, then read ``program.py`` and ``operations/fusion.py``.
+Start with ``plan/plan.py``, then read ``pipeline_program.py``, ``program.py`` and
+``operations/fusion.py``.
 """

@@ -56,8 +56,11 @@ from map_reduce.workers.forkserver_protocol import (
 )
 from map_reduce.workers.oom_guard import OomGuard, find_largest_worker
 
-SMALL_SCRIPT_FORKS = 2
-"""Number of forks that a script with one small job needs: one worker and one spare."""
+SMALL_SCRIPT_FORKS = 4
+"""Number of forks in a script with one small job: two workers, and the spares that replace them.
+
+If these spares caused the optional imports, the script's exit would wait for them.
+"""
 
 MANY_FORKS = 8
 """Number of forks after which it pays to import modules that the workers might not need."""
