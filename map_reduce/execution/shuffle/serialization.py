@@ -30,6 +30,7 @@ from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.pickling.process_state import PreparationError
 from map_reduce.util import hints
 from map_reduce.util.native import compiled
+from map_reduce.util.unpickler import CachingUnpickler
 
 SCALARS: frozenset[type] = frozenset((str, bytes, int, float, bool, type(None)))
 _STRING_TYPES = frozenset((str, bytes))
@@ -104,9 +105,6 @@ def load(
     try:
         if isinstance(data, bytes | memoryview):
             return pickle.loads(data, buffers=buffers)
-        # Imported lazily, because only later stages read stored items.
-        from map_reduce.util.unpickler import CachingUnpickler
-
         return CachingUnpickler(data, buffers=buffers).load()
     except ModuleNotFoundError as error:
         raise kind(
