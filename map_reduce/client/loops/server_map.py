@@ -21,6 +21,7 @@ from map_reduce.client.inputs.items.lengths import count_items
 from map_reduce.client.inputs.items.snapshots import ItemSnapshot
 from map_reduce.client.loops import map_loop
 from map_reduce.client.loops.batch_feeder import BatchFeeder
+from map_reduce.client.loops.call_feeder import CallFeeder
 from map_reduce.client.loops.changed_inputs import (
     read_ahead,
     read_on_demand,
@@ -221,9 +222,6 @@ def _start(
     if cache is not None:
         limits = replace(limits, cache_key=cache.key, files=cache.file_rules)
     run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
-    # Imported lazily, because most loops have no call limits.
-    from map_reduce.client.loops.call_feeder import CallFeeder
-
     return map_loop.StartedRun(
         run, CallFeeder(items, run, BatchDependencies(code), cache, equal_items, stand_in), warned
     )
