@@ -38,12 +38,12 @@ from map_reduce.client.pipeline.changed_variables import capture_variables, chec
 from map_reduce.client.reporting.failures import check_picklable
 from map_reduce.errors import ConfigError, FunctionError
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
 from map_reduce.execution.pipeline import spreading
 from map_reduce.job import Job, Options, Skip
 from map_reduce.messages.calls import CallLimits
 from map_reduce.plan.labels import StepLabel
 from map_reduce.session.cluster import Session
+from map_reduce.util.size_meter import SCALARS
 from map_reduce.util.user_warnings import get_collected_warnings, warning_scope
 
 REPEATED_BYTES_MIN = 1 << 20
@@ -151,7 +151,7 @@ def _needs_single_item_batches(iterables: Sequence[Iterable[Any]], length: int |
     ):
         return True
     first = chain.from_iterable(islice(iterable, SINGLE_ITEMS) for iterable in iterables)
-    return not PLAIN_TYPES.issuperset(map(type, first))
+    return not SCALARS.issuperset(map(type, first))
 
 
 def _find_packages(item: Any) -> set[str]:
