@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from map_reduce.counters import counter, counting, providing_origins
 from map_reduce.errors import FunctionError
 from map_reduce.pickling import torch_settings
+from map_reduce.pickling.gpu_values import dump_result
 
 if TYPE_CHECKING:
     from map_reduce.execution.files.earlier_reads import EarlierReads
@@ -80,7 +81,7 @@ class ServedFunction:
         context: CallContext,
         effects: CallEffects,
     ) -> tuple[Any, bool]:
-        """Return the result and False, or the items of a resulting iterator and True."""
+        """Return the result and False, or the pickled items of a resulting iterator and True."""
         settings = context.torch_settings
         if settings is not None and settings != ServedFunction._torch_settings:
             importlib.import_module("torch")
@@ -95,7 +96,9 @@ class ServedFunction:
             if context.records_files:
                 stack.enter_context(self._recording_files(effects))
             result = self._function(*arguments, **keywords)
-            return ([*result], True) if isinstance(result, Iterator) else (result, False)
+            # A generator can overwrite an item after yielding it.
+            is_iterator = isinstance(result, Iterator)
+            return ([*map(dump_result, result)] if is_iterator else result), is_iterator
 
     @contextmanager
     def _recording_files(self, effects: CallEffects) -> Iterator[None]:

@@ -26,7 +26,7 @@ class GpuFunction(TransparentWrapper):
 
     Attributes:
         token: identifies the function in all processes that load it with the job's functions.
-        is_method: whether its first argument is an instance, which the GPU process keeps.
+        is_method: whether its first argument is an instance, which its later calls can use.
     """
 
     __slots__ = ("is_method", "token")
@@ -90,6 +90,7 @@ def on_gpu(function: Callable[P, T], /) -> Callable[P, T]:
     [2, 4]
 
     The arguments and the result are copied, and CUDA tensors in the result are moved to the host.
+    A change inside an array reaches the caller, and other changes to an argument are an error.
     In the script itself, the function is called directly.
 
     Raises:

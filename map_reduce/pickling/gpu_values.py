@@ -28,6 +28,29 @@ def dump_result(value: object) -> bytes:
         return file.getvalue()
 
 
+def outline_argument(value: object) -> bytes | None:
+    """Return bytes that reveal a change of an argument, or None if it cannot be pickled.
+
+    They omit the contents of arrays in shared memory, and the devices of tensors.
+    """
+    with io.BytesIO() as file:
+        try:
+            _OutlinePickler(file, PROTOCOL).dump(value)
+        except Exception:  # noqa: BLE001  the function can have added any object
+            return None
+        return file.getvalue()
+
+
+class _OutlinePickler(Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if kind.__name__ == "ndarray" and kind.__module__ == "numpy":
+            is_shared = not (value.flags.owndata or type(value.base) is bytes)
+        else:
+            is_shared = kind.__name__ == "Tensor" and kind.__module__ == "torch"
+        return (tuple, (tuple(value.shape),)) if is_shared else super().reducer_override(value)
+
+
 class _ArgumentPickler(Pickler):
     links_memmaps = False
 

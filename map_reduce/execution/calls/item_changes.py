@@ -103,8 +103,8 @@ class ChangeRule(NamedTuple):
         error = FunctionError(
             f"{self.step}: the function changes its argument, but this step can call it with a "
             "copy, or take its result from the cache, so later steps would miss the change. To "
-            "keep the change, use map with the same call limits, and return the changed item. "
-            "Otherwise, change a copy in the function"
+            "keep the change, use map, with any call limits of this step, and return the changed "
+            "item. Otherwise, change a copy in the function"
         )
         return reject_result(error)
 

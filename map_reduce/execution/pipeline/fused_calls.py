@@ -11,6 +11,7 @@ tries the rows one by one, or leaves them to another worker (``skipping/batch_ru
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -23,13 +24,15 @@ from map_reduce.execution.calls.outages import StreakWatch
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.diagnostics.error_frames import release_call_frames
 from map_reduce.execution.diagnostics.worker_health import HEALTH
+from map_reduce.execution.failures import OrderDependenceError
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline.result_rules import build_items, make_picker
 from map_reduce.execution.pipeline.staged_functions import CallCache
-from map_reduce.execution.shuffle.serialization import SCALARS
+from map_reduce.execution.shuffle.serialization import SCALARS, dumps
 from map_reduce.execution.step_failures import CallReport, StepFailure
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.plan import plan
+from map_reduce.util.native import kinds_of
 
 _UNKNOWN_ORIGIN = Origin("", None)
 
@@ -49,6 +52,7 @@ class FusedCalls:
     """The function of a step in one chain. It returns the step's items for a row or a batch.
 
     Args:
+        function: the step's function, inside its order check.
         trace: runs a function for the row or batch, so that a crash can be attributed to it.
 
     Attributes:
@@ -58,11 +62,13 @@ class FusedCalls:
     def __init__(
         self,
         step: FusedStep,
+        function: Callable[[Any], Any],
         cache: CallCache | None,
         trace: Callable[[Any, Callable[[Any], Any], Any], Any],
     ) -> None:
         self.count = StepCount(step.call.label)
         self._step = step
+        self._function = function
         self._cache = cache
         self._trace = trace
         self._pick = make_picker(step.call)
@@ -77,10 +83,10 @@ class FusedCalls:
         if self._is_batched:
             rows = given
             # The function gets its own list, which it can empty.
-            call = BatchCall(0, _UNKNOWN_ORIGIN, self._pick([*rows]))
+            call = BatchCall(0, _UNKNOWN_ORIGIN, self._copy(self._pick([*rows])))
         else:
             rows = [given]
-            call = RecordCall(0, _UNKNOWN_ORIGIN, self._pick(given))
+            call = RecordCall(0, _UNKNOWN_ORIGIN, self._copy(self._pick(given)))
         if self._cache is not None:
             self._cache.restore(call)
         if not call.is_restored:
@@ -99,6 +105,15 @@ class FusedCalls:
         if error := step.results.add(call.result):
             raise error
         return build_items(step.call.rule, rows, results)
+
+    def _copy(self, argument: Any) -> Any:
+        """Return a copy if the row is passed on, since a cached or failed call must not change it.
+
+        A view or an alias could also carry the change into other columns and rows.
+        """
+        kinds = kinds_of(argument) if self._is_batched else {type(argument)}
+        is_safe = self._step.changes is None or kinds <= SCALARS
+        return argument if is_safe else pickle.loads(dumps(argument))
 
     def _call(self, call: RecordCall, given: Any) -> None:
         """Call the user's function for the items that have no result, and cache its results."""
@@ -129,12 +144,12 @@ class FusedCalls:
         try:
             return self._trace(given, self._run_function, call.item), None
         except BaseException as error:
-            if self.count.skipper is None:
+            if self.count.skipper is None or isinstance(error, OrderDependenceError):
                 raise
             return None, error
 
     def _run_function(self, argument: Any) -> Any:
-        result = self._step.call.function(argument)
+        result = self._function(argument)
         return [*result] if is_pickled_as_list(type(result)) else result
 
     def _find_bad_rows(self, call: RecordCall, rows: list[Any]) -> list[Any]:

@@ -18,6 +18,7 @@ from map_reduce.execution.gpu_calls import CallContext
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.gpu_function import GpuFunction
 from map_reduce.pickling.gpu_values import dump_arguments
+from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.system import processes, reject_on_windows
 from map_reduce.util.record_clock import outside_call_timeout
 from map_reduce.util.running_task import running_task
@@ -41,7 +42,8 @@ ALIGNMENT_BYTES = 64
 
 _NO_GPU = (
     "no GPU was found, so the on_gpu functions run on the CPU, in one process for each node. A "
-    "node uses the GPUs in MR_GPUS or CUDA_VISIBLE_DEVICES, or else all NVIDIA GPUs"
+    "node uses the GPUs in MR_GPUS or CUDA_VISIBLE_DEVICES, or else all NVIDIA GPUs. To limit a "
+    "job to the nodes that have one, import the function's module in your script"
 )
 
 
@@ -71,11 +73,10 @@ class GpuCaller:
     ) -> Any:
         """Run the call that ``frame`` has made in a GPU process, and return or raise as it does."""
         name = function.__qualname__
-        bound = int(function.is_method)
         buffers: list[pickle.PickleBuffer] = []
         try:
-            target = dump_arguments((function, *arguments[:bound]))
-            data = dump_arguments((arguments[bound:], keywords), buffers.append)
+            target = dump_arguments(function)
+            data = dump_arguments((arguments, keywords), buffers.append)
         except (pickle.PicklingError, TypeError) as error:
             raise FunctionError(
                 f"the call of {name} cannot be sent to its GPU process: {error}. Create such an "
@@ -84,7 +85,10 @@ class GpuCaller:
         parts = [memoryview(data), *(buffer.raw() for buffer in buffers)]
         files = dict(running_task().shared_files)
         context = CallContext.capture()
-        request = Request(name, target, [], context, files, PROCESS.find_item_number())
+        # A step has no further use for the item that it passes to its function.
+        is_step = str(frame.f_globals.get("__name__")).partition(".")[0] == THIS_LIBRARY
+        checks = function.is_method or not is_step
+        request = Request(name, target, [], context, files, PROCESS.find_item_number(), checks)
         # The node enforces the timeout in the GPU process, where waiting does not count.
         with outside_call_timeout():
             reply = self._send_until_done(request, parts)
@@ -92,7 +96,7 @@ class GpuCaller:
         if reply.is_error:
             raise mark_as_remote(pickle.loads(reply.data))
         result, is_iterator = pickle.loads(reply.data)
-        return iter(result) if is_iterator else result
+        return map(pickle.loads, result) if is_iterator else result
 
     def _send_until_done(self, request: Request, parts: list[memoryview]) -> Reply:
         try:
@@ -184,6 +188,10 @@ class _Channel:
         finally:
             if descriptors:
                 os.close(descriptors[0])
+        for (start, size), part in zip(spans, parts, strict=True):
+            # An array that the function has changed in place. Comparing views is 20 times slower.
+            if not (part.readonly or (data := self._memory[start : start + size]).startswith(part)):
+                part[:] = data
         if reply.is_memory_kept:
             self._memory = None
         return reply

@@ -55,12 +55,13 @@ class Request(NamedTuple):
     """A call. New shared memory is sent as three descriptors: the memory, stdout and stderr.
 
     Attributes:
-        target: the pickled function and instance, or b"" if they are those of the last request
-            with this name.
+        target: the pickled function, or b"" if it is that of the last request with this name.
         spans: the offsets and sizes, in the shared memory, of the pickled arguments and then of
             their buffers.
         shared_files: as in ``RunningTask``. A ``Pool`` has its code there.
         item_number: the item to which log records belong.
+        checks_arguments: whether the caller can use its arguments again, so that a change to their
+            copies would be lost.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Request(NamedTuple):
     context: CallContext
     shared_files: Mapping[str, Path]
     item_number: int | None
+    checks_arguments: bool
 
 
 class Reply(NamedTuple):

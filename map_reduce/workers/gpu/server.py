@@ -15,12 +15,12 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 from map_reduce.errors import FunctionError, WorkerBrokenError
+from map_reduce.execution.diagnostics.error_causes import reject_result
 from map_reduce.execution.diagnostics.error_frames import release_frames
 from map_reduce.execution.diagnostics.error_text import format_error, format_frames
 from map_reduce.execution.diagnostics.symptoms import Symptom, diagnose, find_declaration
@@ -30,7 +30,7 @@ from map_reduce.execution.tracking.progress import ProgressTracker
 from map_reduce.execution.user_code.functions import LoadedFunctions
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.exceptions import pickle_exception
-from map_reduce.pickling.gpu_values import dump_result
+from map_reduce.pickling.gpu_values import dump_result, outline_argument
 from map_reduce.util.running_task import RunningTask, running
 from map_reduce.workers.capture import OutputMarker
 from map_reduce.workers.frames import REPORT_INTERVAL_S, GpuCallsStarted, SetUpFailed
@@ -60,6 +60,7 @@ class _Connection:
         self.functions: dict[str, ServedFunction] = {}
         self._arguments: _Arguments | None = None
         self._copies_arguments = False
+        self._copies: list[bytearray] = []
         self._references = 0
 
     def serve(self, ready: SimpleQueue[_Connection]) -> None:
@@ -94,9 +95,15 @@ class _Connection:
         if arguments is None:
             view = memoryview(self.memory)
             parts: list[Any] = [view[start : start + size] for start, size in self.request.spans]
-            buffers = map(bytearray, parts[1:]) if self._copies_arguments else parts[1:]
-            arguments = pickle.loads(parts[0], buffers=buffers)
+            self._copies = [*map(bytearray, parts[1:])] if self._copies_arguments else []
+            arguments = pickle.loads(parts[0], buffers=self._copies or parts[1:])
         return arguments
+
+    def write_back_copies(self) -> None:
+        """Let the caller see the changes to arrays that were not views of the shared memory."""
+        for (start, size), data in zip(self.request.spans[1:], self._copies, strict=False):
+            self.memory[start : start + size] = data
+        self._copies = []
 
     def check_memory_kept(self) -> bool:
         """Return whether the call has kept an argument, so that its memory must not be reused.
@@ -128,7 +135,7 @@ class GpuServer:
         self._output = output
         self._flush_files = flush_files
         self._ready: SimpleQueue[_Connection] = SimpleQueue()
-        # Workers that send equal pickles share one function, and so one instance of its class.
+        # Workers that send equal pickles share one function.
         self._functions: WeakValueDictionary[bytes, ServedFunction] = WeakValueDictionary()
         self._send_to_node = PROCESS.notify_node
         self._has_failed_set_up = False
@@ -159,6 +166,7 @@ class GpuServer:
                 with suppress(ConnectionError):
                     send_message(connection.socket, reply)
                 raise WorkerBrokenError("a call has left the GPU unusable")
+            connection.write_back_copies()
             # The next call can end this process before the reply has been sent.
             connection.memory[STARTED_OFFSET] = 0
             connection.replies.put(reply._replace(is_memory_kept=connection.check_memory_kept()))
@@ -182,10 +190,7 @@ class GpuServer:
             with running(task), self._prepare_process():
                 if request.target:
                     connection.functions[request.name] = self._load(request.target)
-                call = connection.functions[request.name].call
-                data = _dump_result(
-                    request.name, call(*connection.take_arguments(), request.context, effects)
-                )
+                data = _call(connection, effects)
             # A kernel's failure is only raised by a later wait, which must not be another call's.
             _synchronize()
             self._flush_files()
@@ -201,15 +206,30 @@ class GpuServer:
 
     def _load(self, target: bytes) -> ServedFunction:
         if (served := self._functions.get(target)) is None:
-            function, *instance = pickle.loads(target)
-            served = ServedFunction(partial(function.__wrapped__, *instance))
+            served = ServedFunction(pickle.loads(target).__wrapped__)
             self._functions[target] = served
         return served
 
 
-def _dump_result(name: str, result: object) -> bytes:
+def _call(connection: _Connection, effects: CallEffects) -> bytes:
+    """Run a connection's call, and return its pickled outcome."""
+    request = connection.request
+    name = request.name
+    arguments, keywords = connection.take_arguments()
+    watched = [*arguments, *keywords.values()] if request.checks_arguments else []
+    outlines = [*map(outline_argument, watched)]
+    outcome = connection.functions[name].call(arguments, keywords, request.context, effects)
+    for value, before in zip(watched, outlines, strict=True):
+        if value is not outcome[0] and outline_argument(value) != before:
+            raise reject_result(
+                FunctionError(
+                    f"{name} changes an argument of the type {type(value).__name__}, but its GPU "
+                    "process has only a copy, so the caller would miss the change. Change a copy, "
+                    "or return the argument. Keep a model in a per_worker function, not in self"
+                )
+            )
     try:
-        return dump_result(result)
+        return dump_result(outcome)
     except (pickle.PicklingError, TypeError) as error:
         raise FunctionError(
             f"the result of {name} cannot be sent from its GPU process: {error}. Return arrays, "

@@ -10,7 +10,7 @@ import uuid
 import pytest
 
 from map_reduce import Cache, JsonLines, Options, ServerInterface, counter
-from map_reduce.errors import BadRecordsError, InputError, MapError, WorkerDiedError
+from map_reduce.errors import BadRecordsError, FunctionError, InputError, MapError, WorkerDiedError
 
 pytestmark = pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
 
@@ -33,6 +33,38 @@ def test_rows_need_not_be_picklable_around_the_step(read, batch_size):
     rows = rows.with_column("m", double, "n", batch_size=batch_size, default=None).select("m")
     assert "stage 2" not in str(rows.explain())
     assert rows.collect() == [{"m": 2 * number} for number in range(20)]
+
+
+@pytest.mark.parametrize("batch_size", [None, 1, 8])
+def test_changes_reach_neither_another_column_nor_a_row_with_a_default(read, batch_size):
+    def spoil(given, fails):
+        for cell in given if batch_size else [given]:
+            cell.append("junk")
+        if fails:
+            raise ValueError
+        return [0] * len(given) if batch_size else 0
+
+    rows = read([{"a": [1]}]).assign(b=lambda row: row["a"])
+    added = rows.with_column("m", lambda x: spoil(x, False), "b", batch_size=batch_size)
+    assert added.drop("b").collect() == [{"a": [1], "m": 0}]
+    added = rows.with_column("m", lambda x: spoil(x, True), "a", batch_size=batch_size, default=1)
+    assert added.collect() == [{"a": [1], "b": [1], "m": 1}]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="the order check needs Linux")
+@pytest.mark.parametrize("batch_size", [None, 4])
+def test_result_that_depends_on_earlier_rows_is_rejected(batch_size):
+    seen = []
+
+    def number(given):
+        seen.append(given)
+        return [len(seen)] * len(given) if batch_size else len(seen)
+
+    with ServerInterface("embedded", slots=2, quiet=True) as server:
+        rows = server.read([{"n": n} for n in range(400)])
+        with pytest.raises(FunctionError, match="depends on the items before it"):
+            rows.with_column("m", number, "n", batch_size=batch_size, default=None).collect()
 
 
 def check_random_pipeline(server, seed, folder):

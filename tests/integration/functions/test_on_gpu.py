@@ -172,16 +172,16 @@ def test_chained_loops_and_pools_share_the_gpu(node):
         assert len([*second.imap(locate, first.imap(locate, range(300)))]) == 300
 
 
-def test_method_keeps_its_lazy_model_and_sees_the_changes_of_its_instance(node, tmp_path):
+def test_method_sees_its_instance_and_must_not_change_it(node):
     class Scaler:
         factor = 1
-        model = None
+
+        @on_gpu
+        def load(self, _):
+            self.model = threading.Lock()
 
         @on_gpu
         def scale(self, number, *, offset=0):
-            if self.model is None:
-                note(tmp_path / "loads", self.factor)
-                self.model = threading.Lock()
             return self.factor * number + offset
 
         def rescale(self, number):
@@ -189,8 +189,51 @@ def test_method_keeps_its_lazy_model_and_sees_the_changes_of_its_instance(node, 
             return self.scale(2, offset=1)
 
     assert [*node.map(Scaler().scale, range(200))] == [*range(200)]
-    assert noted(tmp_path / "loads") == ["1"]
     assert [*node.map(Scaler().rescale, range(9))] == [2 * n + 1 for n in range(9)]
+    with pytest.raises(FunctionError, match=r"changes an argument of the type Scaler.*per_worker"):
+        [*node.map(Scaler().load, range(9), default=None)]
+
+
+def test_callable_object_keeps_its_lazy_model(node, tmp_path):
+    class Model:
+        weights = None
+
+        def __call__(self, number):
+            if self.weights is None:
+                note(tmp_path / "loads", "")
+                self.weights = threading.Lock()
+            return number
+
+    first, second = on_gpu(Model()), on_gpu(Model())
+    assert [*node.map(lambda n: first(n) + second(n), range(50))] == [*range(0, 100, 2)]
+    assert len(noted(tmp_path / "loads")) == 2
+
+
+def test_change_to_an_argument_is_returned_or_rejected(node):
+    @on_gpu
+    def annotate(rows, returns=True):
+        for row in rows:
+            row["y"] = 2 * row["x"]
+        return rows if returns else [{**row} for row in rows]
+
+    rows, expected = node.read([{"x": 1}]), [{"x": 1, "y": 2}]
+    assert rows.map_batches(lambda batch: annotate(batch)).collect() == expected
+    assert rows.map_batches(functools.partial(annotate, returns=False)).collect() == expected
+    with pytest.raises(FunctionError, match="changes an argument of the type list"):
+        rows.map_batches(lambda batch: annotate(batch, returns=False) and batch).collect()
+    draw = on_gpu(lambda generator: generator.random())
+    with pytest.raises(FunctionError, match="changes an argument of the type Random"):
+        rows.map(lambda _: draw(random.Random(1))).collect()
+
+
+def test_marked_generator_can_reuse_its_buffer(node):
+    @on_gpu
+    def count(limit):
+        buffer = [0]
+        for buffer[0] in range(limit):
+            yield buffer
+
+    assert [*node.map(lambda n: [one[0] for one in count(n)], [3])] == [[0, 1, 2]]
 
 
 def test_function_that_is_marked_in_a_worker_has_its_own_closure(node):
@@ -281,7 +324,7 @@ def test_kept_and_returned_arguments_are_not_overwritten(node):
     assert all(is_intact and (array == n).all() for n, (array, is_intact) in enumerate(results))
 
 
-def test_arguments_are_views_of_shared_memory_unless_one_is_kept(node):
+def test_arrays_are_views_of_shared_memory_whose_changes_reach_the_caller(node):
     numpy = pytest.importorskip("numpy")
 
     @on_gpu
@@ -295,7 +338,11 @@ def test_arguments_are_views_of_shared_memory_unless_one_is_kept(node):
 
     [(offsets, total)] = node.map(call_repeatedly, [0])
     assert len(offsets) == 1
-    assert offsets.pop() % 64 == total == 0
+    assert (offsets.pop() % 64, total) == (0, 5000)
+    kept = per_worker(list)
+    keep = on_gpu(lambda array: kept().append(array) or array.fill(7))
+    totals = node.map(lambda n: (keep(array := numpy.zeros(n)), array.sum())[1], range(1, 20))
+    assert [*totals] == [7 * n for n in range(1, 20)]
 
 
 def test_tensors_and_settings_of_pytorch_arrive_unchanged(node):
