@@ -18,8 +18,8 @@ FILE_BYTES = 16 << 20
 SAVING_THREADS = 3
 
 
-class Windows(torch.utils.data.Dataset):
-    """Each item is a list of batches, with the indexes of their rows."""
+class Windows:
+    """A dataset, in which each item is a list of batches, with the indexes of their rows."""
 
     def __init__(self, load: Workload) -> None:
         self._load = load

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from inference.events import record_event
+from inference.real import Model
 from inference.workload import Workload, restore_order
 from map_reduce import Options, ServerInterface, on_gpu, per_worker
 
@@ -13,7 +14,7 @@ def run(load: Workload, *, is_marked: bool) -> None:
     """If the model's function is not marked, one worker has the GPU and does everything."""
 
     @per_worker
-    def model() -> Any:
+    def model() -> Model:
         return load.load_model()
 
     def predict(batch: Any) -> Any:

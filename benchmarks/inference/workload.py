@@ -47,8 +47,9 @@ class Workload:
         """The number of items that a worker prepares at a time."""
         return WINDOW if self.by_length else BATCH_SIZES[self.work]
 
-    def load_model(self) -> Any:
-        return self.functions.Model(self.work, self.device, self.source.parent)
+    def load_model(self) -> real.Model:
+        model: real.Model = self.functions.Model(self.work, self.device, self.source.parent)
+        return model
 
     def decode(self, path: str) -> Any:
         record_event()
