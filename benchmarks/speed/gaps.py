@@ -94,8 +94,6 @@ def write_notes(folder: Path, count: int) -> str:
         path = folder / str(number // FILES_PER_FOLDER) / f"{number}.txt"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"some words {number}\n" * 20)
-        # The script also opens the files of the last minute, because they could still grow.
-        os.utime(path, (0, time.time() - 3600))
     return "*/*.txt"
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.column_names import AnySpellingRow, find_name
+from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import no_warnings
 from map_reduce.writers.aligned import TableColumn, cell_text, join_aligned, readable_text
 from map_reduce.writers.columns import (
@@ -66,6 +67,9 @@ class Layout:
         """
         if self.value_names is None and not isinstance(item, tuple):
             return cell_text(item)
+        # Naming the cells would take most of the time, and plain fields need no names.
+        if self.value_names is None and type(item) is tuple and kinds_of(item) == {str}:
+            return escape_newlines("\t".join(item))
         return "\t".join(escape_newlines(cell_text(cell)) for cell in self.to_row(item).values())
 
     def without_empty_key(self, item: Any) -> Any:

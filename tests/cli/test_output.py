@@ -189,3 +189,9 @@ def test_only_a_pipe_receives_control_characters(monkeypatch, style):
 
 def test_error_messages_escape_control_characters():
     assert str(OutputError("a\x1b[2J\n\tb")) == "a\\x1b[2J\n\tb"
+
+
+@pytest.mark.parametrize("fields", [("a",), ("a", ""), ("a\tb", "c\r\nd", "=1"), ("é", "é")])
+def test_plain_fields_are_printed_like_nested_ones(fields):
+    layout = Layout(("x", "x"), None)
+    assert layout.to_line(fields) == layout.to_line((fields,))

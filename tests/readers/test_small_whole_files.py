@@ -95,8 +95,9 @@ def test_changed_file_fails_after_the_files_before_it(tmp_path, is_old, data, er
         next(batches)
 
 
-def test_new_file_can_grow(tmp_path):
-    paths = write_files(tmp_path, [b"one\n", b"two\n"], is_old=False)
+@pytest.mark.parametrize("is_old", [True, False])
+def test_file_can_grow(tmp_path, is_old):
+    paths = write_files(tmp_path, [b"one\n", b"two\n"], is_old=is_old)
     split = plan_one_split(paths)
     with paths[1].open("ab") as log:
         log.write(b"more\n")

@@ -85,23 +85,20 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
 def snapshot_whole_file(path: str, format: TextFormat) -> FileText | None:
     """Return the split for a file that is one record, and that only this machine reads.
 
-    The file is opened only if it is new, because a checksum is needed only if it grows. Returns
-    None if :func:`snapshot_file` has to wait for the file, or to report an error.
+    Returns None if :func:`snapshot_file` has to wait for the file, or to report an error.
     """
     try:
-        status = os.stat(extended := to_extended_path(path))
+        status = os.stat(to_extended_path(path))
         size = status.st_size
         is_new = time.time() - status.st_mtime < RECENT_S
         if not stat.S_ISREG(status.st_mode) or (is_new and not CAN_SEE_WRITERS):
             return None
-        checksum = 0
-        if is_new or not os.access(extended, os.R_OK):
-            # A file object would take twice as long.
-            descriptor = open_descriptor(path, os.O_RDONLY)
-            try:
-                checksum = tail_checksum(read_tail(descriptor, size), status)
-            finally:
-                os.close(descriptor)
+        # The checksum lets the file grow during the job. A file object would take twice as long.
+        descriptor = open_descriptor(path, os.O_RDONLY)
+        try:
+            checksum = tail_checksum(read_tail(descriptor, size), status)
+        finally:
+            os.close(descriptor)
     except OSError:
         return None
     return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, checksum)
