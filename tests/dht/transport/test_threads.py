@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from types import SimpleNamespace
 
 import pytest
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce.dht.transport import threads as threads_module
 from map_reduce.dht.transport.threads import (
@@ -243,7 +242,7 @@ def test_concurrent_map_can_wait_for_running_calls_after_ctrl_c():
         together.wait()
         if threading.current_thread() is caller:
             raise KeyboardInterrupt
-        time.sleep(0.05)
+        take_time(0.05)
         finished.append(item)
 
     with pytest.raises(KeyboardInterrupt):
