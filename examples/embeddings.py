@@ -30,22 +30,24 @@ def model() -> Any:
 
 @on_gpu
 @torch.inference_mode()
-def run_model(ids: Any, mask: Any) -> Any:
-    ids, mask = (torch.from_numpy(array).to(model().device) for array in (ids, mask))
-    states = model()(input_ids=ids, attention_mask=mask).last_hidden_state
-    return torch.nn.functional.normalize((states * mask[..., None]).sum(1)).cpu().numpy()
+def run_model(batches: list[Any]) -> Any:
+    sums = []
+    for batch in batches:
+        inputs = {name: torch.from_numpy(array).to(model().device) for name, array in batch.items()}
+        states = model()(**inputs).last_hidden_state
+        sums.append((states * inputs["attention_mask"][..., None]).sum(1))
+    return torch.nn.functional.normalize(torch.cat(sums)).cpu().numpy()
 
 
 def embed(texts: list[str]) -> Any:
     """Return a unit vector for each text. Texts of similar length share a batch."""
     tokens = tokenizer()(texts, truncation=True, max_length=256)["input_ids"]
     order = numpy.argsort([len(ids) for ids in tokens])
-    vectors = numpy.empty((len(texts), 384), "float32")
+    batches = []
     for start in range(0, len(order), 256):
-        part = order[start : start + 256]
-        batch = tokenizer().pad({"input_ids": [tokens[at] for at in part]}, return_tensors="np")
-        vectors[part] = run_model(batch["input_ids"], batch["attention_mask"])
-    return vectors
+        rows = [tokens[at] for at in order[start : start + 256]]
+        batches.append(dict(tokenizer().pad({"input_ids": rows}, return_tensors="np")))
+    return run_model(batches)[order.argsort()]
 
 
 server = ServerInterface()

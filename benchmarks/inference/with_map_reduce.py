@@ -17,22 +17,27 @@ def run(load: Workload, *, is_marked: bool) -> None:
     def model() -> Model:
         return load.load_model()
 
-    def predict(batch: Any) -> Any:
-        vectors = model().launch(load.functions.stack(batch) if type(batch) is list else batch)()
-        record_event(len(vectors))
+    def predict(values: list[Any]) -> list[Any]:
+        batches = [load.functions.stack(values)] if load.work == "images" else values
+        waits = [model().launch(batch) for batch in batches]
+        vectors = [wait() for wait in waits]
+        record_event(sum(map(len, vectors)))
         return vectors
 
     embed = on_gpu(predict) if is_marked else predict
 
+    def embed_images(images: list[Any]) -> Any:
+        return embed(images)[0]
+
     def embed_texts(texts: list[str]) -> Any:
         indexes, batches = zip(*load.batch_texts(texts), strict=True)
-        return restore_order([*indexes], [*map(embed, batches)])
+        return restore_order([*indexes], embed([*batches]))
 
     with ServerInterface("embedded", slots=load.workers, quiet=True) as server:
         rows = server.read(load.source, options=Options(gpus_per_worker=0 if is_marked else 1))
         if load.work == "images":
             rows = rows.map(lambda row: {"id": row["id"], "value": load.decode(row["value"])})
-        function = embed if load.work == "images" else embed_texts
+        function = embed_images if load.work == "images" else embed_texts
         rows = rows.with_column("vector", function, "value", batch_size=load.window)
         rows.select("id", "vector").save(load.target)
         record_event()
