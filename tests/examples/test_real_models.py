@@ -13,6 +13,12 @@ transformers = pytest.importorskip("transformers")
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
+@pytest.fixture(autouse=True)
+def closed_connections():
+    yield
+    pytest.importorskip("huggingface_hub").close_session()
+
+
 def run_example(name, *arguments):
     command = [sys.executable, f"examples/{name}.py", *arguments]
     return subprocess.check_output(command, cwd=ROOT, env=environment(), text=True)

@@ -127,12 +127,12 @@ def test_finished_jobs_datasets_history_and_saved_files_open(tmp_path, release):
 
 
 PRICES = """
-import sys
+import os, sys
 from decimal import Decimal
 from map_reduce import Options, ServerInterface
 
 def ask(price):
-    return open("answer").read()
+    return os.urandom(8).hex()
 
 prices = [Decimal(sys.argv[1])]
 with ServerInterface("embedded", slots=1, quiet=True) as server:
@@ -146,15 +146,13 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 @pytest.mark.parametrize("release", ["0.5.0", "0.10.0"])
 def test_paid_results_under_former_digests_are_converted(tmp_path, release):
     versions = Versions(tmp_path)
-    (versions.home / "answer").write_text("paid")
-    assert versions.script(release, PRICES, "1.500000000").split() == ["paid"] * 2
-    (versions.home / "answer").write_text("again")
-    assert versions.script(None, PRICES, "1.5").split() == ["paid"] * 2
+    paid = versions.script(release, PRICES, "1.500000000")
+    assert versions.script(None, PRICES, "1.5") == paid
     old = [path for path in tmp_path.glob("cache/*/*/keys/*/*") if has_old_call_results(path.name)]
     assert len(old) >= 2
     for path in old:
         path.unlink()
-    assert versions.script(None, PRICES, "1.5").split() == ["paid"] * 2
+    assert versions.script(None, PRICES, "1.5") == paid
 
 
 DEPLOYMENT = """
