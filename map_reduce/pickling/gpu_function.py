@@ -26,10 +26,9 @@ class GpuFunction(TransparentWrapper):
 
     Attributes:
         token: identifies the function in all processes that load it with the job's functions.
-        is_method: whether its first argument is an instance, which its later calls can use.
     """
 
-    __slots__ = ("is_method", "token")
+    __slots__ = ("token",)
 
     is_used = False
     """Whether the decorator has been applied in this process."""
@@ -39,7 +38,6 @@ class GpuFunction(TransparentWrapper):
             vars(self).update(vars(function))
         self.__wrapped__ = function
         self.token = os.urandom(8).hex()
-        self.is_method = False
 
     def __getattribute__(self, name: str) -> Any:
         if name not in functools.WRAPPER_ASSIGNMENTS:
@@ -52,9 +50,6 @@ class GpuFunction(TransparentWrapper):
             return self.__wrapped__(*arguments, **keywords)
         return PROCESS.call_on_gpu(self, arguments, keywords, sys._getframe(1))
 
-    def __set_name__(self, owner: type, name: str) -> None:
-        self.is_method = True
-
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         if instance is None or not hasattr(type(self.__wrapped__), "__get__"):
             return self
@@ -64,11 +59,11 @@ class GpuFunction(TransparentWrapper):
         # Pickle by name, like a function. The library's picklers send the script's own by value.
         return str(self.__qualname__)
 
-    def __getstate__(self) -> tuple[dict[str, Any], str, bool]:
-        return vars(self), self.token, self.is_method
+    def __getstate__(self) -> tuple[dict[str, Any], str]:
+        return vars(self), self.token
 
-    def __setstate__(self, state: tuple[dict[str, Any], str, bool]) -> None:
-        attributes, self.token, self.is_method = state
+    def __setstate__(self, state: tuple[dict[str, Any], str]) -> None:
+        attributes, self.token = state
         vars(self).update(attributes)
         if PROCESS.is_loading_functions:
             PROCESS.gpu_functions.setdefault(self.token, self)

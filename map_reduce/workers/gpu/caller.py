@@ -18,7 +18,6 @@ from map_reduce.execution.gpu_calls import CallContext
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.gpu_function import GpuFunction
 from map_reduce.pickling.gpu_values import dump_arguments
-from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.system import processes, reject_on_windows
 from map_reduce.util.record_clock import outside_call_timeout
 from map_reduce.util.running_task import running_task
@@ -85,10 +84,7 @@ class GpuCaller:
         parts = [memoryview(data), *(buffer.raw() for buffer in buffers)]
         files = dict(running_task().shared_files)
         context = CallContext.capture()
-        # A step has no further use for the item that it passes to its function.
-        is_step = str(frame.f_globals.get("__name__")).partition(".")[0] == THIS_LIBRARY
-        checks = function.is_method or not is_step
-        request = Request(name, target, [], context, files, PROCESS.find_item_number(), checks)
+        request = Request(name, target, [], context, files, PROCESS.find_item_number())
         # The node enforces the timeout in the GPU process, where waiting does not count.
         with outside_call_timeout():
             reply = self._send_until_done(request, parts)

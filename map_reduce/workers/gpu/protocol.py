@@ -60,8 +60,6 @@ class Request(NamedTuple):
             their buffers.
         shared_files: as in ``RunningTask``. A ``Pool`` has its code there.
         item_number: the item to which log records belong.
-        checks_arguments: whether the caller can use its arguments again, so that a change to their
-            copies would be lost.
     """
 
     name: str
@@ -70,7 +68,6 @@ class Request(NamedTuple):
     context: CallContext
     shared_files: Mapping[str, Path]
     item_number: int | None
-    checks_arguments: bool
 
 
 class Reply(NamedTuple):

@@ -216,7 +216,7 @@ def _call(connection: _Connection, effects: CallEffects) -> bytes:
     request = connection.request
     name = request.name
     arguments, keywords = connection.take_arguments()
-    watched = [*arguments, *keywords.values()] if request.checks_arguments else []
+    watched = [*arguments, *keywords.values()]
     outlines = [*map(outline_argument, watched)]
     outcome = connection.functions[name].call(arguments, keywords, request.context, effects)
     for value, before in zip(watched, outlines, strict=True):

@@ -218,7 +218,12 @@ def test_change_to_an_argument_is_returned_or_rejected(node):
 
     rows, expected = node.read([{"x": 1}]), [{"x": 1, "y": 2}]
     assert rows.map_batches(lambda batch: annotate(batch)).collect() == expected
-    assert rows.map_batches(functools.partial(annotate, returns=False)).collect() == expected
+    assert rows.map_batches(annotate).collect() == expected
+    with pytest.raises(FunctionError, match="changes an argument of the type dict"):
+        rows.filter(on_gpu(lambda row: row.setdefault("y", 1))).collect()
+    lists = node.read([{"tags": ["a"]}])
+    with pytest.raises(FunctionError, match="changes an argument of the type list"):
+        lists.with_column("last", on_gpu(lambda tags: tags.pop()), "tags").collect()
     with pytest.raises(FunctionError, match="changes an argument of the type list"):
         rows.map_batches(lambda batch: annotate(batch, returns=False) and batch).collect()
     draw = on_gpu(lambda generator: generator.random())
