@@ -175,7 +175,7 @@ def reduce_small_file(folder: Path) -> Programs:
 
 @situation
 def large_group(folder: Path) -> Programs:
-    """One group has 70 % of the rows. ``flat_map``, ``rebalance`` and a slow step follow."""
+    """One group has 70 % of the rows. ``flat_map`` and a slow step follow."""
     rows = [{"id": number, "key": 0 if number % 10 < 7 else number % 100} for number in range(2000)]
 
     def members(group: Group) -> list[Row]:
@@ -183,13 +183,29 @@ def large_group(folder: Path) -> Programs:
 
     def ours(server: ServerInterface) -> object:
         flattened = server.read(rows).group_by("key").flat_map(members)
-        return sorted(flattened.rebalance().map(enrich).collect())
+        return sorted(flattened.map(enrich).collect())
 
     def dask(bag: Any) -> object:
         flattened = groups_by_dask(bag, rows).map(members).flatten()
         return sorted(spread(bag, flattened).map(enrich))
 
     return Programs(lambda: [enrich(row) for row in rows], ours, dask)
+
+
+@situation
+def long_lists(folder: Path) -> Programs:
+    """``flat_map`` turns each of two items into a long list, and a slow step follows."""
+
+    def list_rows(key: int) -> list[Row]:
+        return [{"id": number, "key": key} for number in range(1000)]
+
+    return Programs(
+        loop=lambda: [enrich(row) for key in (0, 1) for row in list_rows(key)],
+        ours=lambda server: server.read([0, 1]).flat_map(list_rows).map(enrich).collect(),
+        dask=lambda bag: (
+            spread(bag, spread(bag, [0, 1]).map(list_rows).flatten()).map(enrich).compute()
+        ),
+    )
 
 
 @situation

@@ -126,6 +126,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
         joining: see :data:`Joining`.
         is_shared: whether ``joining`` is set, and idle slots have shared the part's split. It is
             also set if the span's split stands for several parts of a ``Source``.
+        has_deferred: whether the part has items whose last steps must run in the next stage.
     """
 
     records: int
@@ -143,6 +144,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     batched_items: Count = 0
     joining: Joining = ""
     is_shared: bool = False
+    has_deferred: bool = False
 
     @property
     def format(self) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -666,6 +666,18 @@ class LaterSteps(msgspec.Struct, frozen=True):
     items_min: int = 0
 
 
+class Deferral(NamedTuple):
+    """Lets a stage leave its last operations to the next stage (``group_deferral.py``).
+
+    Attributes:
+        position: the number of the stage's ``last_operations`` that are never deferred.
+        is_eager: whether items can be deferred before there is evidence that it pays off.
+    """
+
+    position: int
+    is_eager: bool
+
+
 class PlannedStage(msgspec.Struct, frozen=True):
     """A stage of a pipeline's plan, which makes one pass over its feeds.
 
@@ -685,6 +697,19 @@ class PlannedStage(msgspec.Struct, frozen=True):
         """The operations of all feeds, followed by any that run on the groups of the shuffle."""
         later = self.output.operations if isinstance(self.output, CollectGroups) else ()
         return [*(operation for feed in self.feeds for operation in feed.operations), *later]
+
+    @property
+    def last_operations(self) -> tuple[ItemOperation, ...]:
+        """The operations on the stage's groups, or else those of its last feed."""
+        return (
+            self.output if isinstance(self.output, CollectGroups) else self.feeds[-1]
+        ).operations
+
+    @property
+    def expands_early(self) -> bool:
+        """Whether a feed has a ``flat_map`` that other operations follow."""
+        earlier = (operation for feed in self.feeds for operation in feed.operations[:-1])
+        return any(isinstance(operation, FlatMapItems) for operation in earlier)
 
     @property
     def batch_size(self) -> int:

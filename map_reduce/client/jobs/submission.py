@@ -174,7 +174,7 @@ class PipelineStages(NamedTuple):
             job's id, a function that stores an input block, and a function that stores a block
             that outlives the job.
         is_hidden, source_names, streams, has_loop, begins_small, had_gpus, task_bytes_max,
-            groups_parts: as in :class:`StagePlan`.
+            groups_parts, has_spare_stage: as in :class:`StagePlan`.
         hides_splits: whether the result is independent of the input's split boundaries.
         is_awaited: whether the script blocks until the job finishes, so that its files stay in
             place.
@@ -201,6 +201,7 @@ class PipelineStages(NamedTuple):
     list_keys: Callable[[SplitInput, CachePlan], Mapping[str, bool]] | None = None
     item_options: Options | None = None
     groups_parts: bool = False
+    has_spare_stage: bool = False
 
 
 def submit(
@@ -294,6 +295,7 @@ def submit(
                 had_gpus=stages.had_gpus,
                 task_bytes_max=stages.task_bytes_max,
                 groups_parts=stages.groups_parts,
+                has_spare_stage=stages.has_spare_stage,
             )
             if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
                 # Imported lazily, because few jobs make calls.

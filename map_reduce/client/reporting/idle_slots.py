@@ -42,6 +42,12 @@ class Reason(NamedTuple):
     remedy: str
 
 
+EXPANDED = Reason(
+    "the items from one call of flat_map stay with its worker",
+    "If the steps after flat_map are slow, add rebalance() before them",
+)
+
+
 class IdleWatch:
     """Monitors one job's progress, and decides when to warn about idle slots.
 
@@ -50,6 +56,7 @@ class IdleWatch:
         find_reason: returns why the running tasks are not divided.
         count_free_slots: returns the number of free slots. It queries the nodes, so it is only
             called just before a warning.
+        expands_early: returns whether the running tasks have steps after a ``flat_map``.
     """
 
     def __init__(
@@ -57,13 +64,17 @@ class IdleWatch:
         slots: int,
         find_reason: Callable[[Progress], Reason | None],
         count_free_slots: Callable[[], int],
+        expands_early: Callable[[Progress], bool] = lambda _: False,
     ) -> None:
+        self._expands_early = expands_early
         self._slots = slots
         self._find_reason = find_reason
         self._count_free_slots = count_free_slots
         self._sampled_s = 0.0
         self._records = 0
         self._was_idle = False
+        # How long slots have been idle while a few tasks work on very slow records.
+        self._stuck_s = 0.0
 
     def check(self, progress: Progress) -> str:
         """Record the job's progress, and return a warning if one is due, or else ""."""
@@ -73,23 +84,26 @@ class IdleWatch:
         records = sum(stage.records for stage in progress.stages) or progress.records
         tasks = progress.map_tasks_total - progress.map_tasks_done
         record_s = tasks * interval_s / max(1, records - self._records)
-        is_idle = (
-            progress.phase == "map"
-            and progress.calls is None
-            and 2 * tasks < self._slots
-            and RECORD_S_MIN < record_s < RECORD_S_MAX
+        has_few_tasks = (
+            progress.phase == "map" and progress.calls is None and 2 * tasks < self._slots
         )
+        is_idle = has_few_tasks and RECORD_S_MIN < record_s < RECORD_S_MAX
         stays_idle = is_idle and self._was_idle
         self._sampled_s = progress.elapsed_s
         self._records = records
         self._was_idle = is_idle
+        self._stuck_s = (
+            self._stuck_s + interval_s if has_few_tasks and record_s >= SAMPLE_S else 0.0
+        )
 
         left_s = progress.left.likely_s if progress.left else 0.0
-        if not stays_idle or left_s < max(
-            REMAINING_S_MIN, REMAINING_FRACTION_MIN * progress.elapsed_s
-        ):
-            return ""
-        reason = self._find_reason(progress)
+        notable_s = max(REMAINING_S_MIN, REMAINING_FRACTION_MIN * progress.elapsed_s)
+        reason = None
+        if stays_idle and left_s >= notable_s:
+            reason = self._find_reason(progress)
+        # The remaining time within a record is unknown, so the time so far stands in for it.
+        elif self._stuck_s >= max(2 * SAMPLE_S, notable_s) and self._expands_early(progress):
+            reason = EXPANDED
         if reason is None or 2 * self._count_free_slots() <= self._slots:
             return ""
         return (
@@ -103,6 +117,7 @@ def watch_idle_slots(
     options: Options,
     slots: int,
     find_reason: Callable[[Progress], Reason | None],
+    expands_early: Callable[[Progress], bool] = lambda _: False,
 ) -> IdleWatch | None:
     """Return an :class:`IdleWatch` for a job, or None if idle slots are intended or unavoidable."""
     has_limit = options.workers_per_node or options.gpus_per_worker
@@ -113,4 +128,4 @@ def watch_idle_slots(
         nodes = map(session.query_status, session.last_members)
         return sum(node.slots - node.slots_busy for node in nodes if isinstance(node, NodeStatus))
 
-    return IdleWatch(slots, find_reason, count_free_slots)
+    return IdleWatch(slots, find_reason, count_free_slots, expands_early)

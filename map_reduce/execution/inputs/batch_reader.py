@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import groupby
 from operator import itemgetter
@@ -140,7 +140,7 @@ def _read_result_parts(
             if split.first_index is None:
                 yield Batch(positions, keys, values, file.tell())
             elif split.has_origins:
-                yield from _batch_with_origins(positions, keys, values, file.tell())
+                yield from batch_with_origins(positions, keys, values, file.tell())
             else:
                 numbers = range(split.first_index + position, split.first_index + positions.stop)
                 items = list(zip(keys, values, strict=True)) if keys else values
@@ -148,8 +148,8 @@ def _read_result_parts(
             position = positions.stop
 
 
-def _batch_with_origins(
-    positions: range, origins: list[tuple[str, str, int]], items: list[Any], bytes_in: int
+def batch_with_origins(
+    positions: Sequence[int], origins: list[tuple[str, str, int]], items: list[Any], bytes_in: int
 ) -> Iterator[Batch]:
     """Yield stored items in batches that carry their original files and record numbers."""
     first = 0

@@ -1,25 +1,25 @@
-"""Lets a reduce task leave the steps on its groups to the map tasks of the next stage.
+"""Lets a task leave the steps on its groups, or after a ``flat_map``, to the next stage.
 
-These steps normally run in the task that builds the groups, which can release only whole
-partitions. Map tasks can release single items, so a reduce task *defers* the steps in two cases:
+A task can release only whole partitions or records. In the next stage, each item is a record, which
+any worker can take. So a task *defers* the steps in two cases:
 
-- It has few groups. They are deferred before the first call, because the next stage cannot start
-  until that call has returned.
-- The steps after a ``rebalance()`` have proven slow.
+- It has few groups, and the plan is eager. They are deferred before the first call, because the
+  next stage cannot start until that call has returned.
+- The steps after a ``flat_map`` or a ``rebalance()`` have proven slow.
 
 Deferred items are stored among the finished results, so the order stays the same. The task runs the
 steps itself from the first item that a copy cannot replace: one that is not plain data, or that
 shares a mutable object with another item. It also runs them for each item that its generator still
-refers to. The steps before a ``rebalance()`` are known to have no side effects
-(``planning/deferred_groups.py``).
+refers to. The earlier steps are known to have no side effects (``planning/deferred_groups.py``).
 """
 
 from __future__ import annotations
 
 import io
+import math
 import pickle
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import is_dataclass
 from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
@@ -27,20 +27,30 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.counters import providing_origins
+from map_reduce.execution.batches import NO_ORIGIN_UNIT, Batch
 from map_reduce.execution.current_step import ROWS_READ
 from map_reduce.execution.diagnostics.error_text import describe_key
+from map_reduce.execution.inputs.batch_reader import batch_with_origins
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
+from map_reduce.execution.operations.outlines import iter_values, outline_parts
 from map_reduce.execution.operations.record_steps import ItemStream, StepCount
 from map_reduce.execution.outputs.item_writers import ItemWriter
-from map_reduce.execution.pipeline.later_steps import CHECK_S, SLOW_ITEM_S, TIME_CREDIT_S_MAX
+from map_reduce.execution.pipeline.later_steps import (
+    CHECK_S,
+    SLOW_ITEM_S,
+    TIME_CREDIT_S_MAX,
+    Deferred,
+)
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.shuffle.values_in_use import find_mutable_objects, objects_in_use
 from map_reduce.execution.skipping.reduce_wrappers import FLATTEN_CHUNK_SIZE, reduce_failure
 from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.step_failures import StepFailure
+from map_reduce.messages.work import SHARED_S_MIN
 from map_reduce.pickling import pickler
 from map_reduce.plan.labels import StepLabel
+from map_reduce.plan.plan import Deferral
 
 PARTITION_GROUPS_MAX = 8
 """Maximum number of groups in a task's first partition for the task to defer its groups.
@@ -51,12 +61,23 @@ With more groups, the partitions are similar enough to balance the load.
 GROUP_BYTES_MAX = 16 << 20
 """Maximum pickled size of a deferred group."""
 
+SHORT_LIST_MAX = 200
+"""Maximum length of a list whose items are deferred before their steps are known to be slow."""
+
+UNTIMED_ITEMS_MAX = 250
+"""Maximum number of fast items between two timed ones. Timing an item takes about 0.3 µs."""
+
 STORED_BYTES_PER_S = 50 << 20
 """Assumed rate of storing items. An item is not deferred if that takes longer than its steps."""
 
+_LISTS = frozenset((list, tuple, range))
+
 
 class DeferredItem(NamedTuple):
-    """A pickled item whose remaining steps run in the next stage, along with its group's key."""
+    """A pickled item whose remaining steps run in the next stage.
+
+    The pickle also contains the key of the item's group, or else the location of its record.
+    """
 
     data: bytes
 
@@ -87,47 +108,56 @@ class _BoundedBuffer(io.BytesIO):
         return super().write(data)
 
 
-class GroupDeferrer:
-    """Decides which items of a reduce attempt are deferred.
+class Deferrer:
+    """Decides which items of an attempt are deferred.
 
     Args:
-        position: the number of the groups' steps that are never deferred.
-        count_groups: returns the number of groups in the current partition.
         has_state: returns whether the steps keep state in this process.
 
     Attributes:
-        key: the key of the current group.
+        has_deferred: whether any item has been deferred.
     """
 
-    def __init__(
-        self, position: int, count_groups: Callable[[], int], has_state: Callable[[], bool]
-    ) -> None:
-        self.position = position
-        self.key: Any = None
-        self._count_groups = count_groups
+    def __init__(self, deferral: Deferral, task: StageTask, has_state: Callable[[], bool]) -> None:
+        self.position, self._is_eager = deferral
+        self.has_deferred = False
+        self._task = task
         self._has_state = has_state
+        self._key: Any = None
         self._can_defer = True
-        # The maximum size of a deferred item, or 0 if deferring has not started.
+        self._is_small_group = False
+        self._has_started = False
+        self._is_slow = False
+        # The maximum size of a deferred item, or 0 while items are not deferred.
         self._bytes_max = 0.0
         # The latest results of the earlier flat_map steps, unless they have been checked.
         self._unchecked: dict[int, Any] = {}
+        self._latest: Sized = ()
         self._has_generator = False
         self._obstacles = SpoolObstacles(list)
-        self._has_warmed_up = False
-        # The time spent and the items processed since the last check.
+        # The durations of the timed items since the last check, and their capped sum.
+        self._timings: list[float] = []
         self._spent_s = 0.0
-        self._items = 0
         self._spare_s = 0.0
+
+    def start_group(self, key: Any, values: Any) -> None:
+        self._key = key
+        # Timing each of many small groups would take longer than most steps.
+        is_short = type(values) is list and len(values) <= SHORT_LIST_MAX
+        self._is_small_group = is_short and not self._is_eager
 
     def watch(self, function: ItemFunction) -> ItemFunction:
         """Wrap the function of an earlier ``flat_map``, so that its results can be checked."""
+        unchecked = self._unchecked
+        number = id(function)
 
         def watched(item: Any) -> Any:
             results = function(item)
-            if type(results) in (list, tuple):
-                self._unchecked[id(function)] = results
+            if type(results) in _LISTS:
+                unchecked[number] = self._latest = results
             else:
                 self._has_generator = True
+                self._can_defer &= self._is_eager
             return results
 
         return watched
@@ -139,57 +169,75 @@ class GroupDeferrer:
         holder = rest.get_holder()
 
         def steps(items: Iterable[Any]) -> Iterator[Any]:
-            if not self._can_defer:
+            if self._is_small_group or not self._can_defer:
                 return run(items)
             return chain.from_iterable(self._route(run, iter(items)))
 
         return rest._replace(many=lambda items: holder(steps(items)), steps=steps)
 
     def _route(self, run: ItemStream, items: Iterator[Any]) -> Iterator[Iterable[Any]]:
-        if not self._bytes_max:
-            if self.position:
-                yield run(self._yield_until_slow(items))
+        if self._is_eager and not self._has_started:
+            self._has_started = True
+            if self._task.count_keys() <= PARTITION_GROUPS_MAX:
+                self._start_deferring(GROUP_BYTES_MAX)
+            elif not self.position:
+                self._can_defer = False
+        while self._can_defer:
+            if not self._bytes_max:
+                yield run(chain.from_iterable(self._iter_runs_until_slow(items)))
                 if not self._bytes_max:
                     return
-            elif self._count_groups() <= PARTITION_GROUPS_MAX:
-                self._start_deferring(GROUP_BYTES_MAX)
-            else:
-                self._can_defer = False
-        if self._can_defer:
             # The list holds this function's only reference, which the item's check relies on.
-            while holder := [*islice(items, 1)]:
-                # Later items can still be deferred. The first ones are in use merely because
-                # ``item_watch.py`` watches them.
-                if self._has_generator and self._is_in_use(holder):
-                    yield run(holder)
-                    continue
-                if (deferred := self._try_to_pickle(holder)) is None:
-                    self._can_defer = False
-                    yield run(holder)
-                    break
-                yield (deferred,)
+            elif not (holder := [*islice(items, 1)]):
+                return
+            else:
+                deferred = self._try_to_defer(holder)
+                yield run(holder) if deferred is None else (deferred,)
         yield run(items)
 
-    def _yield_until_slow(self, items: Iterator[Any]) -> Iterator[Any]:
-        """Yield items to the steps, and stop if the steps turn out to be slow."""
+    def _try_to_defer(self, holder: list[Any]) -> DeferredItem | None:
+        """Return the list's item in its stored form, or None if its steps have to run here."""
+        if not self._is_slow and (self._has_generator or len(self._latest) > SHORT_LIST_MAX):
+            self._bytes_max = 0.0
+            return None
+        # Later items can still be deferred. The first ones are in use merely because
+        # ``item_watch.py`` watches them.
+        if not self._can_defer or (self._has_generator and self._is_in_use(holder)):
+            return None
+        deferred = self._try_to_pickle(holder)
+        self._can_defer = deferred is not None
+        self.has_deferred |= self._can_defer
+        return deferred
+
+    def _iter_runs_until_slow(self, items: Iterator[Any]) -> Iterator[Iterable[Any]]:
+        """Yield runs of items to the steps, and stop if the remaining items should be deferred."""
         now = time.perf_counter
+        untimed = 0
         for item in items:
             start_s = now()
-            yield item
-            # The first call can import a package or load a model.
-            if not self._has_warmed_up:
-                self._has_warmed_up = True
-                continue
-            self._spent_s += now() - start_s
-            self._items += 1
-            if self._spent_s > CHECK_S:
-                saved_s = self._items * SLOW_ITEM_S - self._spent_s
-                self._spare_s = min(TIME_CREDIT_S_MAX, self._spare_s + saved_s)
-                if self._spare_s < 0:
-                    self._start_deferring(STORED_BYTES_PER_S * self._spent_s / self._items)
-                    return
-                self._spent_s = 0.0
-                self._items = 0
+            yield (item,)
+            item_s = now() - start_s
+            self._timings.append(item_s)
+            # A single call proves nothing, because it can import a package or load a model.
+            self._spent_s += min(item_s, CHECK_S / 2)
+            if self._spent_s >= CHECK_S and self._check_speed():
+                return
+            untimed = 0 if item_s > SLOW_ITEM_S else min(2 * untimed + 1, UNTIMED_ITEMS_MAX)
+            yield islice(items, untimed)
+
+    def _check_speed(self) -> bool:
+        """Start deferring if the timed items were slow, and return whether they were."""
+        saved_s = len(self._timings) * SLOW_ITEM_S - self._spent_s
+        self._spare_s = min(TIME_CREDIT_S_MAX, max(0.0, self._spare_s) + saved_s)
+        item_s = math.fsum(self._timings) / len(self._timings)
+        self._timings.clear()
+        self._spent_s = 0.0
+        # Workers share short lists well enough by taking whole records.
+        is_wanted = self._task.has_idle_slots() and len(self._latest) * item_s > SHARED_S_MIN
+        self._is_slow = self._spare_s < 0 and (self._is_eager or is_wanted) and self._can_defer
+        if self._is_slow:
+            self._start_deferring(STORED_BYTES_PER_S * item_s)
+        return self._is_slow
 
     def _start_deferring(self, bytes_max: float) -> None:
         self._bytes_max = bytes_max
@@ -207,9 +255,10 @@ class GroupDeferrer:
         can_copy = self._is_independent(holder) if self.position else type(holder[0][1]) is list
         if not can_copy:
             return None
+        owner = self._key if self._task.input is None else self._task.locate()
         try:
             with _BoundedBuffer(self._bytes_max) as buffer:
-                pickler.dump((self.key, holder[0]), _ExactPickler, buffer)
+                pickler.dump((owner, holder[0]), _ExactPickler, buffer)
                 data = buffer.getvalue()
             pickle.loads(data)
         except Exception:  # noqa: BLE001  user classes can raise anything
@@ -223,6 +272,10 @@ class GroupDeferrer:
                 return False
         # A generator can overwrite a file that its item names.
         if self._has_generator and self._obstacles.find(holder):
+            return False
+        # Other items can share a marker, or the variables of a function.
+        contents = (iter_values(content) for _, content in outline_parts(holder).values())
+        if any(type(value) is object or callable(value) for value in chain(*contents)):
             return False
         # A copy of a set can have another order, and an array can be a view.
         parts = find_mutable_objects(holder).values()
@@ -240,8 +293,25 @@ def _are_separate(items: Iterable[Any]) -> bool:
     return True
 
 
+def restore_origins(batches: Iterator[Batch]) -> Iterator[Batch]:
+    """Load the items that map tasks have deferred, and give them the origins of their records."""
+    for batch in batches:
+        if DeferredItem not in map(type, batch.values):
+            yield batch
+            continue
+        origins, items = [], []
+        for number, value in zip(batch.keys, batch.values, strict=True):
+            origin, item = ("", NO_ORIGIN_UNIT, number), value
+            if type(value) is DeferredItem:
+                origin, loaded = load(value.data, "an item of flat_map")
+                item = Deferred(loaded)
+            origins.append(origin)
+            items.append(item)
+        yield from batch_with_origins(batch.positions, origins, items, batch.bytes_in)
+
+
 def resume(fuse: Callable[[StageTask], ItemChain], task: StageTask, rest: ItemChain) -> ItemChain:
-    """Return a chain that finishes the deferred items, and passes all results to ``rest``.
+    """Return a chain that finishes the deferred items of groups, and then runs ``rest``.
 
     Args:
         fuse: returns the chain of the deferred steps.

@@ -126,7 +126,7 @@ def test_failure_of_a_deferred_step_names_its_group(read, fail):
 @pytest.mark.parametrize(
     ("step", "options", "expected"),
     [
-        (lambda _: os.getpid(), {}, {1: 0}),
+        (lambda _: os.getpid(), {}, {1: (0, True)}),
         (lambda group: sum(row["id"] for row in group[1]), {}, {}),
         (lambda _: os.getpid(), {"on_bad_record": "skip"}, {}),
         (lambda _: os.getpid(), {"seed": 1}, {}),
@@ -137,8 +137,8 @@ def test_which_groups_can_be_deferred(read, monkeypatch, step, options, expected
     found = []
     find = deferred_groups.find_deferrals
 
-    def record(*arguments):
-        found.append(find(*arguments))
+    def record(*arguments, **keywords):
+        found.append(find(*arguments, **keywords))
         return found[-1]
 
     monkeypatch.setattr(deferred_groups, "find_deferrals", record)

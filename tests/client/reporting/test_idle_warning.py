@@ -64,6 +64,14 @@ def test_no_idle_warning_if_cause_is_unknown_or_all_slots_are_busy(cluster):
     assert find_warning_time(progress_at, **cluster) is None
 
 
+@pytest.mark.parametrize(("expands_early", "per_s"), [(True, 0), (True, 10), (False, 0)])
+def test_long_record_with_steps_after_flat_map_gets_a_hint(expands_early, per_s):
+    watch = IdleWatch(32, lambda progress: None, lambda: 30, lambda progress: expands_early)
+    texts = [watch.check(progress_at(time_s, per_s=per_s, left_s=None)) for time_s in (3, 6)]
+    assert not texts[0]
+    assert ("add rebalance()" in texts[1]) == (expands_early and not per_s)
+
+
 def test_idle_warning_is_based_on_current_stage():
     watch = IdleWatch(32, lambda progress: REASON, lambda: 31)
     for time_s in 3, 6:

@@ -1,11 +1,12 @@
-"""Decides which steps on groups a reduce task can defer to the next stage.
+"""Decides which steps on groups, or after a ``flat_map``, a task can defer to the next stage.
 
 ``execution/pipeline/group_deferral.py`` explains why and when it does so.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import inspect
+from collections.abc import Container, Sequence
 from typing import Any
 
 from msgspec.structs import astuple, replace
@@ -30,55 +31,90 @@ def find_deferrals(
     rebalances: Sequence[tuple[int, int]],
     inputs: Sequence[AnyInput],
     options: Options,
-) -> dict[int, int]:
-    """Map each stage that can defer steps on groups to the number of steps that it always runs.
+    *,
+    can_end_early: bool,
+) -> dict[int, plan.Deferral]:
+    """Return the stages that can defer steps, by number.
 
     Args:
         rebalances: as in ``PlanWithSources``.
+        can_end_early: whether a stage that is appended for deferred steps runs only if needed.
     """
-    deferrals = {}
+    deferrals: dict[int, plan.Deferral] = {}
     for number, stage in enumerate(pipeline.stages, 1):
-        if not isinstance(stage.output, plan.CollectGroups):
+        has_groups = isinstance(stage.output, plan.CollectGroups)
+        # Deferring then costs nothing unless it happens.
+        is_free = can_end_early and number == len(pipeline.stages)
+        if not (has_groups or (is_free and _is_plain_map(stage, pipeline, deferrals))):
             continue
-        operations = stage.output.operations
+        operations = stage.last_operations
         if not operations or not _can_resume(pipeline, number, options):
             continue
         positions = [at for owner, at in rebalances if owner == number and at < len(operations)]
         if any(positions):
             position = min(filter(None, positions))
-            # Later steps could depend on a side effect, such as a temporary file or a seed.
             if _only_compute(operations[:position]):
-                deferrals[number] = position
-        elif positions or (all(map(_is_small, inputs)) and _calls_other_code(operations)):
-            deferrals[number] = 0
+                deferrals[number] = plan.Deferral(position, is_eager=True)
+        elif positions:
+            deferrals[number] = plan.Deferral(0, is_eager=True)
+        elif _calls_other_code(operations):
+            position = _count_expanding_steps(operations)
+            is_eager = has_groups and all(map(_is_small, inputs))
+            if is_eager or (position and is_free):
+                deferrals[number] = plan.Deferral(position, is_eager)
     return deferrals
 
 
 def with_resuming_stage(
-    pipeline: plan.PipelinePlan, deferrals: dict[int, int]
+    pipeline: plan.PipelinePlan, deferrals: Container[int]
 ) -> plan.PipelinePlan:
     """Append a stage for the deferred steps, if the plan's last stage can defer any."""
     last = len(pipeline.stages)
     if last not in deferrals:
         return pipeline
-    stage = plan.PlannedStage("steps on groups", (plan.Feed(StageInput(last)),), plan.StoreItems())
+    has_groups = isinstance(pipeline.stages[-1].output, plan.CollectGroups)
+    name = "steps on groups" if has_groups else "steps after flat_map"
+    stage = plan.PlannedStage(name, (plan.Feed(StageInput(last)),), plan.StoreItems())
     return plan.PipelinePlan((*pipeline.stages, stage))
 
 
+def _is_plain_map(
+    stage: plan.PlannedStage, pipeline: plan.PipelinePlan, deferrals: Container[int]
+) -> bool:
+    """Return whether a stage stores all results of a single feed, which resumes no other steps."""
+    earlier = stage.feeds[0].input.stage
+    resumes = earlier in deferrals or (earlier and pipeline.stages[earlier - 1].later)
+    stores_all = type(stage.output) is plan.StoreItems and not _counts_records(stage.output)
+    return stores_all and len(stage.feeds) == 1 and not resumes
+
+
+def _count_expanding_steps(operations: Sequence[plan.ItemOperation]) -> int:
+    """Count the steps up to the last ``flat_map`` whose items other workers could take, if any."""
+    count = 0
+    for at, operation in enumerate(operations[:-1], 1):
+        if isinstance(operation, plan.FlatMapItems):
+            if inspect.isgeneratorfunction(operation.function) or not _only_compute(
+                operations[:at]
+            ):
+                break
+            count = at
+    return count
+
+
 def _can_resume(pipeline: plan.PipelinePlan, number: int, options: Options) -> bool:
-    """Return whether the next stage can run a stage's steps on groups without changing results."""
+    """Return whether the next stage can run a stage's last steps without changing results."""
     stage, *later = pipeline.stages[number - 1 :]
-    grouping = replace(stage, feeds=())
-    # Only a reduce task can skip a whole group.
+    deferring = replace(stage, feeds=()) if isinstance(stage.output, plan.Shuffle) else stage
+    # Only the task that reads a group or a record can skip it as a whole.
     if options.skip is not None or number == STAGES_MAX:
         return False
-    if not all(type(operation) in _FUNCTIONS for operation in grouping.operations):
+    if not all(type(operation) in _FUNCTIONS for operation in deferring.operations):
         return False
     readers = [one.output for one in later for feed in one.feeds if feed.input.stage == number]
     # Each reader would call the functions. Limits and origins depend on the stored items' numbers.
     if len(readers) > 1 or any(map(_counts_records, readers)):
         return False
-    return can_start_with_few_tasks(plan.PipelinePlan((grouping, *later)), options)
+    return can_start_with_few_tasks(plan.PipelinePlan((deferring, *later)), options)
 
 
 def _counts_records(output: plan.StageOutput) -> bool:
@@ -107,7 +143,10 @@ def _calls_other_code(operations: Sequence[plan.ItemOperation]) -> bool:
 
 
 def _only_compute(operations: Sequence[plan.ItemOperation]) -> bool:
-    """Return whether the steps provably have no side effects and no state."""
+    """Return whether the steps provably have no side effects and no state.
+
+    Later steps could depend on a side effect, such as a temporary file or a seed.
+    """
     return find_stateless_codes(_list_functions(operations), _open_plan_function) is not None
 
 

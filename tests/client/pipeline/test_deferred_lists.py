@@ -1,0 +1,207 @@
+"""Workers share the slow steps after a ``flat_map``, and the results are those of a plain loop."""
+
+import os
+import random
+import threading
+
+import pytest
+from waiting import eventually, take_time
+
+from map_reduce import Options, ServerInterface, errors, increment, origin
+
+pytestmark = pytest.mark.workers
+
+STAGE = "steps after flat_map"
+PAGES = 60
+
+
+@pytest.fixture(scope="module")
+def read():
+    with ServerInterface("embedded", slots=4, quiet=True) as server:
+        yield server.read
+
+
+def list_pages(document):
+    return [(document, number) for number in range(PAGES)]
+
+
+def start_slowly(page):
+    """Take long for a list's first pages, so that the others are deferred."""
+    take_time(0.03 * (page[1] < 2))
+    return page
+
+
+def test_workers_share_one_list(read, tmp_path, calls):
+    def meet(page):
+        take_time(0.03)
+        if page[1] > 30:
+            (tmp_path / f"{os.getpid()}.pid").touch()
+            eventually(lambda: len([*tmp_path.glob("*.pid")]) >= 2)
+        return page
+
+    pages = read(["a"]).flat_map(list_pages).map(calls.wrap("step", meet))
+    assert pages.collect() == list_pages("a")
+    assert calls.count("step") == PAGES
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rows", [100, 60_000])
+def test_workers_share_one_large_group(read, tmp_path, rows):
+    def meet(number):
+        take_time(0.03 * (number < 100))
+        if 50 < number < 100:
+            (tmp_path / f"{os.getpid()}.pid").touch()
+            eventually(lambda: len([*tmp_path.glob("*.pid")]) >= 2)
+        return number
+
+    groups = read(range(rows)).group_by(lambda number: number < 300)
+    numbers = groups.flat_map(lambda group: group[1] if group[0] else []).map(meet)
+    assert numbers.collect() == [*range(min(rows, 300))]
+
+
+def test_fast_steps_need_no_further_stage(read):
+    pages = read(["a"]).flat_map(list_pages).filter(lambda _: os.getpid())
+    assert pages.collect() == list_pages("a")
+    assert STAGE not in pages.explain()
+
+
+def test_deferred_items_keep_their_origins(read, letters):
+    pages = read(letters).flat_map(list_pages).map(start_slowly).map(lambda _: origin())
+    expected = read(letters).map(lambda _: origin()).collect()
+    assert pages.collect() == [place for place in expected for _ in range(PAGES)]
+    assert STAGE in pages.explain()
+
+
+def test_failure_of_a_deferred_item_names_its_step_and_record(read, letters):
+    pages = read(letters).flat_map(list_pages).map(start_slowly)
+    with pytest.raises(errors.MapError, match=r"step 3, .* at line 2 of .*\('b', 50\)"):
+        pages.map(lambda page: 1 / (page != ("b", 50))).collect()
+
+
+def test_deferred_items_are_counted_once(read):
+    def count(page):
+        increment("pages")
+        return page
+
+    source = read(["a"], options=Options(divide_by_time=True))
+    handle = source.flat_map(list_pages).map(start_slowly).map(count).start()
+    assert handle.collect() == list_pages("a")
+    assert handle.counters == {"pages": PAGES}
+
+
+def test_table_has_the_rows_of_both_stages(read):
+    pytest.importorskip("pandas")
+    numbers = read([200]).flat_map(range)
+
+    def make_row(number):
+        take_time(0.03 * (number >= 100 and number % 50 < 30 and number < 135))
+        return {"id": number}
+
+    assert numbers.map(make_row).to_pandas()["id"].tolist() == [*range(200)]
+
+
+def share_a_list(_):
+    seen = []
+    return [(seen, number) for number in range(PAGES)]
+
+
+def share_a_method(_):
+    seen = []
+    return [(seen.append, number) for number in range(PAGES)]
+
+
+def share_a_closure(_):
+    seen = []
+    return [(lambda: seen, number) for number in range(PAGES)]
+
+
+@pytest.mark.parametrize(
+    ("expand", "get_list"),
+    [
+        (share_a_list, lambda seen: seen),
+        (share_a_method, lambda append: append.__self__),
+        (share_a_closure, lambda get: get()),
+    ],
+)
+def test_items_keep_sharing_an_object(read, expand, get_list):
+    def count_earlier(page):
+        seen = get_list(page[0])
+        seen.append(page[1])
+        return len(seen) - 1
+
+    counts = read(["a"]).flat_map(expand).map(start_slowly).map(count_earlier)
+    assert counts.collect() == [*range(PAGES)]
+
+
+def seed_and_list_pages(document):
+    random.seed(document)
+    return list_pages(document)
+
+
+@pytest.mark.parametrize(
+    "expand",
+    [
+        lambda document: (page for page in list_pages(document)),
+        lambda document: [(threading.Lock(), number) for number in range(PAGES)],
+        lambda document: [(iter(document), number) for number in range(PAGES)],
+        seed_and_list_pages,
+    ],
+    ids=["generator", "lock", "iterator", "side effect"],
+)
+def test_items_stay_in_their_task(read, expand):
+    numbers = read(["a"]).flat_map(expand).map(start_slowly).map(lambda page: page[1])
+    assert numbers.collect() == [*range(PAGES)]
+    assert STAGE not in numbers.explain()
+
+
+def make_random_program(rng):
+    """Return some records, and steps whose first slow calls come at random positions."""
+    records = [(number, rng.choice([0, 1, 40, 300])) for number in range(rng.randint(1, 3))]
+    slow = frozenset(rng.sample(range(3), 2)) | {rng.randrange(40) for _ in range(3)}
+    container = rng.choice([list, list, tuple, iter])
+    # An iterator cannot be copied, so its task runs all later items itself.
+    obstacle = rng.choice([None, None, rng.randrange(40)])
+    modulus = rng.randint(2, 5)
+
+    def expand(record):
+        extras = (iter("") if number == obstacle else [number] for number in range(record[1]))
+        return container([{"id": record[0], "n": n, "x": x} for n, x in enumerate(extras)])
+
+    def work(row):
+        take_time(0.03 * (row["n"] in slow))
+        return row["id"], row["n"], [*row["x"]]
+
+    later = [
+        ("filter", lambda item: item[1] % modulus),
+        ("flat_map", lambda item: [item] * (item[1] % modulus)),
+        ("flat_map", lambda item: ((*item, number) for number in range(2))),
+        ("map", lambda item: (*item, len(item))),
+    ]
+    return records, [("flat_map", expand), ("map", work), *rng.sample(later, rng.randint(0, 3))]
+
+
+def run_as_loop(items, steps):
+    for method, function in steps:
+        if method == "flat_map":
+            items = [result for item in items for result in function(item)]
+        else:
+            items = [*(map if method == "map" else filter)(function, items)]
+    return items
+
+
+@pytest.mark.long
+def test_random_pipelines_equal_a_plain_loop(read, calls):
+    deferred = 0
+    for seed in range(30):
+        records, steps = make_random_program(random.Random(seed))
+        is_grouped = seed % 3 == 0
+        pipeline = read(records)
+        if is_grouped:
+            pipeline = pipeline.group_by(lambda _: 0).flat_map(lambda group: group[1])
+        for at, (method, function) in enumerate(steps):
+            logged = calls.wrap(f"seed{seed}.", function) if at == 1 else function
+            pipeline = getattr(pipeline, method)(logged)
+        assert pipeline.collect() == run_as_loop(records, steps), seed
+        assert calls.count(f"seed{seed}.") == sum(length for _, length in records), seed
+        deferred += STAGE in pipeline.explain()
+    assert deferred
