@@ -127,7 +127,7 @@ class Deferrer:
         self._can_defer = True
         self._is_small_group = False
         self._has_started = False
-        self._is_slow = False
+        self._is_fast = self._is_slow = False
         # The maximum size of a deferred item, or 0 while items are not deferred.
         self._bytes_max = 0.0
         # The latest results of the earlier flat_map steps, unless they have been checked.
@@ -169,7 +169,9 @@ class Deferrer:
         holder = rest.get_holder()
 
         def steps(items: Iterable[Any]) -> Iterator[Any]:
-            if self._is_small_group or not self._can_defer:
+            # Sampling costs fast steps up to a tenth, so pause it while no slot is idle.
+            is_paused = self._is_fast and not (self._is_eager or self._task.has_idle_slots())
+            if is_paused or self._is_small_group or not self._can_defer:
                 return run(items)
             return chain.from_iterable(self._route(run, iter(items)))
 
@@ -223,6 +225,7 @@ class Deferrer:
             if self._spent_s >= CHECK_S and self._check_speed():
                 return
             untimed = 0 if item_s > SLOW_ITEM_S else min(2 * untimed + 1, UNTIMED_ITEMS_MAX)
+            self._is_fast = untimed == UNTIMED_ITEMS_MAX
             yield islice(items, untimed)
 
     def _check_speed(self) -> bool:

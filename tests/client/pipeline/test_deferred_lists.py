@@ -7,7 +7,7 @@ import threading
 import pytest
 from waiting import eventually, take_time
 
-from map_reduce import Options, ServerInterface, errors, increment, origin
+from map_reduce import ServerInterface, counter, errors, origin
 
 pytestmark = pytest.mark.workers
 
@@ -16,9 +16,9 @@ PAGES = 60
 
 
 @pytest.fixture(scope="module")
-def read():
+def server():
     with ServerInterface("embedded", slots=4, quiet=True) as server:
-        yield server.read
+        yield server
 
 
 def list_pages(document):
@@ -78,23 +78,24 @@ def test_failure_of_a_deferred_item_names_its_step_and_record(read, letters):
         pages.map(lambda page: 1 / (page != ("b", 50))).collect()
 
 
-def test_deferred_items_are_counted_once(read):
+def test_deferred_items_are_counted_once(server):
     def count(page):
-        increment("pages")
+        counter("pages").add()
         return page
 
-    source = read(["a"], options=Options(divide_by_time=True))
-    handle = source.flat_map(list_pages).map(start_slowly).map(count).start()
-    assert handle.collect() == list_pages("a")
-    assert handle.counters == {"pages": PAGES}
+    pages = server.read(["a"]).flat_map(list_pages).map(start_slowly).map(count)
+    assert pages.collect() == list_pages("a")
+    assert STAGE in pages.explain()
+    assert server.record(server.history()[0].job_id).counters == {"pages": PAGES}
 
 
+@pytest.mark.long
 def test_table_has_the_rows_of_both_stages(read):
     pytest.importorskip("pandas")
     numbers = read([200]).flat_map(range)
 
     def make_row(number):
-        take_time(0.03 * (number >= 100 and number % 50 < 30 and number < 135))
+        take_time(0.03 * (120 <= number < 135))
         return {"id": number}
 
     assert numbers.map(make_row).to_pandas()["id"].tolist() == [*range(200)]
