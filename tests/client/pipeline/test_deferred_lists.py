@@ -86,7 +86,7 @@ def test_deferred_items_are_counted_once(server):
     pages = server.read(["a"]).flat_map(list_pages).map(start_slowly).map(count)
     assert pages.collect() == list_pages("a")
     assert STAGE in pages.explain()
-    assert server.record(server.history()[0].job_id).counters == {"pages": PAGES}
+    assert server.record(server.history()[0].id).counters == {"pages": PAGES}
 
 
 @pytest.mark.long
