@@ -33,6 +33,7 @@ SETTLING_S = 0.2  # The node replaces its workers after an action, which belongs
 FILES_PER_FOLDER = 500
 VECTOR_LENGTH = 384
 SLOW_CALL_S = 0.0012
+PAGES, PAGE_S, SHARING_SLOTS = 200, 0.05, 8
 
 
 class Program(NamedTuple):
@@ -177,8 +178,36 @@ def make_parquet_programs(setting: Setting) -> Iterator[Program]:
     yield compare(f"{len(few):,} lists of floats from a slow step", few, lambda: few, embed_slowly)
 
 
+def list_pages(document: str) -> list[tuple[str, int]]:
+    return [(document, number) for number in range(PAGES)]
+
+
+def translate(page: Any) -> Any:
+    time.sleep(PAGE_S)
+    return page
+
+
+def make_sharing_programs(setting: Setting) -> Iterator[Program]:
+    """The steps only wait, so the ideal is the time of an equal share of the calls."""
+    if setting.scale == WARM_UP_SCALE:
+        return
+    pages = [*list_pages("a"), *list_pages("b")]
+
+    def wait_for_share() -> Any:
+        time.sleep(PAGE_S * len(pages) / SHARING_SLOTS)
+        return pages
+
+    with ServerInterface("embedded", slots=SHARING_SLOTS, progress=False) as server:
+        documents = server.read(["a", "b"]).flat_map(list_pages)
+        group = server.read(pages).group_by(lambda _: 0).flat_map(lambda group: group[1])
+        for name, items in ("`flat_map` of two items", documents), ("one large group", group):
+            title = f"{len(pages)} slow calls after {name}, {SHARING_SLOTS} slots"
+            yield Program(title, items.map(translate).collect, wait_for_share, "wall 1.6")
+
+
 PARTS: dict[str, Callable[[Setting], Iterable[Program]]] = {
     "groups": make_group_programs,
+    "sharing": make_sharing_programs,
     "files": make_file_programs,
     "parquet": make_parquet_programs,
 }
@@ -218,7 +247,10 @@ def measure_program(program: Program, rounds: int) -> str:
         ours.processor_s / other.processor_s,
         ours.script_s / other.processor_s,
     )
-    cells = (f"{number:.2f}" for number in (other.wall_s, *ratios))
+    cells = [f"{number:.2f}" for number in (other.wall_s, *ratios)]
+    # An alternative that only waits has no processor time to compare with.
+    if other.processor_s < 0.01 * other.wall_s:
+        cells[2:] = "", ""
     return markdown.row(program.name, *cells, program.aim)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from map_reduce.messages.work import Joining
-from map_reduce.plan.plan import PipelinePlan
+from map_reduce.plan.plan import Deferral, PipelinePlan
 
 
 class ConfiguredPlan:
@@ -42,8 +42,11 @@ class ConfiguredPlan:
     watches_state = False
     """Whether a worker stops sharing its records if it observes that the steps keep state."""
 
-    deferrals: Mapping[int, int] = MappingProxyType({})
-    """The stages that can defer steps on groups, with the number of steps that they always run."""
+    deferrals: Mapping[int, Deferral] = MappingProxyType({})
+    """The stages that can defer their last steps."""
+
+    has_spare_stage = False
+    """As in ``StagePlan``."""
 
     shares_small_aggregates = False
     """Whether a stage before ``shared_stages`` is shared if it ends with a small aggregation."""
