@@ -31,7 +31,7 @@ def test_every_input_kind_is_exported_and_documented(kind: type[Files]) -> None:
     name = kind.__name__
     assert getattr(map_reduce, name) is kind
     assert f"{name}(" in (ROOT / "docs/reference/inputs.md").read_text() or kind is Files
-    assert f".. autoclass:: {name}\n" in (ROOT / "docs/reference/python-names.md").read_text()
+    assert f".. autoclass:: {name}\n" in (ROOT / "docs/api/inputs.md").read_text()
 
 
 BINARY = {"parquet", "batches", "bytes", "excel"}
