@@ -14,7 +14,7 @@ The last three run in the interpreter of --peers-python, and take part by defaul
 Each contender is a whole process. Times are medians, and ratios are relative to the first
 contender. The processor time covers all processes, including the ring's. The peak memory is that of
 the largest process. The exit status is 1 if a contender fails, or if its result differs from the
-first contender's. The tables of wall times have the form that benchmarks/results.md uses.
+first contender's.
 """
 
 from __future__ import annotations

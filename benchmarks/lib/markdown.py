@@ -1,4 +1,4 @@
-"""Format times as the Markdown tables of benchmarks/results.md."""
+"""Format times as Markdown tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Format the times of the suite as the Markdown tables of benchmarks/results.md."""
+"""Format the times of the suite as Markdown tables."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from suite import answers, by_hand, draw, table
+from suite import answers, by_hand, table
 from suite.workloads import WORKLOADS
 
 ROOT = Path(__file__).parents[2]
@@ -91,31 +91,3 @@ def test_builtin_workloads_are_excluded_from_main_geometric_mean():
         "| **geometric mean** |  |  | **8.00** | **2.00** |",
         "| range |  |  | 8.00 to 8.00 | 2.00 to 2.00 |",
     ]
-
-
-def test_results_page_has_row_for_every_workload():
-    page = (ROOT / "benchmarks/results.md").read_text(encoding="utf-8")
-    rows = [f"| {workload.title} | `{name}` |" for name, workload in WORKLOADS.items()]
-    assert [row for row in rows if row not in page] == []
-
-
-def test_chart_matches_results_page():
-    """To regenerate the chart, run ``python benchmarks/run.py suite/draw``."""
-    page = draw.PAGE.read_text(encoding="utf-8")
-    assert len([*draw.read_rows(page, "Your own functions")]) == 16
-    assert draw.PICTURE.read_text(encoding="utf-8") == draw.draw(page)
-
-
-def test_chart_divides_ratios_of_the_selected_table():
-    page = "\n\n".join(
-        [
-            "\n## Times",
-            "| program | loop, s | map-reduce |\n| --- | --- | --- |\n| `a` | 9 | 7 |",
-            "| program | loop, s | map-reduce | pandas |\n| --- | --- | --- | --- |\n"
-            "| `b` | 9 | 0.50 | 0.25 |\n| `c` | 9 | 3 | – |\n"
-            "| **geometric mean** |  | **0.50** | **0.25** |",
-        ]
-    )
-    assert draw.read_ratios(page, draw.Comparison("loop", "", "Times")) == [7]
-    pandas = draw.Comparison("pandas", "", "Times", table=1, theirs="pandas")
-    assert draw.read_ratios(page, pandas) == [2]
