@@ -85,6 +85,15 @@ class DeferredItem(NamedTuple):
         return f"the group of {describe_key(key)}"
 
 
+class _ExpandedItem(Deferred):
+    """A deferred result of ``flat_map``. Errors locate its record, whose value is not stored."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<expanded by flat_map>"
+
+
 class _ExactPickler(pickler.Pickler):
     """Rejects iterators and resources, whose copies would behave differently."""
 
@@ -140,7 +149,9 @@ class Deferrer:
         self._can_defer = True
         self._is_small_group = False
         self._has_started = False
-        self._is_fast = self._is_slow = False
+        self._is_fast = False
+        # The time until which the steps count as slow.
+        self._slow_until_s = 0.0
         # The maximum size of a deferred item, or 0 while items are not deferred.
         self._bytes_max = 0.0
         # The latest results of the earlier flat_map steps, unless they have been checked.
@@ -212,7 +223,8 @@ class Deferrer:
 
     def _try_to_defer(self, holder: list[Any]) -> DeferredItem | None:
         """Return the list's item in its stored form, or None if its steps have to run here."""
-        if not self._is_slow and (self._has_generator or len(self._latest) > SHORT_LIST_MAX):
+        is_short = not self._has_generator and len(self._latest) <= SHORT_LIST_MAX
+        if not (self._is_eager and is_short) and time.perf_counter() > self._slow_until_s:
             self._bytes_max = 0.0
             return None
         # Later items can still be deferred. The first ones are in use merely because
@@ -246,14 +258,18 @@ class Deferrer:
         saved_s = len(self._timings) * SLOW_ITEM_S - self._spent_s
         self._spare_s = min(TIME_CREDIT_S_MAX, max(0.0, self._spare_s) + saved_s)
         item_s = math.fsum(self._timings) / len(self._timings)
+        check_s = max(CHECK_S, 2 * min(self._timings))
         self._timings.clear()
         self._spent_s = 0.0
         # Workers share short lists well enough by taking whole records.
         is_wanted = self._task.has_idle_slots() and len(self._latest) * item_s > SHARED_S_MIN
-        self._is_slow = self._spare_s < 0 and (self._is_eager or is_wanted) and self._can_defer
-        if self._is_slow:
+        is_slow = self._spare_s < 0 and (self._is_eager or is_wanted) and self._can_defer
+        if is_slow:
+            # Perhaps only the first calls are slow, and storing an item takes about 25 µs. So time
+            # the steps again once storing has taken twice as long as another check would.
+            self._slow_until_s = time.perf_counter() + 2 * check_s
             self._start_deferring(STORED_BYTES_PER_S * item_s)
-        return self._is_slow
+        return is_slow
 
     def _start_deferring(self, bytes_max: float) -> None:
         self._bytes_max = bytes_max
@@ -317,7 +333,7 @@ def restore_origins(batches: Iterator[Batch]) -> Iterator[Batch]:
             origin, item = ("", NO_ORIGIN_UNIT, number), value
             if type(value) is DeferredItem:
                 origin, loaded = load(value.data, "an item of flat_map")
-                item = Deferred(loaded)
+                item = _ExpandedItem(loaded)
             origins.append(origin)
             items.append(item)
         yield from batch_with_origins(batch.positions, origins, items, batch.bytes_in)

@@ -66,6 +66,17 @@ def test_fast_steps_need_no_further_stage(read):
     assert STAGE not in pages.explain()
 
 
+@pytest.mark.long
+def test_fast_items_after_a_slow_start_stay_in_their_task(read):
+    def locate(number):
+        take_time(0.04 * (number < 3))
+        return number, os.getpid()
+
+    results = read([300_000]).flat_map(range).map(locate).collect()
+    assert [number for number, _ in results] == [*range(300_000)]
+    assert sum(worker == results[0][1] for _, worker in results) > 200_000
+
+
 def test_deferred_items_keep_their_origins(read, letters):
     pages = read(letters).flat_map(list_pages).map(start_slowly).map(lambda _: origin())
     expected = read(letters).map(lambda _: origin()).collect()
@@ -75,7 +86,7 @@ def test_deferred_items_keep_their_origins(read, letters):
 
 def test_failure_of_a_deferred_item_names_its_step_and_record(read, letters):
     pages = read(letters).flat_map(list_pages).map(start_slowly)
-    with pytest.raises(errors.MapError, match=r"step 3, .* at line 2 of .*\('b', 50\)"):
+    with pytest.raises(errors.MapError, match=r"step 3, .* at line 2 of .*got \('b', 50\)"):
         pages.map(lambda page: 1 / (page != ("b", 50))).collect()
 
 
