@@ -69,13 +69,16 @@ class Numerals:
         values = (left, right)
         are_strings = _are_strings(values)
         numbers = None
-        if name not in ("eq", "ne"):
+        is_equality = name in ("eq", "ne")
+        if not is_equality:
             numbers = self.to_numbers(values)
         elif not (are_strings and (is_quoted or left == right or any(map(_CODE.match, values)))):
             # Equality does not need the decimal mark: "1,2" can just as well be a list.
             with suppress(ValueError):
                 numbers = self.to_numbers(values)
-        return self._apply(function, values, numbers, self.is_strict or (is_quoted and are_strings))
+        # Equal numbers can be different strings on purpose, like the versions 1.1 and 1.10.
+        can_be_text = are_strings and (is_quoted or is_equality)
+        return self._apply(function, values, numbers, self.is_strict or can_be_text)
 
     def order(self, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Call ``min``, ``max`` or ``sorted``. Missing values rank last, and no value changes."""
