@@ -82,8 +82,9 @@ class Numerals:
 
     def order(self, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Call ``min``, ``max`` or ``sorted``. Missing values rank last, and no value changes."""
-        values = [*(arguments[0] if len(arguments) == 1 else arguments)]
-        if (numbers := self.to_numbers(values)) is None:
+        iterable = arguments[0] if len(arguments) == 1 else arguments
+        values = [*iterable]
+        if isinstance(iterable, str) or (numbers := self.to_numbers(values)) is None:
             return function(values, **keywords)
         pairs = [*zip(numbers, values, strict=True)]
         present = [pair for pair in pairs if pair[0] == pair[0]]
