@@ -196,3 +196,12 @@ def test_typed_partition_column_that_is_compared_with_text_is_rejected(read, tmp
     assert {row["day"] for row in kept} == {"2026-01-02"}
     read(kept).save(tmp_path / "out", kind.__name__.lower(), partition_by="day")
     assert read(kind(tmp_path / "out")).filter(is_first_day).count() == len(kept)
+
+
+def test_int_partition_is_accepted_beside_a_numeral_for_another_column(read, tmp_path):
+    for month in (1, 2):
+        (tmp_path / f"month={month}").mkdir()
+        (tmp_path / f"month={month}" / "a.csv").write_text("paid\n1\n0\n")
+    rows = read(Csv(tmp_path / "*" / "a.csv"))
+    kept = rows.filter(lambda row: row["month"] == 2 and row["paid"] == "1")
+    assert kept.collect() == [{"paid": "1", "month": 2}]

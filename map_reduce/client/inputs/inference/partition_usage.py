@@ -1,6 +1,7 @@
 """Rejects a function that compares a typed partition column with the text of a folder's name.
 
-In ``row["day"] == "2026-01-02"``, a date would silently equal nothing.
+In ``row["day"] == "2026-01-02"``, a date would silently equal nothing. Ints are not checked,
+because a string such as "1" occurs in code for many other reasons.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def check_partition_comparisons(files: FileInput, functions: tuple[object, ...])
     rows = files.format.rows
     given = dict(rows.partitions or ())
     found = ((name, kind) for name, kind in rows.found_partitions if name not in given)
-    typed = {name: kind for name, kind in found if kind != "str"}
+    typed = {name: kind for name, kind in found if kind not in ("str", "int")}
     if not typed or rows.partitions == ():
         return
     texts = FunctionCode(functions, is_set_up=True).texts
