@@ -61,13 +61,15 @@ class NewTable:
 
     def create(self, connection: sa.Connection, named: Table) -> None:
         """Create the table, which can have a temporary name."""
-        if untyped := [name for name, summary in self.types.items() if not summary.kinds]:
+        backend = get_server_backend(connection)
+        untyped = [name for name, summary in self.types.items() if not summary.kinds]
+        if untyped and "" not in backend.new_types:
             raise OutputError(
                 f"{self.table} was not created, because the type of "
                 f"{', '.join(map(repr, untyped))} is unknown: all values are None or NaN. Create "
                 "the table first, or remove such columns from the rows"
             )
-        types = get_server_backend(connection).choose_types(self.types, self.key)
+        types = backend.choose_types(self.types, self.key)
         columns = [
             sa.Column(name, kind, quote=True, autoincrement=False) for name, kind in types.items()
         ]

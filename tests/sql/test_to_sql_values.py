@@ -243,7 +243,14 @@ def test_nanoseconds_are_rejected(value):
         to_plain(value)
 
 
-@on_every_database
+@on_sqlite
+def test_sqlite_column_of_only_none_keeps_the_types_of_later_values(server, round_trip, db):
+    assert round_trip([None]) == [None]
+    server.read([{"id": 1, "v": 7}, {"id": 2, "v": "007"}]).to_sql(db.url, "t")
+    assert db.run("select v from t order by id") == [(None,), (7,), ("007",)]
+
+
+@on_servers
 def test_column_of_only_none_creates_no_table(round_trip, db):
     with pytest.raises(OutputError, match="type of 'v' is unknown: all values are None"):
         round_trip([None])

@@ -57,7 +57,8 @@ class Backend:
         writer: the class that changes a table, or None if ``to_sql`` is not supported.
         drivers: the drivers to try if a URL names none, and SQLAlchemy's default is missing.
         ignored_parameters: the parameters of a URL that are not passed to the driver.
-        new_types: the type of a new column, for each kind of value.
+        new_types: the type of a new column, for each kind of value. The kind "" means that all
+            values are None. If it is absent, such a column cannot be created.
         new_column: the limits on the values of a new column, whose type is not yet known.
         table_options: SQLAlchemy's options for a new table.
         staging_prefixes: the keywords after CREATE, for a table that need not survive a crash.
@@ -218,8 +219,8 @@ class Backend:
         return types | self.choose_key_types({name: types[name] for name in key})
 
     def choose_type(self, name: str, summary: Summary) -> SqlType:
-        """Return the SQL type for a new column, which is text if all its values are None."""
-        return self.new_types[check_common_kind(name, summary) or "str"]
+        """Return the SQL type for a new column, which is text if its kind has none."""
+        return self.new_types.get(check_common_kind(name, summary), self.new_types["str"])
 
     def choose_key_types(self, key: dict[str, SqlType]) -> dict[str, SqlType]:
         """Adapt the results of :meth:`choose_type` to the columns of a primary key."""

@@ -32,6 +32,15 @@ CACHE_BYTES = 2_000_000
 """The default size of SQLite's page cache. More changes are written to the file before a commit."""
 
 
+class _Untyped(sa.types.UserDefinedType[Any]):
+    """The type of a column that is declared without one, and so stores any value unchanged."""
+
+    cache_ok = True
+
+    def get_col_spec(self, **options: Any) -> str:
+        return ""
+
+
 class Sqlite(Backend):
     """SQLite, whose columns accept any value, and whose lock covers the whole file."""
 
@@ -41,6 +50,7 @@ class Sqlite(Backend):
     writer = SqliteWriter
     new_column = Column(ColumnType("affinity"))
     new_types: ClassVar[Mapping[str, SqlType]] = PORTABLE_TYPES | {
+        "": _Untyped(),
         "Decimal": sa.Numeric(),
         "UUID": sa.Text(),
         "timedelta": sa.Text(),
