@@ -88,6 +88,7 @@ class _Value:
         self.loop = loop
         self.name = f"the per_worker function {maker.__qualname__}"
         self.number = next(_numbers)
+        self.end_number = self.number
         self._store = _stores.get()
         self.failure: SetUpFailed | None = None
         self.task: asyncio.Task[None] | None = None
@@ -172,6 +173,7 @@ class _Value:
                 self.future.set_result(_NONE)
 
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
+        self.end_number = next(_numbers)
         self.is_generator = clean_up is not None
         self.is_file = issubclass(type(result), io.IOBase)
         if clean_up is not None or has_finalizer(type(result)):
@@ -258,7 +260,8 @@ class _Store:
             self.clean_ups.popitem()[1]()
 
     def release(self) -> None:
-        for value in [*self.values.values()][::-1]:
+        # A set-up starts before those that it uses, but ends after them.
+        for value in sorted(self.values.values(), key=lambda one: -one.end_number):
             value.release()
 
     def end_inline_job(self) -> None:

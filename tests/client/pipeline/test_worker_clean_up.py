@@ -347,6 +347,20 @@ def test_contained_cyclic_and_temporary_objects_are_finalized(any_server, tmp_pa
     assert not any(path.is_dir() for path in tmp_path.iterdir())
 
 
+def test_value_is_released_before_one_that_its_set_up_has_used(any_server, tmp_path):
+    class Spool:
+        def __init__(self, folder):
+            self.folder = folder
+
+        def __del__(self):
+            new_path(tmp_path).write_text(str(int(os.path.isdir(self.folder))))
+
+    folder = per_worker(lambda: tempfile.TemporaryDirectory(dir=tmp_path))
+    spools = per_worker(lambda: [Spool(folder().name)])
+    any_server.read(NUMBERS).map(lambda _: len(spools())).count()
+    assert set(read_numbers(tmp_path)) == {1}
+
+
 def test_exit_handler_can_still_fetch_a_returned_value(worker_server, tmp_path):
     @per_worker
     def lines():
