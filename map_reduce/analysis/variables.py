@@ -6,7 +6,7 @@ import dis
 from functools import lru_cache
 from itertools import pairwise
 from types import CodeType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from map_reduce.analysis.bytecode import inner_code
 from map_reduce.analysis.statements import decode, is_subscript, list_variables
@@ -14,6 +14,7 @@ from map_reduce.analysis.statements import decode, is_subscript, list_variables
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _STORES = ("STORE_NAME", "STORE_GLOBAL", "STORE_DEREF")
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
+_KEY_USES = ("STORE_SUBSCR", "BUILD_CONST_KEY_MAP", "CALL_FUNCTION_KW", "CALL_KW")
 
 
 class CallSite(NamedTuple):
@@ -85,3 +86,13 @@ def list_read_parts(code: CodeType) -> tuple[Part, ...]:
             if is_entry or second.opname in ("LOAD_ATTR", "LOAD_METHOD"):
                 found.append(Part(load.argval, second.argval, is_entry))
     return tuple(found)
+
+
+def list_value_constants(code: CodeType) -> list[Any]:
+    """Return the constants that the code loads, except as keys or as the names of keywords."""
+    steps = [step for step in decode(code) if step.opname != "EXTENDED_ARG"]
+    return [
+        load.argval
+        for load, use in pairwise([*steps, steps[-1]])
+        if load.opname.endswith("_CONST") and not (is_subscript(use) or use.opname in _KEY_USES)
+    ]

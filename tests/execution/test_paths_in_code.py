@@ -76,3 +76,11 @@ def test_whole_folder_counts_only_for_a_set_up():
 
 def test_outputs_logs_and_the_working_folder_do_not_count():
     assert FunctionCode(lambda: load(".") and write_notes(), is_set_up=True).list_paths() == []
+
+
+def test_keys_and_keyword_names_are_not_paths():
+    Path("output").touch()
+    code = FunctionCode(lambda ask, text: ask(models=text)["output"])
+    assert (code.list_paths(), code.list_folders()) == ([], [])
+    assert FunctionCode(lambda row: load("output") + row["output"]).list_paths() == ["output"]
+    assert FunctionCode(lambda store: store["notes.txt"]).list_paths() == ["notes.txt"]

@@ -25,6 +25,7 @@ from map_reduce.analysis.bytecode import (
     inner_code,
     list_operands_by_line,
 )
+from map_reduce.analysis.variables import list_value_constants
 from map_reduce.execution.files.named_paths import PATH_CHARACTERS_MAX
 from map_reduce.pickling.ownership import (
     PER_WORKER_MODULE,
@@ -187,7 +188,10 @@ class FunctionCode:
         found += (function.__kwdefaults__ or {}).items()
         for part in inner_code(code):
             literals = [*_iter_literals(part.co_consts)]
-            found += zip(literals, literals, strict=True)
+            values = {*_iter_literals(list_value_constants(part))}
+            # The word in reply["output"] or ask(input=text) names a file only by chance.
+            keys = {*filter(str.isidentifier, literals)} - values
+            found += [(text, os.environ.get(text) if text in keys else text) for text in literals]
             # A module that the function imports itself is not among its globals.
             found += [(name, sys.modules.get(name)) for name in part.co_names]
             self._words.update(part.co_names, literals)
