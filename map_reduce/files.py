@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from map_reduce.errors import ConfigError, InputTypeError
-from map_reduce.util.keyword_hints import with_keyword_hints
 from map_reduce.util.redaction import redact_argument
 
 __all__ = [
@@ -75,7 +74,6 @@ class _RedactedPaths(tuple[str, ...]):
         return repr(tuple(redact_argument(os.fsdecode(path)) for path in self))
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class Files(Generic[_Key, _Record]):
     """Text files as input. Each item is a line, without its line ending.
@@ -189,7 +187,6 @@ def _is_cell_type(kind: object) -> bool:
     return name in others or any(kind is known for known in (int, float, bool, str))
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class Csv(Files[int, _Record]):
     """CSV and TSV files as input. Each item is a row, by default a dict of strings.
@@ -438,7 +435,6 @@ def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
     return names
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class JsonLines(Files[int, Any]):
     """JSON Lines files as input. Each item is the JSON value of one line.
@@ -476,7 +472,6 @@ class JsonLines(Files[int, Any]):
         return {"kind": "json", **self._partition_rows()}
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class JsonArray(Files[int, Any]):
     """Files that each contain a JSON array as input. Each item is an element of an array.
@@ -524,7 +519,6 @@ class JsonArray(Files[int, Any]):
         return {"kind": "array", "part": self.array or "", **self._partition_rows()}
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class Excel(Files[int, dict[str, Any]]):
     """A sheet of Excel workbooks (``.xlsx``) as input. Each item is a row, which is a dict.
@@ -595,7 +589,6 @@ class TableOfAnyKind(Files[int, Any]):
         return {"kind": "detected"}
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class TextRecords(Files[int, str]):
     """Text files with multi-line records as input. Each item is the text of a record.
@@ -681,7 +674,6 @@ def _pattern(begin: object) -> str:
     return f"(?{flags}){compiled.pattern}" if flags else str(compiled.pattern)
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class WholeFiles(Files[str, _Record]):
     """Whole files as input. Each item is the text of a file, or its bytes with ``binary=True``.
@@ -757,7 +749,6 @@ class WholeFiles(Files[str, _Record]):
         return {"kind": "bytes" if self.binary else "whole"}
 
 
-@with_keyword_hints
 @dataclass(frozen=True, init=False, repr=False)
 class Parquet(Files[int, Any]):
     """Parquet, Arrow and Feather files as input. Each item is a row, which is a dict.

@@ -448,13 +448,11 @@ def explain_from_metrics(
     *,
     combines: bool | None,
     tally: Tally = NO_TALLY,
-    import_hint: str = "",
 ) -> Explanation:
     """Build a job's explanation from its measured metrics and its tally.
 
     Args:
         combines: whether the job has a combiner, or None if that is unknown.
-        import_hint: the advice about repeated imports, if any.
     """
     explanation = build_explanation(
         "measured" if progress.phase == "done" else "so far",
@@ -470,7 +468,6 @@ def explain_from_metrics(
     )
     return dataclasses.replace(
         explanation,
-        advice=(*explanation.advice, import_hint) if import_hint else explanation.advice,
         functions=function_times(tally.stacks),
         uploaded_bytes=figures.uploaded_bytes,
         copied_bytes=figures.copied_bytes,

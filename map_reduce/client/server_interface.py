@@ -25,7 +25,6 @@ from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.finalization import ExitToken
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
-from map_reduce.util.keyword_hints import with_keyword_hints
 from map_reduce.util.user_folders import EMBEDDED as EMBEDDED
 from map_reduce.util.user_warnings import warn, warning_scope
 
@@ -75,7 +74,6 @@ DATASET_TTL_S = 86_400.0
 
 
 @with_short_tracebacks
-@with_keyword_hints
 class ServerInterface:
     """Run functions in parallel, on this machine or on a cluster.
 
@@ -197,10 +195,7 @@ class ServerInterface:
                     if self._open_later is not None:
                         self._adopt_session(*self._open_later())
                 return vars(self)[name]
-            from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS, find_hint
-
-            hint = find_hint(name, SERVER_METHOD_HINTS)
-            raise AttributeError(f"'ServerInterface' object has no attribute {name!r}{hint}")
+            return object.__getattribute__(self, name)
 
     @property
     def is_embedded(self) -> bool:

@@ -54,22 +54,6 @@ class FileVisibility(Response, frozen=True, tag="FilesSeen"):
     """
 
 
-class GetRepeatedImports(ClientRequest, frozen=True):
-    """Ask which imports slowed down a job and the preceding jobs. Response: RepeatedImports."""
-
-    job_id: str
-
-
-class RepeatedImports(Response, frozen=True):
-    """The modules that each of several jobs imported, and their fraction of those jobs' time.
-
-    There are no modules if the imports were fast.
-    """
-
-    modules: tuple[str, ...] = ()
-    fraction: float = 0.0
-
-
 class CleanUpWorkers(ClientRequest, frozen=True):
     """Retire a finished job's workers, and ask how their clean-up went. Response: CleanUpStatus.
 

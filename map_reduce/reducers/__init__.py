@@ -42,8 +42,6 @@ The script builds these reducers, and workers call them. To read the source, sta
 
 from __future__ import annotations
 
-import typing as _typing
-
 from map_reduce.reducers.deviation import STDEV as stdev
 from map_reduce.reducers.dicts import as_reducer
 from map_reduce.reducers.quantiles import MEDIAN as median
@@ -79,15 +77,3 @@ __all__ = [
     "sum",
     "top",
 ]
-
-# Type checkers would accept any name if they saw this function.
-if not _typing.TYPE_CHECKING:
-
-    def __getattr__(name: str) -> _typing.NoReturn:
-        message = f"module {__name__!r} has no attribute {name!r}"
-        if name.startswith("_"):
-            raise AttributeError(message)
-        # Imported lazily, because it is needed only after a mistake.
-        from map_reduce.reducers.name_hints import suggest_reducer
-
-        raise AttributeError(f"{message}; {suggest_reducer(name)}")

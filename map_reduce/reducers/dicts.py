@@ -127,14 +127,6 @@ def as_reducer(reduce: Any) -> Any:
 
 def check_reducer(where: str, part: Any) -> Any:
     """Return ``part`` if it is a valid reduce function, and otherwise raise FunctionError."""
-    if isinstance(part, str):
-        # Imported lazily, because it is needed only after a mistake.
-        from map_reduce.reducers.name_hints import suggest_reducer
-
-        raise FunctionError(
-            f"{where} must be a function reduce(key, values) or a built-in reducer, not str "
-            f"({shown(part)}); {suggest_reducer(part)}"
-        )
     if not callable(part):
         raise FunctionError(
             f"{where} must be a function reduce(key, values) or a built-in reducer such as "

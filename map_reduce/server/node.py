@@ -63,7 +63,6 @@ from map_reduce.messages import (
     GetOutput,
     GetPackages,
     GetPastJobs,
-    GetRepeatedImports,
     JobLine,
     KeepPartsAlive,
     ListPastJobs,
@@ -99,7 +98,6 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.master.long_poll import LongPolls
     from map_reduce.server.clustered import ClusterServices
     from map_reduce.server.snapshot import Vitals
-from map_reduce.workers.pool.import_costs import IMPORT_COSTS
 
 log = logging.getLogger(__name__)
 
@@ -402,7 +400,6 @@ class Node:
             GetNewPastJobIds: self.history.news,
             CheckFiles: lambda m: self._check_files(m.files),
             GetPackages: self._describe_packages,
-            GetRepeatedImports: lambda m: IMPORT_COSTS.find_repeated(m.job_id, time.monotonic()),
             CleanUpWorkers: self._clean_up_workers,
             GetNode: lambda m: self._status(with_job_bytes=m.with_job_bytes),
             AcceptNodes: lambda m: self._accept_nodes(),

@@ -8,14 +8,12 @@ from typing import TYPE_CHECKING, Any, cast
 from map_reduce.errors import ConfigError, with_article
 from map_reduce.source import Source
 from map_reduce.sql.extra import require_sqlalchemy
-from map_reduce.util.keyword_hints import with_keyword_hints
 from map_reduce.util.schema import Schema
 
 if TYPE_CHECKING:
     from map_reduce.sql.reading import Query
 
 
-@with_keyword_hints
 class Sql(Source[dict[str, Any]]):
     """The result of a SQL query as input. Each item is a dict, with the driver's types.
 

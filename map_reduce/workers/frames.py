@@ -134,12 +134,10 @@ class Imported(_Frame, frozen=True):
     """Lists the modules that a job's functions imported. Only sent if loading them was slow.
 
     ``variables`` are the environment variables that the job set before these imports.
-    ``seconds`` are the times of the outermost imports (``child/import_sampler.py``).
     """
 
     names: tuple[str, ...]
     variables: dict[str, str | None]
-    seconds: dict[str, float] = {}
 
 
 class Report(_Frame, frozen=True):

@@ -98,20 +98,17 @@ def change_zones(array: Any, kind: Any) -> Any:
         return exact_cast(array, kind)
 
 
-def warn_if_shown_in_utc(schema: Any, consequence: str) -> None:
-    """Warn if a column has an offset that is replaced with UTC, which changes the time of day.
-
-    Args:
-        consequence: a clause that says who sees the times in UTC.
-    """
+def warn_if_shown_in_utc(schema: Any) -> None:
+    """Warn if a Polars frame gets a column in UTC, which changes its times of day."""
     for field in schema:
         for offset in _find_offsets(field.type).values():
             if offset not in _ZONES_BY_OFFSET:
                 warn(
                     f"the column {field.name!r} has the UTC offset {offset}, which Polars rejects, "
-                    f"so {consequence}. The instants are unchanged. To keep the local time of day, "
-                    'convert the times to a named zone with astimezone(ZoneInfo("Area/City"))',
-                    subject=consequence,
+                    "so the Polars frames of map_batches have its times in UTC. The instants are "
+                    "unchanged. To keep the local time of day, convert the times to a named zone "
+                    'with astimezone(ZoneInfo("Area/City"))',
+                    subject="times in UTC",
                 )
                 return
 

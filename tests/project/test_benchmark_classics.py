@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,6 @@ from shared_servers import inline_server, server  # noqa: F401
 
 from classics import data, with_loops, with_map_reduce
 from classics.programs import INPUTS, LONG_SCALES
-from map_reduce.errors import MapReduceWarning
 
 RUN = Path(__file__).parents[2] / "benchmarks/run.py"
 
@@ -24,9 +22,7 @@ def test_map_reduce_program_matches_loop(program, server, tmp_path, monkeypatch)
     path = data.ensure_input(INPUTS[program], tmp_path, scale=0.002)
     expected = getattr(with_loops, program)(path)
     assert expected
-    warns = pytest.warns(MapReduceWarning, match="the input is a list of file names")
-    with warns if program.endswith("block_matrices") else nullcontext():
-        assert data.are_equal(getattr(with_map_reduce, program)(server, path), expected)
+    assert data.are_equal(getattr(with_map_reduce, program)(server, path), expected)
 
 
 @pytest.mark.parametrize("result", [{}, {"a": [1]}, {"a": [2, 0.5]}, {"a": [1, 0.5001]}])

@@ -11,7 +11,7 @@ from reader_helpers import records
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords, WholeFiles
 from map_reduce.client.inputs.inference.tables import as_table
-from map_reduce.errors import InputUnreadableError, MapReduceWarning
+from map_reduce.errors import ConfigError, InputUnreadableError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -228,6 +228,6 @@ def test_warning_raised_as_error_is_not_reported_as_corruption(tmp_path, read):
         read(Files(path))
 
 
-def test_members_argument_without_unpack_causes_warning(archive, read):
-    with pytest.warns(MapReduceWarning, match="no effect"):
+def test_members_argument_without_unpack_is_rejected(archive, read):
+    with pytest.raises(ConfigError, match="unpack=True"):
         read(WholeFiles(archive({"a": "a"}), binary=True, members="a"))

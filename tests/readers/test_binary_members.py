@@ -13,7 +13,7 @@ from map_reduce import WholeFiles
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.inputs.stable.file_splits import plan_stable_splits
-from map_reduce.errors import InputUnreadableError, MapReduceWarning
+from map_reduce.errors import InputUnreadableError
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 
@@ -71,8 +71,7 @@ def test_empty_archive_has_no_records(shard, packing):
 
 def test_without_unpack_an_archive_is_one_record(shard):
     shard.write_bytes(pack(FILES, "tar"))
-    with pytest.warns(MapReduceWarning, match="unpack=True"):
-        found = records(WholeFiles(shard, binary=True, members="*.png"), shard.parent)
+    found = records(WholeFiles(shard, binary=True), shard.parent)
     assert found == [(str(shard), shard.read_bytes())]
 
 

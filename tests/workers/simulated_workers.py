@@ -160,8 +160,6 @@ class World:
         self.now_s = 1000.0
         self.launch = LaunchSettings("node", 0, scratch)
         self.workers = []
-        self.started_jobs = []
-        self.ended_jobs = []
         self.on_start = lambda worker: None
         self.on_message = lambda worker, message: None
         self.in_background = self.is_closed = False
@@ -237,12 +235,6 @@ class World:
 
     def has_packages(self, imports):
         return imports in self.preloaded
-
-    def start_job(self, job):
-        self.started_jobs.append(job)
-
-    def end_job(self, job_id):
-        self.ended_jobs.append(job_id)
 
     def close(self):
         self.is_closed = True

@@ -57,7 +57,6 @@ def test_job_reuses_its_most_recent_live_worker(world):
     assert [workers.take(A) for _ in range(3)] == [second, first, None]
     world.run_background()
     assert reaped([first, second, dead, other]) == [False, False, True, False]
-    assert world.started_jobs == [A, A, A, B]
 
 
 def test_new_worker_gets_lowest_free_number(world):
@@ -174,7 +173,6 @@ def test_finished_job_loses_idle_workers_now_and_busy_workers_on_release(world):
         workers.release(worker)
     world.run_background()
     assert reaped(busy) == [True, True, False]
-    assert world.ended_jobs == ["a", "b"]
 
 
 def test_retire_assigned_selects_by_job_and_idle_time(world):

@@ -300,7 +300,6 @@ def test_stop_kills_running_attempt_and_rescues_its_journals(node, world):
     assert list(node.results) == [2]
     assert entries == [(OPEN_JOURNAL_FILE, OPEN_JOURNAL_FILE), ("7", "7")]
     assert world.workers[0].is_reaped
-    assert world.ended_jobs == ["job"]
 
 
 def test_start_is_tried_three_times(world):
@@ -392,7 +391,6 @@ def test_checks_and_worker_limits_do_not_use_task_slots(world):
     node.pool.stop("other", "map")
     assert [running.attempt.task for running in node.pool.running()] == [0]
     assert node.pool.busy() == 2
-    assert world.ended_jobs == []
 
 
 def test_closed_pool_drops_queue_and_rejects_tasks(node, world):

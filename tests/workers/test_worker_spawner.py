@@ -10,7 +10,6 @@ from map_reduce.workers.exit_status import EXIT_HAS_THREADS
 from map_reduce.workers.frames import Imported
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool import spawner
-from map_reduce.workers.pool.import_costs import ImportCosts
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
 JOB = JobKey("job", b"")
@@ -85,7 +84,6 @@ def servers(monkeypatch):
         "ForkedProcess": FakeFork,
         "InterpreterProcess": FakeInterpreter,
         "HAS_FORK_SERVER": True,
-        "IMPORT_COSTS": ImportCosts(),
         "threading": SimpleNamespace(**vars(spawner.threading) | {"Thread": lambda **_: thread}),
         "sys": SimpleNamespace(modules={}),
         "read_process_memory": lambda pid: 100,
@@ -282,13 +280,3 @@ def test_no_server_is_started_if_system_cannot_fork(servers, monkeypatch):
         report_imports(workers, b"numpy", "a", "b")
         assert start(workers, b"numpy").fork_server is None
     assert not servers
-
-
-def test_import_costs_omit_packages_that_setting_cannot_help(monkeypatch):
-    recorded = {}
-    monkeypatch.setattr(spawner.IMPORT_COSTS, "record", recorded.__setitem__)
-    workers = WorkerSpawner(None)
-    workers.preload_named(["named"])
-    seconds = dict.fromkeys(["numpy", "named", "polars.io", "other"], 1.0)
-    workers.record_slow_imports(JOB, Imported((), {}, seconds))
-    assert recorded == {"job": {"other": 1.0}}

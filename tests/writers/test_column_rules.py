@@ -8,7 +8,6 @@ import pydantic
 import pytest
 
 from map_reduce.errors import OutputError
-from map_reduce.util import user_warnings
 from map_reduce.util.schema import Column, Schema
 from map_reduce.writers.columns import (
     JOB,
@@ -20,7 +19,6 @@ from map_reduce.writers.columns import (
     split_all,
     split_item,
     split_pair,
-    warn_if_spellings_differ,
 )
 
 Point = namedtuple("Point", "x y")
@@ -125,22 +123,3 @@ def test_union_aligns_rows_and_selects_from_rows_of_any_age():
     assert rows == [[1], [None, 2], [4, 3], [5, None]]
     select = union.make_column_selector(parse("0:b 1:a 0:a"))
     assert [*map(select, rows)] == [[item.get("b"), None, item.get("a")] for item in items]
-
-
-def test_different_spellings_warn_unless_one_row_has_both(monkeypatch):
-    texts = []
-    monkeypatch.setattr(user_warnings, "warn", lambda text, subject: texts.append(text))
-    for rows, count in [
-        (["0:id", "0:ID"], 1),
-        (["0:a", "0:id", "0:b 0:ID", "0:ID 0:c"], 1),
-        (["0:id", "0:id 0:ID"], 0),
-        (["0:id 0:ID", "0:b"], 0),
-        (["0:id", "1:ID"], 0),
-    ]:
-        texts.clear()
-        warn_if_spellings_differ(map(parse, rows))
-        assert len(texts) == count, rows
-        union = ColumnUnion()
-        for layout in map(parse, rows):
-            union.add((layout, [*layout]))
-        assert ["column 'id' and others 'ID'" in text for text in texts] == [True] * 2 * count

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from datetime import datetime
 
 import pytest
@@ -64,15 +63,6 @@ def test_appended_times_get_the_offset_of_the_existing_files(inline, tmp_path):
         inline.read([{"time": time}]).save(tmp_path / "out", "parquet", mode="append")
     rows = inline.read(Parquet(tmp_path / "out")).collect()
     assert [row["time"].isoformat() for row in rows] == [TIME.isoformat()] * 2
-
-
-@pytest.mark.parametrize(("offset", "count"), [("-03:30", 1), ("+05:30", 0), ("+02:00", 0)])
-def test_save_warns_once_if_other_programs_see_utc(inline, tmp_path, offset, count):
-    rows = inline.read([{"time": datetime.fromisoformat(f"2026-03-01T09:15{offset}")}] * 3)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", MapReduceWarning)
-        rows.save(tmp_path / "out", "parquet", rows_per_file=1)
-    assert sum("astimezone" in str(one.message) for one in caught) == count
 
 
 @pytest.mark.parametrize(

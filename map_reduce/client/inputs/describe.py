@@ -39,6 +39,7 @@ from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.items.chunking import find_length
 from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput, SourceInput
 from map_reduce.errors import (
+    ConfigError,
     InputEncodingError,
     InputMissingError,
     InputTypeError,
@@ -48,7 +49,6 @@ from map_reduce.files import Csv, Files
 from map_reduce.messages import Rows, TextFormat
 from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method, open_if_stream
 from map_reduce.source import Source
-from map_reduce.util.user_warnings import warn
 
 
 def list_inputs(data: Any) -> Sequence[Any]:
@@ -172,9 +172,9 @@ def describe_input(
             cells, converters = describe_cells(data)
             rows = replace(rows, cells=cells)
         if rows.kind == "bytes" and rows.members:
-            warn(
-                "members= and --members have no effect on the bytes of whole files: map gets each "
-                "archive as it is. For its members, pass WholeFiles(…, binary=True, unpack=True)"
+            raise ConfigError(
+                "members= and --members cannot select from the bytes of whole files. For the "
+                "members of an archive, pass WholeFiles(…, binary=True, unpack=True)"
             )
         text_format = TextFormat(data.encoding, data.errors, rows=rows)
         listed = _list_files(data.paths, text_format, skip_unreadable, names, data.storage_options)
@@ -211,7 +211,6 @@ def describe_input(
         paths = _as_paths(data)
         if paths:
             return _list_files(paths, TextFormat(), skip_unreadable, names)
-        _warn_if_items_are_file_names(data)
         return ItemInput(data, keyed=False, length=len(data))
     try:
         iter(data)
@@ -259,29 +258,6 @@ def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
             "paths themselves, pass str(path)"
         )
     return list(data)
-
-
-def _warn_if_items_are_file_names(data: list[Any] | tuple[Any, ...]) -> None:
-    """Warn if the items are file names, for example from ``glob.glob("*.txt")``.
-
-    The map function would receive the names, and not the contents of the files.
-    """
-    first_items = data[:3]
-    if first_items and all(
-        type(item) is str and "\n" not in item and _is_file(item) for item in first_items
-    ):
-        warn(
-            "the input is a list of file names, so map gets these names, not the lines of the "
-            "files. To read the files, pass Files(*names). If you want the names, pass iter(names)"
-        )
-
-
-def _is_file(path: str) -> bool:
-    try:
-        return os.path.isfile(path)
-    except ValueError:
-        # The path contains a null character.
-        return False
 
 
 def _check_encoding(encoding: str, errors: str) -> None:

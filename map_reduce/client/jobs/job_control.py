@@ -303,7 +303,6 @@ class JobControl(StoredInput):
             status.progress,
             combines=self._combines,
             tally=status.tally,
-            import_hint=self._monitor.find_import_hint(),
         )._with_types(self._inferred_types)
 
     def logs(self) -> list[LogLine]:
@@ -588,7 +587,7 @@ class JobControl(StoredInput):
         time_s = self._monitor.timer.duration_s(status.progress)
         bar = self._monitor.new_bar()
         if self._summarize is None:
-            bar.summarize(status, time_s, noun, rows, self._session)
+            bar.summarize(status, time_s, noun, rows)
             if self._suggests_per_item and bar.is_shown and status.failure is None:
                 from map_reduce.client.reporting import per_item_hint
 

@@ -187,13 +187,6 @@ class JobMonitor:
         with self.new_bar() as bar:
             return self.wait_for_update(start_s, timeout_s, bar, stop=stop)
 
-    def find_import_hint(self) -> str:
-        """Return the advice about imports that the job's workers have repeated, or ""."""
-        # Imported lazily, because only explain() needs it.
-        from map_reduce.client.reporting.import_hint import find_import_hint
-
-        return find_import_hint(self._session, self._job_id)
-
     def new_bar(self) -> ProgressBar:
         return ProgressBar(self._name, self._show_progress, self._reported_failures)
 

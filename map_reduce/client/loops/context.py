@@ -49,7 +49,7 @@ class LoopContext(NamedTuple):
                 if subject not in warned:
                     warn(text, subject=subject)
         bar = ProgressBar(state.name, self.show_progress)
-        bar.summarize(state, state.progress.elapsed_s, "item", session=self.session)
+        bar.summarize(state, state.progress.elapsed_s, "item")
         if log.isEnabledFor(self.report_level) and not bar.is_due(state.progress.elapsed_s):
             from map_reduce.client.explain import JobReport
 

@@ -42,7 +42,6 @@ from map_reduce.job import Options, Skip
 from map_reduce.messages import InlineItems
 from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 from map_reduce.messages.tally import Failures
-from map_reduce.session.cluster import Session
 from map_reduce.util.plurals import format_count
 from map_reduce.util.user_warnings import warning_scope
 
@@ -114,7 +113,7 @@ def map_in_windows(
         )
     rate_per_s = policy.rate_per_s if policy else 0.0
     loop = WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
-    new_bar = partial(WindowBar, name, runner.show_progress, length, runner.session)
+    new_bar = partial(WindowBar, name, runner.show_progress, length)
     # Appending to a list invalidates its last cached chunk, so keep chunks as short as possible.
     chunk_items = runner.session.cluster.items_per_chunk if policy else 1
     on_end = watch_for_missed_items(name, iterables, reads_ahead=False)
@@ -124,16 +123,12 @@ def map_in_windows(
 class WindowBar(ProgressBar):
     """A progress bar that spans all of a loop's windows, and prints a single summary."""
 
-    def __init__(
-        self, name: str, shown: bool | None, length: int | None, session: Session | None = None
-    ) -> None:
+    def __init__(self, name: str, shown: bool | None, length: int | None) -> None:
         super().__init__(name, shown)
-        self._session = session
         self.window = range(0)
         self._length = length
         self._start_s = time.monotonic()
         self._summary = RunSummary()
-        self._last_job_id = ""
         self.suggests_per_item = False
         """Whether a window has repeated work that ``Cache(per_item=True)`` could reuse."""
         self._remapping_s = 0.0
@@ -153,7 +148,6 @@ class WindowBar(ProgressBar):
     def add_job(self, job: JobStatus, time_s: float) -> None:
         """Add a window's finished job to the summary."""
         self._summary = self._summary.plus(RunSummary.of(job, time_s))
-        self._last_job_id = job.job_id
         if self.suggests_per_item:
             self._remapping_s += measure_mapping(job, time_s)
         if job.failure is not None:
@@ -162,7 +156,6 @@ class WindowBar(ProgressBar):
     def summarize_all(self, *, is_done: bool) -> None:
         if self.is_due(time_s := time.monotonic() - self._start_s):
             print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
-            self._print_import_hint(self._session, self._last_job_id)
             if is_done:
                 print_per_item_hint(self._remapping_s)
 

@@ -169,3 +169,22 @@ def merge_options(one: Options, other: Options) -> Options:
                 "options apply to the whole pipeline; give both the same value"
             )
     return Options(**merged)
+
+
+def reject_model_class(function: object, method: str = "map_batches") -> None:
+    """Raise FunctionError if a method on batches is given a class with callable instances.
+
+    Ray Data accepts such a class for a model. A class whose constructor can turn a batch into items
+    is accepted like any other function.
+    """
+    if not isinstance(function, type) or type(function).__call__ is not type.__call__:
+        return
+    defined = {name for base in function.__mro__[:-1] for name in vars(base)}
+    gives_items = {"__new__", "__iter__", "__getitem__", "__await__", "__arrow_c_stream__"}
+    if "__call__" in defined and not defined & gives_items:
+        name = function.__name__
+        raise FunctionError(
+            f"{method} needs a function, but {name} is a class. To make one instance in each "
+            f"worker, write get_model = per_worker(lambda: {name}()) and "
+            f"{method}(lambda batch: get_model()(batch))"
+        )

@@ -111,7 +111,6 @@ def with_last_run(planned: PlanText, last: LastRun | None) -> PlanText:
         status.progress,
         combines=None,
         tally=status.tally,
-        import_hint=last.monitor.find_import_hint(),
     )
     job_s = status.progress.elapsed_s
     heading = (

@@ -38,7 +38,7 @@ from map_reduce.system.files import write_file
 from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_url
 from map_reduce.util.schema import UNKNOWN, Schema
-from map_reduce.util.user_warnings import warn, warning_scope
+from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.chunking import fixed_chunks
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
@@ -55,12 +55,6 @@ FIRST_BATCH_ITEMS = 1 << 6
 BATCH_ITEMS_MAX = 1 << 12
 
 BATCH_BYTES_TARGET = 16 << 20
-
-MANY_FILES = 1000
-"""Minimum number of files for the warning about small partition files."""
-
-MANY_FILES_PER_TASK = 20
-"""Number of files per task at which the files count as small, given the usual size of a task."""
 
 
 @contextmanager
@@ -125,7 +119,7 @@ def save_parts(
         )
     storage = Storage(options=encode_storage_options(storage_options))
     files = _open_files(parts, destination, format, header)
-    files.on_aligned = partial(_finish_columns, files, metadata, find_query_schema)
+    files.on_aligned = partial(_finish_columns, files, find_query_schema)
     staging_folders: set[str] = set()
     is_repeatable = any(part.joining for part in parts)
     with fixed_chunks(is_repeatable), files.saving():
@@ -145,7 +139,6 @@ def save_parts(
         published = files.publish()
     for folder in staging_folders:
         remove_staging(folder, storage)
-    _warn_if_many_small_files(published, filled)
     return published
 
 
@@ -156,18 +149,11 @@ def _find_split(part: OutputPart, number: int) -> int:
     return number if part.span is None else part.span.split
 
 
-def _finish_columns(
-    files: NewFiles,
-    metadata: SourceMetadata | None,
-    find_query_schema: Callable[[], Schema],
-    first: Path,
-) -> None:
-    """Add the types of a query's empty columns to aligned files, and warn of lost metadata."""
+def _finish_columns(files: NewFiles, find_query_schema: Callable[[], Schema]) -> None:
+    """Add the types of a query's empty columns to aligned files."""
     if look_up_format(files.format).kind == "parquet":
         fetch = (files.outlines or Outlines()).fetch
         complete_parquet_files([*files.paths.values()], fetch, find_query_schema)
-    if metadata:
-        metadata.warn_of_losses(first)
 
 
 def _with_spans(parts: list[OutputPart]) -> list[OutputPart]:
@@ -178,21 +164,6 @@ def _with_spans(parts: list[OutputPart]) -> list[OutputPart]:
         part if part.span else replace(part, span=PartSpan(number, 0, 0))
         for number, part in enumerate(parts)
     ]
-
-
-def _warn_if_many_small_files(paths: list[Any], parts: list[OutputPart]) -> None:
-    """Warn if tasks wrote many small files, and sorting would at least halve their number."""
-    # A size limit can be the cause, in which case sorting would not help.
-    if len(paths) < MANY_FILES or any(partitions.get_file_size_limits(parts)):
-        return
-    folder_count = len(set(map(os.path.dirname, paths)))
-    if len(paths) >= 2 * folder_count + MANY_FILES_PER_TASK * len(parts):
-        warn(
-            f"save wrote {len(paths):,} small files for {folder_count:,} partitions, because each "
-            "task writes a file for each of its partitions. For about one file per partition, "
-            f"add .sort({[*partitions.partition_names(parts)]}) as the pipeline's last step. "
-            "Or partition by a column with fewer values"
-        )
 
 
 def _open_files(
@@ -234,7 +205,7 @@ def save_items(
     if kind in ("csv", "parquet") and not first:
         schema = find_query_schema() or schema
     files = NewFiles(destination, format, header, PIPELINE)
-    files.on_aligned = partial(_finish_columns, files, metadata, find_query_schema)
+    files.on_aligned = partial(_finish_columns, files, find_query_schema)
     if metadata:
         schema = metadata.annotate(schema)
     with warning_scope(), files.saving():

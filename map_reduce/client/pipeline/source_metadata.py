@@ -7,9 +7,6 @@ columns are in the result unchanged, and under which names::
     GeoParquet's ``geo``   is rebuilt for the kept columns, without the bounding boxes of files
     any other entry        is kept if all files agree on it, and it mentions no other column
 
-A function can return any columns, so losses are reported only when the saved columns are known. The
-same check finds map columns that were saved as lists.
-
 This module is imported only when a pipeline with such an input saves Parquet.
 """
 
@@ -18,24 +15,16 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import pyarrow as pa
-from pyarrow import parquet, types
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.known_columns import find_table_schema, union_schemas
 from map_reduce.client.pipeline.source_columns import iter_arrow_schemas
 from map_reduce.client.pipeline.sources import PipelineSource
-from map_reduce.errors import shortened
-from map_reduce.execution.pipeline import rows
 from map_reduce.util.column_names import find_name
 from map_reduce.util.schema import UNKNOWN, Column, Schema, SchemaWithMetadata
-from map_reduce.util.user_warnings import warn
-from map_reduce.writers.arrow_types import is_list
-from map_reduce.writers.column_types import is_convertible
 
 Metadata = dict[bytes, bytes]
 
@@ -49,7 +38,7 @@ _ROUTINE_KEY = re.compile(
 )
 """Matches the keys that programs add on their own, which describe the writer or repeat the schema.
 
-Such entries are neither kept nor reported.
+Such entries are not kept.
 """
 
 
@@ -84,7 +73,7 @@ class _InputFile(NamedTuple):
 
 
 def find_source_metadata(last: steps.Step) -> SourceMetadata | None:
-    """Return the metadata for saving a step's rows, or None if the inputs have nothing to lose."""
+    """Return the metadata for saving a step's rows, or None if the inputs have none."""
     ordered = _list_steps_with_columns(last)
     sources = cast("list[PipelineSource]", steps.list_sources(ordered))
     remaining = {source: map(_parse_schema, iter_arrow_schemas(source.data)) for source in sources}
@@ -93,17 +82,15 @@ def find_source_metadata(last: steps.Step) -> SourceMetadata | None:
     for source, found in remaining.items():
         if first := next(found, None):
             files[source].append(first)
-    samples = [file for own in files.values() for file in own]
-    if any(file.has_metadata for file in samples):
-        for source, found in remaining.items():
-            files[source] += found
-    elif not any("map<" in str(one.field.type) for file in samples for one in file.columns):
+    if not any(file.has_metadata for own in files.values() for file in own):
         return None
+    for source, found in remaining.items():
+        files[source] += found
     return SourceMetadata(ordered, files)
 
 
 class SourceMetadata:
-    """Decides which metadata a saved table keeps, and reports what it loses.
+    """Decides which metadata a saved table keeps.
 
     Args:
         ordered: the steps that provide the table's columns, in topological order.
@@ -124,7 +111,6 @@ class SourceMetadata:
             for column in _trace_columns(ordered, files).columns
             if column.arrow in origins
         }
-        self._candidates = _list_possible_names(ordered, self._files)
         identities = {own[0].identity for own in self._kept.values()}
         # An entry about a whole table does not apply to an aggregate of that table.
         is_aggregated = any(isinstance(step, steps.ReduceStep) for step in ordered)
@@ -143,34 +129,6 @@ class SourceMetadata:
         if not (fields or entries):
             return schema
         return SchemaWithMetadata(schema.columns, bytes(pa.schema(fields, entries).serialize()))
-
-    def warn_of_losses(self, path: Path) -> None:
-        """Warn if the saved file at ``path`` has lost a map type or metadata of the input."""
-        saved = parquet.read_schema(path)
-        maps = [
-            field.name for field, one in self._pair(saved) if _lost_map(one.field.type, field.type)
-        ]
-        lost = dict.fromkeys(self._list_lost_metadata(saved))
-        problems = []
-        remedies = []
-        if maps:
-            names = shortened(", ".join(map(repr, dict.fromkeys(maps))), 150)
-            problems.append(f"the maps in {names} are saved as lists of pairs")
-            remedies.append(
-                'To build a map, return a table with that type from map_batches(…, format="arrow")'
-            )
-        if lost:
-            problems.append(f"the saved files do not have {shortened(', '.join(lost), 250)}")
-            remedies.append(
-                "Save inputs with different metadata separately. To write new metadata, add it to "
-                "the table of to_arrow(), and save that table with pyarrow"
-            )
-        if problems:
-            warn(
-                f"{', and '.join(problems)}. A column keeps its type and metadata only if no "
-                "function returns it, so add columns with assign or with_column instead of map. "
-                + ". ".join(remedies)
-            )
 
     def _choose_entries(self) -> Metadata:
         """Return the entries on which all files agree, unless they mention a lost column."""
@@ -200,29 +158,6 @@ class SourceMetadata:
         if primary not in columns:
             primary = next(iter(columns))
         return {_GEO: json.dumps({**geo, "primary_column": primary, "columns": columns}).encode()}
-
-    def _pair(self, saved: Any) -> Iterator[tuple[Any, _Origin]]:
-        """Yield each saved field with each input column from which it can have come."""
-        for field in saved:
-            for origin in self._candidates.get(field.name, {}).values():
-                yield field, origin
-
-    def _list_lost_metadata(self, saved: Any) -> Iterator[str]:
-        for field, origin in self._pair(saved):
-            # If the kind of value has changed, the user does not expect the metadata to apply.
-            if field.name in self._kept or not _is_alike(field.type, origin.field.type):
-                continue
-            if origin.geometry:
-                yield f"the GeoParquet metadata of {field.name!r}"
-            elif origin.field.metadata.keys() - (field.metadata or {}).keys():
-                yield f"the metadata of the column {field.name!r}"
-        names = set(saved.names)
-        whole = [
-            file for file in self._files if all(one.field.name in names for one in file.columns)
-        ]
-        for file in (*self._copied_files, *whole):
-            for key in sorted(file.entries.keys() - self._entries.keys()):
-                yield f"the metadata {key.decode(errors='replace')!r}"
 
 
 def _list_steps_with_columns(last: steps.Step) -> list[steps.Step]:
@@ -302,29 +237,6 @@ def _label_columns(source: PipelineSource, files: list[_InputFile]) -> Schema:
     )
 
 
-def _list_possible_names(
-    ordered: list[steps.Step], files: list[_InputFile]
-) -> dict[str, dict[bytes, _Origin]]:
-    """Map each name that an input column can have in the result to those columns, by identity.
-
-    Functions are assumed to keep the names of the columns that they pass on.
-    """
-    names: defaultdict[str, dict[bytes, _Origin]] = defaultdict(dict)
-    for file in files:
-        for origin in file.columns:
-            names[origin.field.name].setdefault(origin.identity, origin)
-    for step in ordered:
-        function = step.function
-        if isinstance(function, rows.RenameColumns):
-            for old, new in zip(function.names, function.new_names, strict=True):
-                names[new] |= names[old]
-        elif isinstance(function, rows.GroupAsRow):
-            # An aggregate is a new column, even if it has the name of an input column.
-            for figure in step.inputs[0].keys_and_reducers[2].figures:
-                names.pop(figure.name, None)
-    return names
-
-
 def _describe_geometry(origins: list[_Origin], new_names: dict[str, str]) -> dict[str, Any]:
     """Return a geometry column's metadata, in a form that is true for any subset of its rows."""
     geometry = dict(origins[0].geometry)
@@ -345,30 +257,3 @@ def _mentions(text: bytes, name: str) -> bool:
     """Return whether a column name occurs in the text, other than as part of a longer word."""
     word = re.escape(name.encode())
     return re.search(rb"(?<![^\W_])%s(?![^\W_])" % word, text) is not None
-
-
-def _is_alike(saved: Any, source: Any) -> bool:
-    """Return whether a saved column has the same kind of values as a column of the input."""
-    saved, source = (getattr(kind, "storage_type", kind) for kind in (saved, source))
-    if types.is_dictionary(source):
-        source = source.value_type
-    return is_convertible(saved, source)
-
-
-def _lost_map(source: Any, saved: Any) -> bool:
-    """Return whether a map, at any depth of the type ``source``, is saved as a list of pairs."""
-    if types.is_map(source):
-        return is_list(saved) and _is_pair(saved.value_type)
-    if is_list(source) and is_list(saved):
-        return _lost_map(source.value_type, saved.value_type)
-    if types.is_struct(source) and types.is_struct(saved):
-        fields = {field.name: field.type for field in saved}
-        return any(_lost_map(one.type, fields[one.name]) for one in source if one.name in fields)
-    return False
-
-
-def _is_pair(kind: Any) -> bool:
-    """Return whether this type can have been inferred from the entries of maps."""
-    if types.is_struct(kind):
-        return [field.name for field in kind] == ["field_0", "field_1"]
-    return is_list(kind) or types.is_null(kind)

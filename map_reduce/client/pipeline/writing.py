@@ -15,8 +15,8 @@ from map_reduce.client.pipeline.arguments import (
     check_function,
     find_user_line,
     name_call,
+    reject_model_class,
 )
-from map_reduce.client.pipeline.method_hints import reject_model_class
 from map_reduce.client.pipeline.planning.frames import with_frame_types, wrap_frame_function
 from map_reduce.client.pipeline.reducing import find_signature
 from map_reduce.errors import FunctionError, shown

@@ -27,7 +27,7 @@ from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 from map_reduce.util.plurals import format_count
 
 if TYPE_CHECKING:
-    from map_reduce.session.cluster import Session
+    pass
 
 BAR_DELAY_S = 0.4
 """Delay before the progress bar appears, so that short jobs do not show a bar."""
@@ -158,23 +158,12 @@ class ProgressBar:
         time_s: float,
         noun: str,
         rows: int | None = None,
-        session: Session | None = None,
     ) -> None:
-        """Print a finished run's summary, if the run was long enough for a bar or made calls.
-
-        With a ``session``, a hint about repeated imports can follow.
-        """
+        """Print a finished run's summary, if the run was long enough for a bar or made calls."""
         if self.is_due(time_s) or (self.is_shown and job.figures.calls_started):
             from map_reduce.client.reporting.summary import RunSummary
 
             print_line(RunSummary.of(job, time_s, rows).describe(noun, is_done=job.failure is None))
-            self._print_import_hint(session, job.job_id)
-
-    def _print_import_hint(self, session: Session | None, job_id: str) -> None:
-        from map_reduce.client.reporting.import_hint import take_summary_hint
-
-        if session is not None:
-            print_line(take_summary_hint(session, job_id))
 
     def erase(self) -> None:
         """Erase the bar from the terminal until the next redraw, so that the script can print."""

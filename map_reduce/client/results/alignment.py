@@ -17,13 +17,11 @@ from map_reduce.execution.outputs.csv_files import read_csv_header, rewrite_csv,
 from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
 from map_reduce.execution.pipeline.staging import to_custom_header
 from map_reduce.messages import OutputPart
-from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.columns import (
     ColumnRule,
     ResultColumn,
     columns_from_names,
     name_columns,
-    warn_if_spellings_differ,
 )
 from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import Header, choose_header, look_up_format
@@ -79,9 +77,6 @@ def _align_csv(
 def _name_all_columns(
     layouts: Collection[tuple[ResultColumn, ...]], rule: ColumnRule
 ) -> dict[ResultColumn, str]:
-    if not rule.has_keys:
-        with warning_scope():
-            warn_if_spellings_differ(layouts)
     return name_columns(chain(*layouts, rule.least_columns), rule)
 
 

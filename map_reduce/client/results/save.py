@@ -127,7 +127,7 @@ class NewFiles:
         paths: the path at which each file is written, by name.
         outlines: the local files that are only outlines of staged files.
         on_add: called with the name and output part of each added file.
-        on_aligned: called with a CSV or Parquet file that has the final columns, before publishing.
+        on_aligned: called once the CSV or Parquet files have their final columns.
         split: the split whose files are being added, if they have fixed chunks or are joined.
     """
 
@@ -138,7 +138,7 @@ class NewFiles:
         self.paths: dict[str, Path] = {}
         self.outlines: Outlines | None = None
         self.on_add: Callable[[str, OutputPart], None] = lambda name, part: None
-        self.on_aligned: Callable[[Path], None] = lambda path: None
+        self.on_aligned: Callable[[], None] = lambda: None
         self.split: int | None = None
         self._destination = destination
         self._header = header
@@ -223,7 +223,7 @@ class NewFiles:
             splits = [[self.paths[name] for name in group] for group in groups if len(group) > 1]
             align_parts(parts, self.format, header, rule, self.outlines, self._columns, splits)
         if parts:
-            self.on_aligned(next(iter(parts)))
+            self.on_aligned()
         by_default = self._kind == "csv" and (rule.has_header or has_names)
         for name in self._waiting:
             self._complete(name, has_header=by_default if header is None else bool(header))

@@ -41,7 +41,7 @@ def _to_polars(table: Any) -> Any:
     # With this setting, Polars accepts any offset.
     if os.environ.get("POLARS_IGNORE_TIMEZONE_PARSE_ERROR") == "1":
         return polars.from_arrow(table)
-    warn_if_shown_in_utc(table.schema, "the Polars frames of map_batches have its times in UTC")
+    warn_if_shown_in_utc(table.schema)
     return polars.from_arrow(with_portable_zones(table))
 
 

@@ -321,7 +321,6 @@ class IdleWorkers:
 
     def end_job(self, job_id: str) -> None:
         """Terminate a finished job's workers. Busy workers exit when they are released."""
-        self._spawner.end_job(job_id)
         for worker in self._in_use:
             worker.job_is_over = worker.job_is_over or worker.belongs_to(job_id)
         over = [worker for worker in self._assigned if worker.belongs_to(job_id)]
@@ -384,7 +383,6 @@ class IdleWorkers:
         self._in_use.add(worker)
         self._request_spares(len(self._in_use))
         if worker.job is None:
-            self._spawner.start_job(job)
             worker.job = job
             worker.threads = self._shares.threads(job)
             worker.number = next(n for n in itertools.count(1) if n not in self._numbers)

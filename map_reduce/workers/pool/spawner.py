@@ -35,14 +35,12 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Iterable, Sequence
 
 from map_reduce.errors import ConfigError
 from map_reduce.shipping.installed_imports import (
     PRELOADABLE_MODULES,
     REQUESTED_MODULES,
-    THREADED_PACKAGES,
     digest_environment,
     find_requested_modules,
     select_preloadable,
@@ -56,7 +54,6 @@ from map_reduce.workers.interface import JobKey
 from map_reduce.workers.interpreter import PrestartedInterpreter
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.forkserver_client import ForkedProcess, ForkServer
-from map_reduce.workers.pool.import_costs import IMPORT_COSTS
 from map_reduce.workers.pool.interpreter_process import InterpreterProcess
 from map_reduce.workers.preload_setting import PRELOAD_VARIABLE
 from map_reduce.workers.process import SpawnedProcess
@@ -304,28 +301,12 @@ class WorkerSpawner:
                 living = [*self._interpreters]
             guard.check(living)
 
-    def start_job(self, job: JobKey) -> None:
-        """Record that a job gets a new worker, if preloading could make that faster."""
-        if self._possible and not job.is_limited:
-            IMPORT_COSTS.start_job(job.job_id, time.monotonic())
-
-    def end_job(self, job_id: str) -> None:
-        IMPORT_COSTS.end_job(job_id, time.monotonic())
-
     def record_slow_imports(self, job: JobKey, imported: Imported) -> None:
         """Record the modules that a job was slow to import.
 
         If another job with the same import list has loaded them too, start a fork server that
         preloads them.
         """
-        # The setting cannot help with packages that start threads, or that are preloaded anyway.
-        others = {*PRELOADABLE_MODULES, *self._named}
-        seconds = {
-            name: import_s
-            for name, import_s in imported.seconds.items()
-            if name not in others and name.partition(".")[0] not in THREADED_PACKAGES
-        }
-        IMPORT_COSTS.record(job.job_id, seconds)
         if job.is_limited or not (self._in_script or job.imports):
             return
         allowed = select_preloadable(imported.names) if self._in_script else PRELOADABLE_MODULES

@@ -23,10 +23,7 @@ from map_reduce.messages.call_cache import FileRole
 from map_reduce.pickling.file_calls import listening
 from map_reduce.testing import ChaosCluster
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.filterwarnings("ignore:the input is a list of file names"),
-]
+pytestmark = pytest.mark.long
 
 CACHED = Options(cache=True)
 

@@ -179,17 +179,6 @@ def test_a_tilde_is_expanded(logs: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         find_local_files("~/z")
 
 
-def test_a_list_of_file_names_causes_a_warning(logs: Path) -> None:
-    names = [str(path) for path in logs.glob("*.log")]
-    with pytest.warns(UserWarning, match=r"pass Files\(\*names\)") as caught:
-        describe_input(names)
-    assert caught[0].filename == __file__
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        for items in (["some words", "logs"], [], ["a\0b"], [str(logs)], ["x\n" * 99]):
-            describe_input(items)
-
-
 def test_skip_unreadable_omits_unreadable_files(logs: Path) -> None:
     (logs / "gone.log").symlink_to("nowhere")
     odd = os.fsencode(logs) + b"/\xff.log"

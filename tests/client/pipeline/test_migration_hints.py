@@ -1,16 +1,12 @@
 """Code written for Spark, pandas or a pool gets a message that suggests our equivalent."""
 
-import functools
-import heapq
 import math
 import operator
-import warnings
 
 import pytest
 
 from map_reduce import Csv, Excel, Files, Options, ServerInterface, reducers
 from map_reduce.cli.output import check_bad_records_file
-from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS
 from map_reduce.errors import (
     ConfigError,
     FunctionError,
@@ -25,86 +21,30 @@ PAIRS = [(2, 3), (2, 4)]
 FOLD = r"functools\.reduce\(function, values\).*fold_by_key\(function\)"
 
 
-def keep_first(v1, v2):
-    """A docstring changes nothing."""
-    return v1
-
-
-@pytest.mark.parametrize("functions", [[operator.mul], [reducers.collect, operator.add]])
-def test_operator_function_is_rejected_as_reducer(read, functions):
+@pytest.mark.parametrize("functions", [[operator.mul], [max], [reducers.collect, operator.add]])
+def test_built_in_function_of_two_values_is_rejected_as_reducer(read, functions):
     with pytest.raises(FunctionError, match=FOLD):
         read(PAIRS).reduce_by_key(*functions)
 
 
-@pytest.mark.parametrize(
-    "function",
-    [
-        keep_first,
-        max,
-        functools.partial(min, key=len),
-        lambda a, b: a,
-        lambda old, new: new,
-        lambda x, y: x * y,
-        lambda total, n: total * n,
-        lambda s, t: f"{s},{t}",
-        lambda a, _: a,
-        lambda a, b: [*a, *b],
-        lambda a, b: heapq.nlargest(2, a + b),
-        lambda a, b: tuple(map(operator.add, a, b)),
-        lambda a, b: a or b,
-        lambda a, b: [a, b],
-        lambda a, b: f"{a},{b}",
-        lambda a, b: a + "," + str(b),
-        lambda p, q: operator.add(q, p),
-        lambda row_a, row_b: row_a if len(row_a) > len(row_b) else row_b,
-        lambda a, b: [x + y for x, y in zip(a, b, strict=True)],
-    ],
-)
-def test_fold_style_reducer_warns_when_step_is_defined(read, function):
-    with pytest.warns(MapReduceWarning, match=FOLD) as caught:
-        read(PAIRS).reduce_by_key(function)
-    assert [warning.filename for warning in caught] == [__file__]
+def test_numpy_ufunc_is_rejected_as_reducer(read):
+    with pytest.raises(FunctionError, match=FOLD):
+        read(PAIRS).reduce_by_key(pytest.importorskip("numpy").add)
 
 
-@pytest.mark.parametrize("name", ["add", "maximum", "union1d"])
-def test_numpy_function_as_reducer_and_combiner_warns_once(read, name):
-    function = getattr(pytest.importorskip("numpy"), name)
-    with pytest.warns(MapReduceWarning, match=FOLD) as caught:
-        read(PAIRS).reduce_by_key(function, combine=function)
-    assert len(caught) == 1
-
-
-@pytest.mark.parametrize(
-    ("function", "result"),
-    [
-        (lambda a, b: sum(b), 7),
-        (lambda x, y: y[0], 3),
-        (lambda key, values: key, 2),
-        (lambda a, b: (a, sum(b)), (2, 7)),
-        (lambda x, y: x + y[-1], 6),
-        (lambda total, orders: (total, orders), (2, [3, 4])),
-        (lambda a, b: (a, b.count(4)), (2, 1)),
-        (lambda x, y: (x, heapq.nlargest(1, y)), (2, [4])),
-        (lambda x, y: (x, ",".join(map(str, y))), (2, "3,4")),
-        (lambda a, b: a in b, False),
-        (lambda a, b: [a, *b], [2, 3, 4]),
-        (lambda a, b: [a * n for n in b], [6, 8]),
-        (lambda a, b: max(a * n for n in b), 8),
-        (lambda acc, rows: f"{acc}: {len(rows)}", "2: 2"),
-        (lambda a, b: (a, b[:1]), (2, [3])),
-        (lambda a, b: a + functools.reduce(lambda x, y: x * y, b), 14),
-    ],
-)
-def test_valid_reducer_does_not_warn(read, function, result):
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", MapReduceWarning)
-        assert read(PAIRS).reduce_by_key(function).collect() == [(2, result)]
+def test_join_without_key_suggests_code_that_gives_rdd_pairs(read):
+    other = read([(2, 5)])
+    with pytest.raises(ConfigError) as caught:
+        read(PAIRS).join(other)
+    code = str(caught.value).partition("as in Spark, write ")[2]
+    joined = eval(f"pairs.{code}", {"pairs": read(PAIRS), "other": other})
+    assert sorted(joined) == [(2, (3, 5)), (2, (4, 5))]
 
 
 @pytest.mark.parametrize("key", ["a", ""])  # "a" raises TypeError, "" raises IndexError
 def test_fold_style_reducer_fails_with_hint(read, key):
     pairs = read([(key, (5, 1)), (key, (7, 1))])
-    with pytest.warns(MapReduceWarning, match=FOLD), pytest.raises(ReduceError, match=FOLD):
+    with pytest.raises(ReduceError, match=FOLD):
         pairs.reduce_by_key(lambda a, b: (a[0] + b[0], a[1] + b[1])).collect()
 
 
@@ -127,24 +67,10 @@ def test_unrelated_errors_do_not_get_fold_style_reducer_hint(read):
         assert "functools" not in str(caught.value)
 
 
-@pytest.mark.parametrize("name", ["map_async", "apply_async", "join"])
-def test_pool_only_method_on_server_suggests_server_pool(server, name):
-    with pytest.raises(AttributeError, match=r"pool = server\.pool\(\) once"):
-        getattr(server, name)
-
-
 def test_pipeline_is_not_mistaken_for_mapping_or_sequence(read):
     """``Pipeline`` must not define ``keys`` or ``__getitem__``, even to raise a helpful error."""
     assert dict(read(PAIRS)) == {2: 4}
     assert pytest.importorskip("pyarrow").array(read([1, 2])).to_pylist() == [1, 2]
-
-
-def test_starmap_on_server_suggests_working_replacement(server):
-    assert not {*SERVER_METHOD_HINTS} & {*dir(server)}
-    with pytest.raises(AttributeError, match="no attribute 'starmap'; write ") as caught:
-        server.starmap(pow, PAIRS)
-    advice = str(caught.value).partition("write ")[2]
-    assert eval(advice, {"server": server, "function": pow, "items": PAIRS}) == [8, 16]
 
 
 @pytest.mark.parametrize(
@@ -186,19 +112,6 @@ def test_the_title_of_a_pipeline_names_its_input_once(server, letters):
     job.result()
     assert title.startswith("map(len)")
     assert title.count("letters.txt") == 1
-
-
-@pytest.mark.parametrize(
-    ("name", "text"),
-    [
-        ("shuffle", r"write map\(lambda item: \(random"),
-        ("train_test_split", "write assign.*split the items into train and test"),
-        ("add_column", "write assign"),
-    ],
-)
-def test_method_from_dataset_library_raises_with_hint(read, name, text):
-    with pytest.raises(AttributeError, match=text):
-        getattr(read(PAIRS), name)
 
 
 class Model:

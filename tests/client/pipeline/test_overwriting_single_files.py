@@ -62,7 +62,6 @@ RUNS = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:the input is a list of file names")
 @pytest.mark.parametrize("run", RUNS)
 def test_file_is_replaced_unless_it_is_an_input(server, target, run):
     with pytest.raises(OutputError, match="because it is an input of this run"):

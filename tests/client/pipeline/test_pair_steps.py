@@ -140,10 +140,3 @@ def test_cache_keys_depend_on_functions(read, calls, cache):
     assert calls.count("map") == len(PAIRS)
     assert dict(noted.fold_by_key(min)) == {"a": 2, "b": 5}
     assert dict(pairs.map_values(str).fold_by_key(min)) == {"a": "2", "b": "5"}
-
-
-def test_map_values_after_join_of_pairs_warns_about_item_shape(read):
-    pairs = read([("a", 2)])
-    with pytest.warns(MapReduceWarning, match="pairs of whole items"):
-        pairs.join(pairs, on=0).map_values(sum)
-    assert pairs.join(pairs, on=0, how="semi").map_values(str).collect() == [("a", "2")]

@@ -8,7 +8,6 @@ import shutil
 import pytest
 
 from map_reduce import Pipeline, ServerInterface
-from map_reduce.client.pipeline.method_hints import METHOD_HINTS
 
 METHODS = [name for name in dir(Pipeline) if not name.startswith("_")]
 PACKAGES = {
@@ -50,17 +49,3 @@ def test_the_example_of_server_map_runs(server, empty_folder):
     failed, attempted = doctest.DocTestRunner().run(examples)
     assert attempted
     assert not failed
-
-
-def test_method_name_from_other_library_raises_with_hint(read):
-    with pytest.raises(AttributeError, match=r"no attribute 'union'; write concat\(other\)"):
-        read([1]).union(read([2]))
-
-
-@pytest.mark.parametrize("name", ["head", "nonsense", "_repr_html_", "__deepcopy__"])
-def test_hasattr_is_false_for_probed_attribute_names(read, name):
-    assert not hasattr(read([1]), name)
-
-
-def test_hints_exist_only_for_names_that_are_not_methods():
-    assert not {*METHOD_HINTS} & {*METHODS}

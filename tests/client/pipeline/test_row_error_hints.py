@@ -6,7 +6,7 @@ import traceback
 import pytest
 
 from map_reduce import Csv, reducers
-from map_reduce.errors import ConfigError, FunctionError, UserCodeError
+from map_reduce.errors import ConfigError, UserCodeError
 
 ROWS = [
     {"city": "Rome", "amount": 5},
@@ -146,25 +146,6 @@ def test_none_that_is_not_in_the_row_gets_no_hint(read):
     assert "missing value" not in text
 
 
-@pytest.mark.parametrize(("name", "expected"), [("std", 2.08), ("n_unique", 3), ("avg", 2.67)])
-def test_reducer_of_another_library_suggests_the_equivalent(read, name, expected):
-    with pytest.raises(AttributeError) as as_attribute:
-        getattr(reducers, name)
-    with pytest.raises(FunctionError) as as_string:
-        read(ROWS).aggregate(x=("amount", name))
-    [code] = {str(one.value).partition("; write ")[2] for one in (as_attribute, as_string)}
-    [row] = read(ROWS).aggregate(x=("amount", eval(code)))
-    assert round(row["x"], 2) == expected
-
-
-def test_unknown_reducer_lists_all_built_in_reducers():
-    with pytest.raises(AttributeError) as caught:
-        reducers.kurtosis  # noqa: B018  the lookup fails
-    listed = str(caught.value).partition("reducers are ")[2].split(", ")
-    names = {code.partition("(")[0] for code in listed}
-    assert names == {*reducers.__all__} - {"Reducer", "as_reducer"}
-
-
 def test_rename_with_the_keyword_of_pandas_suggests_the_plain_dict(read):
     with pytest.raises(ConfigError) as caught:
         read(ROWS).rename(columns={"city": "town"})
@@ -176,14 +157,6 @@ def test_rename_with_the_keyword_of_pandas_suggests_the_plain_dict(read):
 def test_saving_a_workbook_suggests_pandas(read, tmp_path, keywords):
     with pytest.raises(ConfigError, match=r"write to_pandas\(\)\.to_excel\("):
         read(ROWS).save(tmp_path / "out.xlsx", **keywords)
-
-
-@pytest.mark.parametrize("method", ["distinct", "group_by", "count_by", "sort"])
-def test_several_key_arguments_suggest_a_list(read, method):
-    rows = read([{"city": "Rome", "year": 1}, {"city": "Rome", "year": 2}])
-    with pytest.raises(TypeError) as caught:
-        getattr(rows, method)("city", "year", "day")
-    assert eval("rows." + str(caught.value).partition(", write ")[2]).count() == 2
 
 
 def test_sample_with_a_count_suggests_an_exact_sample(read):

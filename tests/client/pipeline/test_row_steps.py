@@ -214,7 +214,7 @@ def test_sort_key_length_must_match_number_of_directions(read):
         (lambda rows: rows.aggregate(["a", len]), "needs a name for its column"),
         (lambda rows: rows.aggregate(x=(reducers.sum, "a")), r"a \(column, reducer\) pair"),
         (lambda rows: rows.aggregate(x=("a", sum)), "write reducers.sum"),
-        (lambda rows: rows.aggregate(x=("a", "sum")), "write reducers.sum"),
+        (lambda rows: rows.aggregate(x=("a", "sum")), "such as reducers.sum"),
         (lambda rows: rows.sort(["a", "b"], reverse=[True]), "one direction for each column"),
         (lambda rows: rows.sort("a", reverse=[True, False]), "one direction for each column"),
         (lambda rows: rows.sort(["a"], reverse=["desc"]), "must be True, False"),

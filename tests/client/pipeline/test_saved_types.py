@@ -23,7 +23,6 @@ from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputUnreadableError, MapReduceWarning, OutputError
 from map_reduce.util.schema import Column, Schema
 from map_reduce.writers.arrow_table import cells_to_array
-from map_reduce.writers.items import items_to_table
 
 MONEY = pa.decimal128(38, 9)
 
@@ -132,9 +131,8 @@ def test_select_merges_column_names_that_differ_in_case(server):
     Path("1.csv").write_text("City,price\nRome,1.5\n")
     Path("2.csv").write_text("city,price\nOslo,2\n")
     rows = server.read(Csv("?.csv", types={"price": Decimal}))
-    with pytest.warns(MapReduceWarning, match="'City' and others 'city'") as caught:
-        rows.save("both.parquet")
-    assert len(caught) == 1
+    rows.save("both.parquet")
+    assert parquet.read_table("both.parquet").column_names == ["City", "price", "city"]
     rows.select("City", "price").map_batches(lambda frame: frame, format="pandas").save("1.parquet")
     table = parquet.read_table("1.parquet")
     assert (table["City"].to_pylist(), table["price"].type) == (["Rome", "Oslo"], MONEY)
@@ -243,14 +241,6 @@ def test_single_row_of_headerless_csv_is_not_mistaken_for_header():
     with pytest.raises(OutputError, match="the columns differ"):
         append([{"a": 2}], "csv")
     assert path.read_text() == "1\n"
-
-
-def test_warning_is_issued_if_rows_spell_column_name_differently():
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        items_to_table([{"a": 1}, {"a": 1, "A": 2}, {"A": 2, "b": 3}])
-    with pytest.warns(MapReduceWarning, match="'Unit Price' and others 'unit_price'"):
-        append([{"Unit Price": 1}, {"unit_price": 2}], "csv")
 
 
 @pytest.mark.parametrize("format", ["arrow", "pandas", "polars"])

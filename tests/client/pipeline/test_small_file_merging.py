@@ -22,7 +22,6 @@ from map_reduce.client.results.small_files import (
     is_small,
     pack_within_limits,
 )
-from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.outputs.file_writers import open_file_writer
 from map_reduce.messages import PartSpan
 from map_reduce.writers.columns import PIPELINE
@@ -116,15 +115,12 @@ def test_slow_tasks_save_one_file_per_partition_value_and_type(read, tmp_path):
 @pytest.mark.long
 @pytest.mark.workers
 @pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
-def test_many_small_partition_files_warn_unless_sorted_or_limited(read, tmp_path, monkeypatch):
-    monkeypatch.setattr("map_reduce.client.pipeline.saving.MANY_FILES", 50)
+def test_sort_gives_one_file_per_partition_unless_limited(read, tmp_path):
     sources = [tmp_path / f"{number}.txt" for number in range(4)]
     for source in sources:
         source.write_text("".join(f"{n}\n" for n in range(50)))
     rows = read(sources).map(lambda line: {"a": int(line) // 7, "b": int(line) % 7 or None})
-    hint = r"200 small files for 50 partitions.* add \.sort\(\['a', 'b'\]\)"
-    with pytest.warns(MapReduceWarning, match=hint):
-        rows.save(tmp_path / "many.jsonl", partition_by=["a", "b"])
+    assert len(rows.save(tmp_path / "many.jsonl", partition_by=["a", "b"])) == 200
     ordered = rows.sort(["a", "b"])
     assert len(ordered.save(tmp_path / "few.jsonl", partition_by=["a", "b"])) == 50
     assert len(ordered.save(tmp_path / "limited.jsonl", partition_by="a", rows_per_file=1)) == 200

@@ -1,4 +1,4 @@
-"""Saved Parquet files keep the input's map types and metadata, or the save warns."""
+"""Saved Parquet files keep the input's map types and metadata, in unchanged columns."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import json
 import pytest
 
 from map_reduce import Parquet, reducers
-from map_reduce.errors import MapReduceWarning
 
 pa = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
@@ -100,28 +99,23 @@ def test_combined_files_lose_their_differing_geometry_types(server, tmp_path):
     assert "bbox" not in geometry
 
 
-def test_metadata_on_which_files_disagree_is_dropped_with_a_warning(server, tmp_path):
+def test_metadata_on_which_files_disagree_is_dropped(server, tmp_path):
     write_places(tmp_path / "a.parquet")
     write_places(tmp_path / "b.parquet", {"license": "MIT"}, crs={"id": 4326})
-    with pytest.warns(MapReduceWarning, match="GeoParquet metadata of 'shape'.*'license'"):
-        assert not save(server.read(Parquet(tmp_path / "*.parquet")), tmp_path).metadata
+    assert not save(server.read(Parquet(tmp_path / "*.parquet")), tmp_path).metadata
 
 
-def test_entry_about_a_dropped_column_is_dropped_with_a_warning(server, tmp_path):
+def test_entry_about_a_dropped_column_is_dropped(server, tmp_path):
     rows = server.read(write_places(tmp_path / "a.parquet", {"sorted_by": "height"}))
-    with pytest.warns(MapReduceWarning, match="'sorted_by'"):
-        assert b"sorted_by" not in save(rows.drop("height"), tmp_path).metadata
+    assert b"sorted_by" not in save(rows.drop("height"), tmp_path).metadata
 
 
-def test_map_step_drops_metadata_with_one_warning(places, tmp_path):
-    with pytest.warns(MapReduceWarning, match="'height'.*GeoParquet.*'license'.*assign") as caught:
-        assert not save(places.map(dict), tmp_path).metadata
-    assert len(caught) == 1
+def test_map_step_drops_metadata(places, tmp_path):
+    assert not save(places.map(dict), tmp_path).metadata
 
 
 def test_replaced_geometry_is_not_described(places, tmp_path):
-    with pytest.warns(MapReduceWarning, match="GeoParquet metadata of 'shape'"):
-        schema = save(places.assign(shape=lambda row: b"\2"), tmp_path)
+    schema = save(places.assign(shape=lambda row: b"\2"), tmp_path)
     assert b"geo" not in schema.metadata
     assert not schema.field("shape").metadata
 
@@ -145,24 +139,21 @@ def test_routine_metadata_is_dropped_silently(server, tmp_path):
     ],
 )
 @pytest.mark.long
-def test_map_that_is_saved_as_a_list_causes_a_warning(server, tmp_path, kind, value):
+def test_assign_keeps_the_type_of_a_map(server, tmp_path, kind, value):
     parquet.write_table(pa.table({"tags": pa.array([value], kind)}), tmp_path / "a.parquet")
     rows = server.read(Parquet(tmp_path / "a.parquet"))
-    with pytest.warns(MapReduceWarning, match="the maps in 'labels' are saved as lists"):
-        save(rows.flat_map(lambda row: [row]).rename(tags="labels"), tmp_path)
-    assert "map<" in str(save(rows.assign(n=len), tmp_path, mode="overwrite").field("tags").type)
+    assert "map<" in str(save(rows.assign(n=len), tmp_path).field("tags").type)
 
 
-def test_map_that_a_function_converts_or_rebuilds_causes_no_warning(server, tmp_path):
+def test_function_can_rebuild_a_map(server, tmp_path):
     rows = server.read(pa.table({"tags": pa.array([[("env", "prod")]], TAGS)}))
-    save(rows.map(lambda row: {"tags": dict(row["tags"])}), tmp_path)
 
     def build(table):
         maps = [dict(pairs) for pairs in table["tags"].to_pylist()]
         return pa.table({"tags": pa.array(maps, TAGS)})
 
     built = rows.map(dict).map_batches(build, format="arrow")
-    assert save(built, tmp_path, mode="overwrite").field("tags").type == TAGS
+    assert save(built, tmp_path).field("tags").type == TAGS
 
 
 def test_geometry_types_are_kept_only_if_every_subset_of_the_rows_has_them(server, tmp_path):

@@ -43,7 +43,7 @@ CLIENTS_ASK = {
     ),
     *("SendLoopOrders", "GetLoopEvents", "GetLoopData", "KeepLoopAlive", "AwaitLoopResultsCached"),
     *("UseCachedLoopData", "BuildBlocks", "KeepPartsAlive"),
-    *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages", "GetRepeatedImports"),
+    *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "FindOutdated", "ListCacheGroups", "DeleteCacheGroups"),
     *("ReadCached", "DeleteCached", "GetCacheState"),
 }
