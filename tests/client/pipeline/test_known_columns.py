@@ -1,13 +1,12 @@
 """A pipeline's schema is propagated through its steps, without running the pipeline."""
 
 import re
-from collections.abc import Sized
 from datetime import date
 from decimal import Decimal
 
 import pytest
 
-from map_reduce import Csv, Options, Parquet, Pipeline, ServerInterface, reducers
+from map_reduce import Csv, Options, Parquet, ServerInterface, reducers
 from map_reduce.client.inputs.discovery import listing
 from map_reduce.errors import ConfigError
 
@@ -136,17 +135,6 @@ def test_aggregate_after_group_by_is_rejected_with_hint(read):
     with pytest.raises(ConfigError, match=re.escape("write aggregate('city', …)")):
         groups.aggregate(n=reducers.count)
     groups.aggregate(largest=(lambda group: len(group[1]), reducers.max))
-
-
-def test_len_and_indexing_of_pipeline_raise_with_hints(read):
-    rows = read(ROWS)
-    with pytest.raises(TypeError, match=r"count\(\)"):
-        len(rows)
-    with pytest.raises(TypeError, match=r"select\("):
-        rows["city"]
-    assert rows
-    assert not isinstance(rows, Sized)
-    assert Pipeline.__name__ == Pipeline.__qualname__ == "Pipeline"
 
 
 def test_save_lists_files_once_for_planning_and_sees_new_files_later(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""Pipeline docstring examples run, and other libraries' method names produce hints."""
+"""The examples in the docstrings of pipelines run."""
 
 import doctest
 import inspect
