@@ -194,8 +194,8 @@ class Options(_KeywordOptions, frozen=True):
             executors, there is no limit by default.
         memory_mb_max: the maximum memory of a worker process, in MiB. If a node has a lower limit,
             that limit applies.
-        backups: whether to start a second copy of a slow task on another node. Defaults to the
-            cluster's ``MR_BACKUPS``.
+        backups: whether to start a second copy of a slow task on another node. Pipelines default to
+            false, and ``startup`` to the cluster's ``MR_BACKUPS``.
         priority: the job's weight when jobs compete for slots, from 0.01 to 100. A job with
             priority 2 gets twice as many slots as one with the default priority of 1.
         result_ttl_s: the number of seconds to keep results after the job ends. Defaults to each

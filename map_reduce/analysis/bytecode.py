@@ -220,6 +220,34 @@ def has_identity_test(code: types.CodeType) -> bool:
     )
 
 
+def find_consumers(code: types.CodeType, argument: str) -> set[str]:
+    """Return the names of the functions that appear to get an argument as their main input.
+
+    The result includes "iter" for any iteration, and "[]" for a constant index or slice. This is a
+    heuristic, so a caller must let the user overrule it.
+    """
+    operations = [one for one in _list_operations(code) if one.name != "PUSH_NULL"]
+    consumers = set()
+    for at, load in enumerate(operations):
+        if load.name not in ("LOAD_FAST", "LOAD_DEREF") or load.value != argument:
+            continue
+        previous = operations[at - 1]
+        following = operations[at + 1]
+        if (
+            following.name in ("GET_ITER", "CONTAINS_OP", "LIST_EXTEND")
+            or following.value in ("count", "index", "sort")
+            or operations[at - 2].value in ("map", "filter", "nlargest", "nsmallest")
+        ):
+            consumers.add("iter")
+        elif following.name == "LOAD_CONST" and any(
+            one.name.endswith(("_SUBSCR", "_SLICE")) for one in operations[at + 2 : at + 4]
+        ):
+            consumers.add("[]")
+        elif previous.name in ("LOAD_GLOBAL", "LOAD_ATTR") and following.name != "LOAD_FAST":
+            consumers.add(previous.value)
+    return consumers
+
+
 def can_set_items(code: types.CodeType) -> bool:
     """Return whether the code might store a value in a dict or list that was passed to it."""
     methods = {"update", "setdefault", "append", "extend", "insert"}

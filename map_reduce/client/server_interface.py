@@ -416,10 +416,10 @@ class ServerInterface:
         [8, 9]
 
         The work starts when you first iterate over the results. Closing or discarding the
-        iterator cancels the remaining calls. Items are read only slightly ahead of the results, so
-        the input can be infinite. Strings and paths are treated as items, not as files. If a call
-        fails, its exception is raised when the iterator reaches that item, in the same form as by
-        :meth:`JobHandle.result`.
+        iterator cancels the remaining calls. Items are read a limited distance ahead of the
+        results, so the input can be infinite. Strings and paths are treated as items, not as files.
+        If a call fails, its exception is raised when the iterator reaches that item, in the same
+        form as by :meth:`JobHandle.result`.
 
         Args:
             iterables: the function receives one item from each iterable, until the shortest is

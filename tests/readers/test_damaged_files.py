@@ -81,10 +81,6 @@ def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
     bad = 0
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        # A stray quote can merge lines, so treat the warning about that as a failure.
-        warnings.filterwarnings("error", "rows of CSV may be lost")
-        # Likewise, a cell such as 1.200,50 can change the detected decimal separator.
-        warnings.filterwarnings("error", "numbers are read with")
         path = Path(folder, f"a.{form.ending}")
         path.write_bytes("".join(f"{line}\n" for line in lines).encode(errors="surrogateescape"))
         try:

@@ -74,8 +74,8 @@ def check_function(method: str, function: Any, *, can_be_async: bool = False) ->
         )
     if not can_be_async and is_async(function):
         raise FunctionError(
-            f"{method} got an async function, which only map, flat_map, filter and map_batches "
-            "can call; compute what you need in one of these steps"
+            f"{method} got an async function, which only steps such as map and with_column can "
+            "call; compute what you need in one of these steps"
         )
     checked: Callable[..., Any] = function
     return checked

@@ -8,19 +8,24 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from map_reduce import reducers
+from map_reduce.analysis import bytecode
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import ConfigError, FunctionError, InputError, JobError, shown
+from map_reduce.execution.diagnostics.error_text import has_operand_parameter_names
 from map_reduce.execution.pipeline import folding
 from map_reduce.execution.pipeline.associativity import FoldIfAssociative, find_operation
 from map_reduce.execution.pipeline.value_copies import copy_value
 from map_reduce.plan import plan
+
+_NUMPY_FUNCTION_TYPES = ("ufunc", "_ArrayFunctionDispatcher")
 
 
 def add_fold(
@@ -78,15 +83,33 @@ def _check_fold_function(method: str, function: Any) -> None:
 
 
 def reject_fold_function(function: Any) -> None:
-    """Raise FunctionError if ``reduce_by_key`` is given a built-in function of two values."""
+    """Raise FunctionError if ``reduce_by_key`` is given a function of two values, as in Spark."""
     is_operator = getattr(function, "__module__", "") == "_operator" and function.__name__ != "call"
-    if is_operator or function is max or function is min or type(function).__name__ == "ufunc":
+    if is_operator or _appears_to_take_two_values(function):
         raise FunctionError(
             f"the function of {name_call('reduce_by_key', function)} is called with a key and the "
             "list of its values, not with two values. Use one of map_reduce.reducers, or write "
             "lambda key, values: functools.reduce(function, values), or simply "
-            "fold_by_key(function)"
+            "fold_by_key(function). If the function is correct, name its arguments key and values"
         )
+
+
+def _appears_to_take_two_values(function: Any) -> bool:
+    """Guess whether a function combines two values, without calling it."""
+    if type(function) is partial and not function.args:
+        function = function.func
+    if function is max or function is min or type(function).__name__ in _NUMPY_FUNCTION_TYPES:
+        return True
+    if not inspect.isfunction(function) or not has_operand_parameter_names(function.__code__):
+        return False
+    # A correct reducer can have such names too, but it ignores its key, or processes its values
+    # differently from its key: lambda a, b: (a, sum(b)).
+    code = function.__code__
+    first, second = code.co_varnames[:2]
+    if not bytecode.uses_argument(code, first):
+        return bytecode.is_same_function(code, (lambda a, b: b).__code__)
+    consumers = bytecode.find_consumers(code, second) - bytecode.find_consumers(code, first)
+    return consumers <= {"str"} and "reduce" not in code.co_names
 
 
 def _find_fold_hint(method: str, function: Any) -> str:

@@ -68,7 +68,7 @@ _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
 }
 
 
-def _has_operand_parameter_names(code: CodeType) -> bool:
+def has_operand_parameter_names(code: CodeType) -> bool:
     """Return whether a function's parameters are named like two operands, such as ``a, b``."""
     return re.fullmatch(_TWO_VALUES, " ".join(code.co_varnames[: code.co_argcount])) is not None
 
@@ -99,7 +99,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
             ". For a function of two values, write lambda key, values: "
             "functools.reduce(function, values), or use fold_by_key(function) in a pipeline"
         )
-    if kind is not MapError and called and _has_operand_parameter_names(called[0]):
+    if kind is not MapError and called and has_operand_parameter_names(called[0]):
         yield hint
     elif isinstance(error, TypeError):
         takes_a_value = kind is not MapError and len(called) == 1 and "list" in str(error)

@@ -1,5 +1,7 @@
 """Code written for Spark, pandas or a pool gets a message that suggests our equivalent."""
 
+import functools
+import heapq
 import math
 import operator
 
@@ -27,6 +29,65 @@ def test_built_in_function_of_two_values_is_rejected_as_reducer(read, functions)
         read(PAIRS).reduce_by_key(*functions)
 
 
+def keep_first(v1, v2):
+    """A docstring changes nothing."""
+    return v1
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        keep_first,
+        max,
+        functools.partial(min, key=len),
+        lambda a, b: a,
+        lambda old, new: new,
+        lambda x, y: x * y,
+        lambda total, n: total * n,
+        lambda s, t: f"{s},{t}",
+        lambda a, _: a,
+        lambda a, b: [*a, *b],
+        lambda a, b: heapq.nlargest(2, a + b),
+        lambda a, b: tuple(map(operator.add, a, b)),
+        lambda a, b: a or b,
+        lambda a, b: [a, b],
+        lambda a, b: f"{a},{b}",
+        lambda a, b: a + "," + str(b),
+        lambda p, q: operator.add(q, p),
+        lambda row_a, row_b: row_a if len(row_a) > len(row_b) else row_b,
+        lambda a, b: [x + y for x, y in zip(a, b, strict=True)],
+    ],
+)
+def test_function_of_two_values_is_rejected_as_reducer(read, function):
+    with pytest.raises(FunctionError, match=FOLD):
+        read(PAIRS).reduce_by_key(function)
+
+
+@pytest.mark.parametrize(
+    ("function", "result"),
+    [
+        (lambda a, b: sum(b), 7),
+        (lambda x, y: y[0], 3),
+        (lambda key, values: key, 2),
+        (lambda a, b: (a, sum(b)), (2, 7)),
+        (lambda x, y: x + y[-1], 6),
+        (lambda total, orders: (total, orders), (2, [3, 4])),
+        (lambda a, b: (a, b.count(4)), (2, 1)),
+        (lambda x, y: (x, heapq.nlargest(1, y)), (2, [4])),
+        (lambda x, y: (x, ",".join(map(str, y))), (2, "3,4")),
+        (lambda a, b: a in b, False),
+        (lambda a, b: [a, *b], [2, 3, 4]),
+        (lambda a, b: [a * n for n in b], [6, 8]),
+        (lambda a, b: max(a * n for n in b), 8),
+        (lambda acc, rows: f"{acc}: {len(rows)}", "2: 2"),
+        (lambda a, b: (a, b[:1]), (2, [3])),
+        (lambda a, b: a + functools.reduce(lambda x, y: x * y, b), 14),
+    ],
+)
+def test_valid_reducer_with_operand_names_is_accepted(read, function, result):
+    assert read(PAIRS).reduce_by_key(function).collect() == [(2, result)]
+
+
 def test_numpy_ufunc_is_rejected_as_reducer(read):
     with pytest.raises(FunctionError, match=FOLD):
         read(PAIRS).reduce_by_key(pytest.importorskip("numpy").add)
@@ -44,7 +105,7 @@ def test_join_without_key_suggests_code_that_gives_rdd_pairs(read):
 @pytest.mark.parametrize("key", ["a", ""])  # "a" raises TypeError, "" raises IndexError
 def test_fold_style_reducer_fails_with_hint(read, key):
     pairs = read([(key, (5, 1)), (key, (7, 1))])
-    with pytest.raises(ReduceError, match=FOLD):
+    with pytest.raises(FunctionError, match=FOLD):
         pairs.reduce_by_key(lambda a, b: (a[0] + b[0], a[1] + b[1])).collect()
 
 

@@ -63,6 +63,7 @@ def test_file_extension_selects_format_unless_format_is_given(server, tmp_path):
         ("a", {"partition_by": "a", "single_file": True}, "needs a folder"),
         ("a", {"mode": "append", "single_file": True}, "needs a folder"),
         ("a.xlsx", {"single_file": True}, "no format matches the extension"),
+        ("a.csv.bz2", {}, "no format matches the extension"),
         ("a.csv.gz", {"single_file": True, "format": "csv"}, r"ends with \.csv"),
     ],
 )
