@@ -61,6 +61,7 @@ MAINTAINER_PAGES = (
     "docs/internals/",
     "docs/decisions/",
     "docs/architecture",
+    "docs/upgrading",
     "docs/earlier-releases",
     "CONTRIBUTING",
     "tests/",

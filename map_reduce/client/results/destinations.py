@@ -20,7 +20,7 @@ from map_reduce.util.redaction import redact_url
 from map_reduce.writers.formats import file_extension, format_by_extension, suggest_workbook
 
 _OTHER_EXTENSION = re.compile(
-    r"\.(xlsx?|ods|orc|avro|feather|arrow|pq|zip|bz2|xz|lz4|7z|tar|tgz)(\.gz|\.zst)?$",
+    r"\.(xlsx?|ods|orc|avro|feather|arrow|pq|zip|bz2|xz|lz4|tar|tgz)(\.gz|\.zst)?$",
     re.IGNORECASE,
 )
 """Matches the extensions of common formats that cannot be saved."""
