@@ -33,6 +33,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import costs
+import hidden_modules
 import psutil
 import pytest
 import real_time
@@ -265,7 +266,7 @@ def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[P
             yield folder
 
 
-OWN_FIXTURES = ("isolated_environment", "check_module_leaks")
+OWN_FIXTURES = ("isolated_environment", "check_module_leaks", "loaded_test_module")
 
 
 def _widest_fixture_scope(item: pytest.Item) -> str:
@@ -292,6 +293,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(hidden_modules, "hidden_modules")
     config.pluginmanager.register(real_time, real_time.NAME)
     config.pluginmanager.register(sampled_cases, "sampled_cases")
     config.pluginmanager.register(systems, "systems")
