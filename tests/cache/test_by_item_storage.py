@@ -13,8 +13,6 @@ from map_reduce.cache.folder_store import FolderStore
 from map_reduce.messages.entry_names import ResultFileName
 from map_reduce.scheduling.runner.entry_uploads import EntryUploads
 
-BY_ITEM = Options(cache=Cache(per_item=True))
-
 
 def sample(salt, item):
     take_time(0.004)

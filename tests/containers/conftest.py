@@ -15,8 +15,9 @@ NETWORK = "map-reduce-test"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    folder = Path(__file__).parent
     for item in items:
-        if Path(__file__).parent in item.path.parents:
+        if item.path.parent == folder:
             item.add_marker(pytest.mark.containers)
             item.add_marker(pytest.mark.real_time("containers have real health checks and stops"))
             item.add_marker(pytest.mark.timeout(600))

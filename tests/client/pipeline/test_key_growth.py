@@ -10,7 +10,7 @@ from map_reduce import Parquet
 from map_reduce.errors import MapReduceWarning
 from map_reduce.writers import key_growth
 
-pa = pytest.importorskip("pyarrow")
+pytest.importorskip("pyarrow")
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 

@@ -22,7 +22,7 @@ places = st.one_of(
 arcs = st.builds(Arc, places, places)
 refs = st.integers(0, 60).map(lambda number: block(f"job/{number}"))
 holdings = st.sets(refs, max_size=40)
-ME, PEER = members(2)
+_, PEER = members(2)
 
 
 def within(held, arc):

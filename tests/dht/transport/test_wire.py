@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import functools
 import struct
 import sys
 import tracemalloc
@@ -35,6 +36,7 @@ from map_reduce.messages import (
 from map_reduce.messages.blocks import REQUEST_DATA_BYTES_MAX
 
 
+@functools.cache
 def values(kind: Any) -> st.SearchStrategy[Any]:
     """Return a Hypothesis strategy for a type that occurs in messages."""
     plain = {
