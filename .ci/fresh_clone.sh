@@ -22,7 +22,7 @@ without_indexes demo_prints_counts
 say 'scripts/test of the README, and of all files whether they load without package indexes'
 "$clone/scripts/test" -q -n 0 tests/project/test_readme.py
 # No test runs here, so pytest does not need to rewrite the assertions.
-without_indexes "$clone/scripts/test" -qq --collect-only --assert=plain | tail -n 5
+without_indexes "$clone/scripts/test" --medium -qq --collect-only --assert=plain | tail -n 5
 
 say 'pip install -r requirements.txt into a fresh environment, and the example'
 "$FOUND_PYTHON" -m venv "$WORK/fresh"

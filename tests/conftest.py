@@ -34,6 +34,7 @@ from pathlib import Path
 
 import costs
 import hidden_modules
+import medium_tests
 import psutil
 import pytest
 import real_time
@@ -294,6 +295,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(hidden_modules, "hidden_modules")
+    config.pluginmanager.register(medium_tests, "medium_tests")
     config.pluginmanager.register(real_time, real_time.NAME)
     config.pluginmanager.register(sampled_cases, "sampled_cases")
     config.pluginmanager.register(systems, "systems")
