@@ -222,7 +222,7 @@ def test_write_disables_backup_attempts(read, monkeypatch):
 
 def test_only_earlier_steps_keep_tasks_from_being_divided(read, monkeypatch):
     reasons = []
-    monkeypatch.setattr(runner, "watch_idle_slots", lambda *given: reasons.append(given[-1]()))
+    monkeypatch.setattr(runner, "watch_idle_slots", lambda *given: reasons.append(given[3]()))
     seen = []
     numbers = read([1]).filter(bool)
     numbers.write(lambda batch: seen.append(batch))
