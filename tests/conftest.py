@@ -33,6 +33,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import costs
+import hidden_modules
+import medium_tests
 import psutil
 import pytest
 import real_time
@@ -265,7 +267,7 @@ def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[P
             yield folder
 
 
-OWN_FIXTURES = ("isolated_environment", "check_module_leaks")
+OWN_FIXTURES = ("isolated_environment", "check_module_leaks", "loaded_test_module")
 
 
 def _widest_fixture_scope(item: pytest.Item) -> str:
@@ -292,6 +294,8 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(hidden_modules, "hidden_modules")
+    config.pluginmanager.register(medium_tests, "medium_tests")
     config.pluginmanager.register(real_time, real_time.NAME)
     config.pluginmanager.register(sampled_cases, "sampled_cases")
     config.pluginmanager.register(systems, "systems")
