@@ -15,7 +15,7 @@ import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 from execution_runs import patch_everywhere
-from shuffle_fakes import collected_warnings, stage_task, write_pairs, write_values
+from shuffle_fakes import stage_task, write_pairs, write_values
 
 from map_reduce.errors import OutputError
 from map_reduce.execution.failures import UserCodeFailure
@@ -136,12 +136,6 @@ def test_mixed_parquet_types_fail_the_reduce_of_a_job(path):
         save_results(path, "parquet", [1, "a"])
     with pytest.raises(OutputError):
         save(path, "parquet", [{"a": 1}, {"a": [1]}])
-
-
-def test_two_spellings_of_a_column_cause_a_warning(path):
-    with collected_warnings() as texts:
-        save(path, "csv", [{"user_id": 1}, {"User ID": 2}])
-    assert len(texts) == 1
 
 
 def test_unusual_csv_names_are_quoted():

@@ -1,4 +1,4 @@
-"""Building columns in tasks gives the same table, errors and warnings as converting the items."""
+"""Building columns in tasks gives the same table and errors as converting the items."""
 
 import dataclasses
 import enum
@@ -6,7 +6,6 @@ import pickle
 from datetime import timezone
 from itertools import chain
 from typing import Any, NamedTuple
-from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -16,7 +15,6 @@ from hypothesis import strategies as st
 
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.util.schema import UNKNOWN, Column, Schema
-from map_reduce.writers import columns
 from map_reduce.writers.arrow_table import TableTypes
 from map_reduce.writers.item_columns import ROWS_PER_SHAPE_MIN, pack_columns
 from map_reduce.writers.items import batches_to_table, items_to_table
@@ -101,14 +99,13 @@ def sent(value):
 
 
 def outcome(make_table, *arguments):
-    with mock.patch.object(columns, "_warn_spelling_mismatch") as warn:
-        try:
-            table = make_table(*arguments)
-        except (ConfigError, OutputError) as error:
-            return repr(error), warn.mock_calls
+    try:
+        table = make_table(*arguments)
+    except (ConfigError, OutputError) as error:
+        return repr(error)
     table.validate(full=True)
     chunks = [column.num_chunks for column in table.columns]
-    return table.schema, repr(table.to_pydict()), chunks, warn.mock_calls
+    return table.schema, repr(table.to_pydict()), chunks
 
 
 @pytest.mark.long

@@ -65,7 +65,8 @@ DTYPES = [
         "int8",
         "uint64",
         ">i4",
-        "float16",
+        # Old versions of pyarrow return NumPy's type, instead of an equal float.
+        "float16" if type(pa.array(np.ones(1, "float16"))[0].as_py()) is float else "float32",
         "float32",
         "complex128",
         "Int64",
