@@ -55,19 +55,20 @@ class FunctionCode:
 
     Attributes:
         functions: the user's functions, starting with the outermost one.
-        texts: the strings that the code names.
+        texts: the strings that the code names, except those that are only keys.
+        words: the names, attributes and literal strings in the code.
         memos: the functions that are decorated with ``functools.cache`` or ``lru_cache``.
         set_ups: the ``per_worker`` functions. Their code is not searched.
     """
 
     def __init__(self, function: object, *, is_set_up: bool = False) -> None:
         self._is_set_up = is_set_up
-        self._words: set[str] = set()
+        self.words: set[str] = set()
         self._output_words: set[str] = set()
         count = -1
         # An attribute or a key counts if any of the code mentions it, and can lead to more code.
-        while count < len(self._words):
-            count = len(self._words)
+        while count < len(self.words):
+            count = len(self.words)
             self._search(function)
 
     def list_paths(self) -> list[str]:
@@ -167,7 +168,7 @@ class FunctionCode:
             parts = [*gc.get_referents(value), *getattr(value, "__dict__", {}).values()]
             return _without_names(one for one in parts if callable(one) or type(one) is tuple)
         if issubclass(kind, dict):
-            return [(key, dict.get(value, key)) for key in self._words]
+            return [(key, dict.get(value, key)) for key in self.words]
         if kind in (list, tuple, set, frozenset):
             elements = value if len(value) <= ELEMENTS_MAX else ()
             return _without_names(elements if self._is_set_up else filter(callable, elements))
@@ -194,7 +195,7 @@ class FunctionCode:
             found += [(text, os.environ.get(text) if text in keys else text) for text in literals]
             # A module that the function imports itself is not among its globals.
             found += [(name, sys.modules.get(name)) for name in part.co_names]
-            self._words.update(part.co_names, literals)
+            self.words.update(part.co_names, literals)
             self._output_words |= _find_output_words(part)
         return found
 
@@ -202,7 +203,7 @@ class FunctionCode:
         is_class = issubclass(type(value), type)
         for name in ("__init__", "__post_init__") if is_class else ("__call__",):
             yield name, getattr_static(value, name, None)
-        for name in sorted(self._words):
+        for name in sorted(self.words):
             found = getattr_static(value, name, None)
             is_field = type(found) is MemberDescriptorType or type(found).__name__ == "_tuplegetter"
             if is_field and not is_class:

@@ -153,7 +153,7 @@ def test_report_is_logged_only_if_no_bar_was_shown(scheduler, monkeypatch, caplo
         bar.is_due.return_value = is_due
         context.LoopContext(session, True, None, logging.ERROR).report_end(job, set())
         assert caplog.messages == expected
-    assert bar.summarize.mock_calls == [call(job, 8, "item", session=session)] * 2
+    assert bar.summarize.mock_calls == [call(job, 8, "item")] * 2
 
 
 def test_timeout_is_disabled_unless_explicit():

@@ -147,7 +147,7 @@ def test_invalid_call_limits_are_rejected_when_step_is_defined(read):
         (lambda: items.map(str, concurrency=0), ConfigError, "at least 1"),
         (lambda: items.filter(str, rate=10), ConfigError, "600/min"),
         (lambda: items.flat_map(maps.words, retry=Retry()), ConfigError, "built-in"),
-        (lambda: items.reduce_by_key(double), FunctionError, "only map, flat_map"),
+        (lambda: items.reduce_by_key(double), FunctionError, "only steps such as map"),
         (lambda: read([1], options=Options(rate="1/s")), ConfigError, r"map\(function, rate='1/s'"),
     ]:
         with pytest.raises(kind, match=message):

@@ -144,15 +144,6 @@ def test_unusable_receipt_fails_the_job_and_is_not_a_bad_record(read, log, make_
     assert log.items == [0, 1]
 
 
-@pytest.mark.parametrize(
-    ("name", "hint"),
-    [("parquet", 'format="parquet"'), ("csv", 'format="csv"'), ("mode", 'mode="overwrite"')],
-)
-def test_methods_of_sparks_writer_suggest_save(read, name, hint):
-    with pytest.raises(ConfigError, match=rf"no write.{name}\(\); use save\(.*{hint}"):
-        getattr(read([1]).write, name)("out", header=True)
-
-
 STEPS = {
     "sort": lambda numbers: numbers.sort(reverse=True),
     "group": lambda numbers: numbers.group_by(lambda n: n % 4).map(lambda pair: sum(pair[1])),

@@ -30,7 +30,8 @@ def check_partition_comparisons(files: FileInput, functions: tuple[object, ...])
     typed = {name: kind for name, kind in found if kind not in ("str", "int")}
     if not typed or rows.partitions == ():
         return
-    texts = FunctionCode(functions, is_set_up=True).texts
+    code = FunctionCode(functions, is_set_up=True)
+    texts = code.texts | code.words
     used = [name for name in typed if find_name(name, texts)]
     for folder in list_partition_values(map(files.name_of, files.paths)) if used else ():
         for name in used:
