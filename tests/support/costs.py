@@ -15,11 +15,11 @@ import psutil
 import pytest
 from medium_tests import name_function
 
-SUITE_CPU_S_MAX = 230
-"""The budget of all everyday tests. Two processors have 360 s in three minutes, and collection and
-waiting take the remainder."""
+SUITE_CPU_S_MAX = 170
+"""The budget of all everyday tests. Two processors have 360 s in three minutes, and collection,
+pytest itself and waiting take the remainder."""
 
-FUNCTION_CPU_S_MAX = 0.3
+FUNCTION_CPU_S_MAX = 0.15
 """The budget of an everyday test function, with all its cases."""
 
 
