@@ -707,9 +707,9 @@ class PlannedStage(msgspec.Struct, frozen=True):
 
     @property
     def expands_early(self) -> bool:
-        """Whether a feed has a ``flat_map`` that other operations follow."""
-        earlier = (operation for feed in self.feeds for operation in feed.operations[:-1])
-        return any(isinstance(operation, FlatMapItems) for operation in earlier)
+        """Whether other operations follow a ``flat_map``, in a feed or on the stage's groups."""
+        chains = [*(feed.operations for feed in self.feeds), self.last_operations]
+        return any(isinstance(one, FlatMapItems) for chain in chains for one in chain[:-1])
 
     @property
     def batch_size(self) -> int:

@@ -44,7 +44,8 @@ class Reason(NamedTuple):
 
 EXPANDED = Reason(
     "the items from one call of flat_map stay with its worker",
-    "If the steps after flat_map are slow, add rebalance() before them",
+    "If the steps after flat_map are slow, add rebalance() before them, or persist() if "
+    "rebalance() is there already",
 )
 
 
@@ -82,12 +83,13 @@ class IdleWatch:
         if interval_s < SAMPLE_S:
             return ""
         records = sum(stage.records for stage in progress.stages) or progress.records
+        is_mapping = progress.phase == "map"
         tasks = progress.map_tasks_total - progress.map_tasks_done
+        if progress.phase == "reduce":
+            tasks = progress.reduce_tasks_total - progress.reduce_tasks_done
         record_s = tasks * interval_s / max(1, records - self._records)
-        has_few_tasks = (
-            progress.phase == "map" and progress.calls is None and 2 * tasks < self._slots
-        )
-        is_idle = has_few_tasks and RECORD_S_MIN < record_s < RECORD_S_MAX
+        has_few_tasks = progress.calls is None and 0 < 2 * tasks < self._slots
+        is_idle = is_mapping and has_few_tasks and RECORD_S_MIN < record_s < RECORD_S_MAX
         stays_idle = is_idle and self._was_idle
         self._sampled_s = progress.elapsed_s
         self._records = records

@@ -10,7 +10,7 @@ any worker can take. So a task *defers* the steps in two cases:
 Deferred items are stored among the finished results, so the order stays the same. The task runs the
 steps itself from the first item that a copy cannot replace: one that is not plain data, or that
 shares a mutable object with another item. It also runs them for each item that its generator still
-refers to. The earlier steps are known to have no side effects (``planning/deferred_groups.py``).
+refers to. The earlier steps show no effect that later ones could need (``planning/step_code.py``).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import is_dataclass
 from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
 from map_reduce.counters import providing_origins
@@ -150,7 +150,7 @@ class Deferrer:
         self._is_small_group = False
         self._has_started = False
         self._is_fast = False
-        # The time until which the steps count as slow.
+        # The thread's processor time until which the steps count as slow.
         self._slow_until_s = 0.0
         # The maximum size of a deferred item, or 0 while items are not deferred.
         self._bytes_max = 0.0
@@ -224,7 +224,7 @@ class Deferrer:
     def _try_to_defer(self, holder: list[Any]) -> DeferredItem | None:
         """Return the list's item in its stored form, or None if its steps have to run here."""
         is_short = not self._has_generator and len(self._latest) <= SHORT_LIST_MAX
-        if not (self._is_eager and is_short) and time.perf_counter() > self._slow_until_s:
+        if not (self._is_eager and is_short) and time.thread_time() > self._slow_until_s:
             self._bytes_max = 0.0
             return None
         # Later items can still be deferred. The first ones are in use merely because
@@ -265,10 +265,10 @@ class Deferrer:
         is_wanted = self._task.has_idle_slots() and len(self._latest) * item_s > SHARED_S_MIN
         is_slow = self._spare_s < 0 and (self._is_eager or is_wanted) and self._can_defer
         if is_slow:
+            self._start_deferring(STORED_BYTES_PER_S * item_s)
             # Perhaps only the first calls are slow, and storing an item takes about 25 µs. So time
             # the steps again once storing has taken twice as long as another check would.
-            self._slow_until_s = time.perf_counter() + 2 * check_s
-            self._start_deferring(STORED_BYTES_PER_S * item_s)
+            self._slow_until_s = time.thread_time() + 2 * check_s
         return is_slow
 
     def _start_deferring(self, bytes_max: float) -> None:
@@ -303,12 +303,12 @@ class Deferrer:
         while self._unchecked:
             if not _are_separate(self._unchecked.popitem()[1]):
                 return False
-        # A generator can overwrite a file that its item names.
-        if self._has_generator and self._obstacles.find(holder):
+        # The earlier steps can overwrite a file that they have written, and other nodes lack it.
+        if self._obstacles.find(holder):
             return False
         # A copy of a set can have another order, and an array can be a view.
         parts = find_mutable_objects(holder).values()
-        return all(isinstance(part, dict | list) or is_dataclass(part) for part in parts)
+        return all(isinstance(part, dict | list | PurePath) or is_dataclass(part) for part in parts)
 
 
 def _are_separate(items: Iterable[Any]) -> bool:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from waiting import take_time
+from waiting import eventually, take_time
 
 from map_reduce import Job, Options, ServerInterface, reducers
 from map_reduce.client.jobs import job_division
@@ -70,6 +70,31 @@ def test_long_record_with_steps_after_flat_map_gets_a_hint(expands_early, per_s)
     texts = [watch.check(progress_at(time_s, per_s=per_s, left_s=None)) for time_s in (3, 6)]
     assert not texts[0]
     assert ("add rebalance()" in texts[1]) == (expands_early and not per_s)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rows", [100, 60_000])
+def test_generator_on_a_group_gets_a_hint(tmp_path, monkeypatch, caplog, rows):
+    monkeypatch.setattr(idle_slots, "SAMPLE_S", 0.3)
+    warned = tmp_path / "warned"
+
+    def expand(group):
+        yield from group[1][:3]
+
+    def wait_for_warning(number):
+        eventually(warned.exists)
+        return number
+
+    def mark_warned(record):
+        warned.touch()
+        return True
+
+    caplog.handler.addFilter(mark_warned)
+    with ServerInterface("embedded", slots=8, quiet=True) as server:
+        numbers = server.read(range(rows)).group_by(lambda _: 0).flat_map(expand)
+        assert numbers.map(wait_for_warning).collect() == [0, 1, 2]
+    caplog.handler.removeFilter(mark_warned)
+    assert "add rebalance()" in caplog.messages[0]
 
 
 def test_idle_warning_is_based_on_current_stage():
