@@ -141,16 +141,39 @@ pair_with_converted_key(PyObject *settings, PyObject *item)
     return pair;
 }
 
+static inline int
+consists_of_ints(PyObject *key)
+{
+    if (!PyTuple_CheckExact(key)) {
+        return PyLong_CheckExact(key);
+    }
+    int passes = 1;
+    for (Py_ssize_t at = 0; passes && at < PyTuple_GET_SIZE(key); at++) {
+        passes = PyLong_CheckExact(PyTuple_GET_ITEM(key, at));
+    }
+    return passes;
+}
+
+/* Return whether the only recorded key has the same traits as this one (util/key_kinds.py). After any other key, the
+ * list has to grow, because its length triggers the check. */
+static inline int
+is_redundant(PyObject *seen, PyObject *key)
+{
+    PyObject *only = PyList_GET_SIZE(seen) == 1 ? PyList_GET_ITEM(seen, 0) : NULL;
+    return only != NULL && Py_IS_TYPE(only, Py_TYPE(key)) && consists_of_ints(key) && consists_of_ints(only);
+}
+
 static PyObject *
 join_key(PyObject *settings, PyObject *item)
 {
-    enum { KEY, GET_KEY, CHECK, SEEN, SEEN_MAX };
+    enum { KEY, GET_KEY, CHECK, SEEN, OMITS_INTS };
     PyObject *key = read_key(item, SETTING(KEY), SETTING(GET_KEY));
     if (key == NULL || key == Py_None) {
         return key;
     }
-    int is_sampled = PyList_GET_SIZE(SETTING(SEEN)) < PyLong_AsSsize_t(SETTING(SEEN_MAX));
-    if (is_sampled && PyList_Append(SETTING(SEEN), key) < 0) {
+    PyObject *seen = SETTING(SEEN);
+    int is_recorded = PyList_Check(seen) && !(SETTING(OMITS_INTS) == Py_True && is_redundant(seen, key));
+    if (is_recorded && PyList_Append(seen, key) < 0) {
         Py_DECREF(key);
         return NULL;
     }
@@ -556,7 +579,7 @@ merge_pair(PyObject *settings, PyObject *pair)
     }
 
 DEFINE_FACTORY(make_keyer, pair_with_converted_key, "OOOO")
-DEFINE_FACTORY(make_join_key, join_key, "OOOli")
+DEFINE_FACTORY(make_join_key, join_key, "OOOOb")
 DEFINE_FACTORY(make_join_pairs, pair_with_key, "Obb")
 DEFINE_FACTORY(make_join_filter, filter_by_match, "OdbO")
 DEFINE_FACTORY(make_join_probe, probe, "Oddbbt")

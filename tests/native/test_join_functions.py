@@ -19,6 +19,7 @@ from map_reduce.execution.operations import keys
 from map_reduce.execution.shuffle.packing import pack_items
 from map_reduce.plan import plan
 from map_reduce.util.column_names import AnySpellingRow
+from map_reduce.util.key_kinds import KeyTraits
 from map_reduce.util.native import compiled
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="needs the C extension")
@@ -122,6 +123,26 @@ def test_random_merges_equal_the_python_fallback(shared):
         before = repr(pair)
         assert repr(merge_or_fail(merge.direct, pair)) == repr(merge_or_fail(merge, pair))
         assert repr(pair) == before
+
+
+@pytest.mark.parametrize("key", [(0, 1), 0])
+def test_omitted_ints_change_no_traits(key):
+    rng = random.Random(1)
+    for _ in range(300):
+        cells = [1, 2, 3, 1 << 80, rng.choice([True, 1.0, "1", "", (1, 2), Decimal("0.1")])]
+        items = [(rng.choice(cells), rng.choice(cells)) for _ in range(5)]
+        seen = []
+        all_keys = [*map(joins.join_key_function(key, seen, omits_ints=True), items)]
+        recorded, expected = KeyTraits(key), KeyTraits(key)
+        recorded.add(seen)
+        expected.add(all_keys)
+        assert recorded.columns == expected.columns
+
+
+def test_ints_are_omitted_only_before_the_first_other_key():
+    seen = []
+    [*map(joins.join_key_function(None, seen, omits_ints=True), [1, 2, 3, "4", 5, 6])]
+    assert seen == [1, "4", 5, 6]
 
 
 def test_functions_release_their_references():

@@ -98,7 +98,11 @@ class BroadcastJoin:
                 key, self._traits, is_left=operation.is_left, is_whole_table=is_whole
             )
         seen = None if probed is None else probed.unchecked
-        get_key = joins.join_key_function(0 if is_stored else operation.key, seen)
+        get_key = joins.join_key_function(
+            0 if is_stored else operation.key,
+            seen,
+            omits_ints=bool(probed and probed.allows_ints()),
+        )
         if self._is_compact and not self._is_merged:
             get_key = self._decode_matches(get_key)
         if operation.known:

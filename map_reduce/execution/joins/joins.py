@@ -13,7 +13,6 @@ a dict, which needs no rule for that. A shuffle join must check each group (:fun
 from __future__ import annotations
 
 import math
-import sys
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -79,23 +78,24 @@ class HotKey(NamedTuple):
     is_left_split: bool
 
 
-def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunction:
+def join_key_function(
+    key: ItemKey, seen: list[Any] | None = None, *, omits_ints: bool = False
+) -> KeyFunction:
     """Return a function that computes an item's join key, or None if the item cannot match.
 
     Args:
         seen: a list that receives all keys, for ``key_checks.py``.
+        omits_ints: whether one key that consists of ints can stand for the following ones.
     """
     get_key = key_function(key)
     check = partial(_check_key, isinstance(key, tuple))
-    seen_max = 0 if seen is None else sys.maxsize
-    sample = [] if seen is None else seen
     if compiled is not None:
-        return compiled.make_join_key(key, get_key, check, sample, seen_max)
+        return compiled.make_join_key(key, get_key, check, seen, omits_ints)
 
     def join_key(item: Any) -> Any:
         value = get_key(item)
-        if seen_max and value is not None:
-            sample.append(value)
+        if seen is not None and value is not None:
+            seen.append(value)
         if type(value) in PLAIN or (type(value) is tuple and PLAIN.issuperset(map(type, value))):
             return value
         return check(value)

@@ -76,6 +76,12 @@ class ProbedKeys:
         if conflict := self._find_conflict(self._traits, is_complete=False):
             raise AmbiguousKeysError(conflict)
 
+    def allows_ints(self) -> bool:
+        """Return whether keys that consist of ints cannot make :meth:`check` fail."""
+        traits = KeyTraits(self._traits.key, self._table)
+        traits.add_columns([0] for _ in traits.columns)
+        return not self._find_conflict(traits, is_complete=False)
+
     def finish(self, label: StepLabel, has_all_records: bool) -> None:
         """Check the task's last keys, and report whether its keys fit the table."""
         self.check()

@@ -122,6 +122,16 @@ def test_join_sees_every_key(read, monkeypatch, is_shuffled):
     assert mixed.assign(k=lambda row: int(row["k"])).join(few, "k").count() == 2
 
 
+def test_broadcast_join_rejects_ints_before_its_task_ends(read):
+    def generate(_):
+        yield from ({"k": number} for number in range(20_000))
+        raise AssertionError("the keys were not checked")
+
+    joined = read([0]).flat_map(generate).join(read(column("k", ["2"])), "k", broadcast=True)
+    with pytest.raises(BadKeyError, match="numbers as text"):
+        joined.count()
+
+
 def test_broadcast_join_compares_the_keys_of_all_tasks(read, tmp_path):
     unmatched, matched, few = (read(column("k", keys)) for keys in (["Ada"] * 9, [1], [1]))
     rows = unmatched.concat(read(column("k", ["Ada", None])))
