@@ -199,8 +199,9 @@ class _Value:
 
     def release(self) -> None:
         """Drop the value, so that Python finalizes it unless something else refers to it."""
-        if not self._is_set_up() or (self.is_file and PROCESS.is_worker):
-            # The worker closes all files itself, because their finalizers hide errors.
+        # None is the value of every pool's initializer, and does not need a garbage collection. The
+        # worker closes all files itself, because their finalizers hide errors.
+        if self.peek() is None or (self.is_file and PROCESS.is_worker):
             return
         if not PROCESS.is_worker:
             self.forget()
