@@ -22,8 +22,8 @@ from map_reduce.execution.operations.chunk_size import ITEMS_AT_FIRST, LIST_S_MA
 from map_reduce.execution.operations.item_watch import ItemWatch
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.shuffle.values_in_use import (
-    find_indices_containing,
     has_mutable_values,
+    iter_indices_containing,
     objects_in_use,
 )
 from map_reduce.util.native import compiled
@@ -76,7 +76,7 @@ def read_chunks(
             start_s = time.perf_counter()
             count.has_moved = True
             some += islice(remaining, wanted - len(some))
-            if some:
+            if len(some) == wanted:
                 length = choose_length(some, start_s)
     except GeneratorExit:
         raise
@@ -108,7 +108,7 @@ def _count_finished(items: list[Any]) -> int:
     if not has_mutable_values(items):
         return len(items)
     in_use = objects_in_use(islice(items, checked))
-    return next(iter(find_indices_containing(in_use, items)), checked)
+    return next(iter_indices_containing(in_use, items), checked)
 
 
 def _is_frame(results: Any) -> bool:

@@ -94,16 +94,17 @@ def find_externally_referenced(values: Iterable[Any]) -> list[Any]:
 
 def find_indices_containing(objects: Objects, values: list[Any]) -> list[int]:
     """Return the indices of the values that are, or contain, one of ``objects``."""
-    positions: list[int] = []
+    return [*iter_indices_containing(objects, values)]
+
+
+def iter_indices_containing(objects: Objects, values: list[Any]) -> Iterator[int]:
+    """Like :func:`find_indices_containing`, but search only as far as the caller reads."""
     for first in range(0, len(values) if objects else 0, SEARCH_VALUES):
         chunk = values[first : first + SEARCH_VALUES]
         if _contains(chunk, objects):
-            positions += [
-                position
-                for position, value in enumerate(chunk, first)
-                if id(value) in objects or _contains([value], objects)
-            ]
-    return positions
+            for position, value in enumerate(chunk, first):
+                if id(value) in objects or _contains([value], objects):
+                    yield position
 
 
 def has_repeated_objects(values: list[Any]) -> bool:
