@@ -15,15 +15,17 @@ from __future__ import annotations
 import atexit
 import gc
 import io
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from map_reduce.pickling import PROCESS
+from map_reduce.system.signals import filter_supported_signals
 from map_reduce.workers.child.open_files import OpenFiles, close_writer
 from map_reduce.workers.frames import CLEAN_UP_S_MAX, CleanUpEnded, CleanUpStarted, NeedsCleanUp
 
@@ -43,6 +45,11 @@ class WorkerCleanUp:
         self._unregister = atexit.unregister
         atexit.register = self._add_exit_handler
         atexit.unregister = self._remove_exit_handler
+        # Each BrokenPipeError comes with this signal. Without it, assume that there was one.
+        pipe_signals = filter_supported_signals("SIGPIPE")
+        self._has_seen_broken_pipe = not pipe_signals
+        for number in pipe_signals:
+            signal.signal(number, lambda *_: setattr(self, "_has_seen_broken_pipe", True))
 
     def prepare_results(self, *, has_calls: bool = False) -> None:
         """Flush open files, and notify the node if this worker needs a clean-up.
@@ -88,7 +95,7 @@ class WorkerCleanUp:
         yield "a log handler", logging.shutdown
         for writer in self._files.list_writers() if has_files else ():
             yield f"an open {type(writer).__name__}", partial(close_writer, writer)
-        yield "a child process", _finish_children
+        yield "a child process", partial(_finish_children, allows_loss=self._has_seen_broken_pipe)
 
     def _add_exit_handler(self, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
         from map_reduce.pickling.ownership import find_import_site
@@ -104,15 +111,21 @@ class WorkerCleanUp:
         self._unregister(function)
 
 
-def _finish_children() -> None:
-    """Close the input pipes of child processes, and wait until they have processed their input."""
+def _finish_children(*, allows_loss: bool) -> None:
+    """Close the input pipes of child processes, and wait until they have processed their input.
+
+    Args:
+        allows_loss: whether to ignore input that a child can no longer get. The data of a failed
+            write stays in the pipe's buffer, so closing repeats an error that a call has handled.
+    """
     subprocess = sys.modules.get("subprocess")
     if subprocess is None:
         return
     children = [one for one in gc.get_objects() if issubclass(type(one), subprocess.Popen)]
     children = [child for child in children if getattr(child, "stdin", None) is not None]
     for child in children:
-        child.stdin.close()
+        with suppress(OSError) if allows_loss else nullcontext():
+            child.stdin.close()
     deadline_s = time.monotonic() + CHILD_WAIT_S
     for child in children:
         with suppress(subprocess.TimeoutExpired):

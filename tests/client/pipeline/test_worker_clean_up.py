@@ -395,6 +395,40 @@ def test_child_process_finishes_its_input(worker_server, tmp_path):
     assert read_numbers(tmp_path, gzip.open) == [*NUMBERS]
 
 
+def keep_dead_child(tmp_path):
+    """Return a function that gets a child's input pipe, in a worker that needs a clean-up."""
+    children = []
+    log = per_worker(lambda: new_path(tmp_path).open("w"))
+
+    def get_pipe():
+        log()
+        if not children:
+            children.append(subprocess.Popen(["true"], stdin=subprocess.PIPE, text=True))
+            children[0].wait()
+        return children[0].stdin
+
+    return get_pipe
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("action", ["collect", "map with limits"])
+def test_handled_broken_pipe_does_not_fail_the_clean_up(worker_server, tmp_path, action):
+    get_pipe = keep_dead_child(tmp_path)
+
+    def send(number):
+        with pytest.raises(BrokenPipeError):
+            print(number, file=get_pipe(), flush=True)
+
+    ACTIONS[action](worker_server, send)
+
+
+@pytest.mark.posix
+def test_input_that_a_dead_child_loses_unnoticed_fails_the_clean_up(worker_server, tmp_path):
+    get_pipe = keep_dead_child(tmp_path)
+    with pytest.raises(FunctionError, match=r"(?s)a child process.*BrokenPipeError"):
+        ACTIONS["collect"](worker_server, lambda number: print(number, file=get_pipe()))
+
+
 @pytest.fixture(scope="module", params=["threads", "processes"])
 def engine_server(request):
     if request.param == "threads":
