@@ -18,7 +18,7 @@ from map_reduce.dht.blocks.store import BlockStore
 from map_reduce.dht.blocks.tiered_store import TieredBlockStore
 from map_reduce.dht.records.store import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig
-from map_reduce.util.data_folder import choose_data_folder, make_private
+from map_reduce.util.data_folder import choose_data_folder, exclude_other_users, make_private
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:
@@ -91,6 +91,7 @@ def open_records(data_folder: Path | None) -> RecordStore:
     from map_reduce.dht.records import disk_store
 
     make_private(data_folder)
+    exclude_other_users(data_folder)
     # Records need a little free space. If the disk is full, delete the leftovers of the previous
     # run, which may no longer be needed.
     return disk_store.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 from map_reduce.errors import ConfigError
@@ -34,9 +35,8 @@ def choose_data_folder(folder: Path) -> Path:
 def make_private(folder: Path) -> None:
     """Create a data folder with mode 0700, or check the owner and mode of an existing folder.
 
-    An existing folder is allowed to be world-readable. It can also be group-writable, as container
-    volumes often are. It must not be world-writable, because any user could then modify the node's
-    blocks and records.
+    An existing folder can be group-writable, as container volumes often are. It must not be
+    world-writable, because any user could then modify the node's blocks and records.
 
     Raises:
         ConfigError: the folder cannot be created, is owned by neither this user nor root, or is
@@ -61,3 +61,16 @@ def make_private(folder: Path) -> None:
             f"{make_private_command(folder, 'o-w')}, or choose a new folder inside it "
             "(MR_DATA_FOLDER)"
         )
+
+
+def exclude_other_users(folder: Path) -> None:
+    """Remove other users' access to a data folder, whose blocks hold the jobs' data and passwords.
+
+    The blocks' own modes follow the umask, because workers can run as another user. The folder's
+    group keeps its access only if the folder is set up for sharing, as for those workers.
+    """
+    mode = stat.S_IMODE(folder.stat().st_mode)
+    is_shared = mode & (stat.S_ISGID | stat.S_IWGRP)
+    # A container's volume can belong to root.
+    with suppress(OSError):
+        folder.chmod(mode & ~(0o007 if is_shared else 0o077))

@@ -165,9 +165,9 @@ def test_password_is_in_no_output_and_no_file(db, url_with_password, tmp_path, w
     assert (tmp_path / "calls").read_text() == "xx"
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert [path for path in files if WORD.encode() in path.read_bytes()] == []
-    # The ring's data folders hold the jobs, and so their keys. Nothing else may.
+    # A job's blocks hold its keys, and are deleted with the job. No journal or other file may.
     keys = done.stdout.splitlines()[-1].encode().split()
     assert len(keys) == 3
-    others = [path for path in files if not path.is_relative_to(tmp_path / "ring")]
+    others = [path for path in files if not re.match(r"[0-9a-f]{32,}-\d+-", path.name)]
     assert [path for path in others if any(key in path.read_bytes() for key in keys)] == []
     assert any("history" in str(path.relative_to(tmp_path)) for path in files)

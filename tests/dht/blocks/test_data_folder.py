@@ -29,6 +29,16 @@ def test_new_data_folder_is_accessible_only_to_owner(tmp_path: Path) -> None:
     make_private(folder)
 
 
+@pytest.mark.posix
+@pytest.mark.parametrize(("before", "after"), [(0o755, 0o700), (0o775, 0o770), (0o2755, 0o2750)])
+def test_node_removes_other_users_access_to_existing_folder(
+    tmp_path: Path, before: int, after: int
+) -> None:
+    tmp_path.chmod(before)
+    open_records(tmp_path).close()
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == after
+
+
 def test_world_writable_folder_is_rejected_with_chmod_hint(tmp_path: Path) -> None:
     folder = tmp_path / "open"
     folder.mkdir()
