@@ -233,6 +233,14 @@ def is_seeded(generator: Any) -> bool:
     return not is_long or any(value is entropy for value in _iter_program_values())
 
 
+def has_fixed_seed(generator: Any) -> bool:
+    """Like :func:`is_seeded`, for a global generator. NumPy's ``seed()`` does not count."""
+    if isinstance(generator, random.Random):
+        return is_seeded(generator)
+    words = generator.get_state(legacy=False)["state"].get("key", ())
+    return len(words) == _WORDS and _has_short_seed(words.tolist())
+
+
 def _iter_program_values() -> Iterator[Any]:
     """Yield the literals and global variables of the user's code that is running."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
@@ -311,7 +319,9 @@ def _has_short_seed(words: Sequence[int]) -> bool:
             verdict = known
             break
         length = _WORDS if twists < 2 else _SEED_WORDS_MAX
-        if verdict := _has_repeated_words(_recover_seed(state, length)):
+        # NumPy derives each word from the previous one if the seed is an int.
+        is_from_int = state[2] == _mix_word(state[1], 1812433253) + 2 & _MASK
+        if verdict := is_from_int or _has_repeated_words(_recover_seed(state, length)):
             break
         # Seeding sets the first word to this value, so there are no more rounds to undo.
         if state[0] == 1 << 31:
@@ -336,19 +346,19 @@ def _recover_seed(state: Sequence[int], length: int) -> list[int]:
 
     This reverses the algorithm's ``init_by_array`` function.
     """
-
-    def mix_word(word: int, factor: int) -> int:
-        return (word ^ word >> 30) * factor & _MASK
-
     words = []
     initial = 19650218
     before = 0
     for at in range(1, length):
-        initial = mix_word(initial, 1812433253) + at & _MASK
-        first_pass = (state[at] + at & _MASK) ^ mix_word(state[at - 1], 1566083941)
-        words.append(first_pass - (initial ^ mix_word(before, 1664525)) & _MASK)
+        initial = _mix_word(initial, 1812433253) + at & _MASK
+        first_pass = (state[at] + at & _MASK) ^ _mix_word(state[at - 1], 1566083941)
+        words.append(first_pass - (initial ^ _mix_word(before, 1664525)) & _MASK)
         before = first_pass
     return words[3:]
+
+
+def _mix_word(word: int, factor: int) -> int:
+    return (word ^ word >> 30) * factor & _MASK
 
 
 def _has_repeated_words(words: list[int]) -> bool:

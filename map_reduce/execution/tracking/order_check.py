@@ -258,6 +258,14 @@ class OrderCheck:
             )
         return self._is_seeded[key]
 
+    def _list_seeded(self) -> set[int]:
+        """Return the ids of the generators from which all workers draw the same numbers."""
+        seeded = {*filter(self._is_state, self._latest.generators)}
+        if "seed" in self._latest.names and _SEED_SOURCES.isdisjoint(self._latest.names):
+            shared = generators.list_global_generators().values()
+            seeded.update(map(id, filter(generators.has_fixed_seed, shared)))
+        return seeded
+
     def _start_round(self, trial: Function, *, expands: bool, is_fresh: bool) -> None:
         """Fork the copy, unless there is a doubt.
 
@@ -280,7 +288,7 @@ class OrderCheck:
             experiment = Trial(
                 lambda *arguments: outline(trial(*arguments)),
                 (self._root, [value.peek() for value in values.values()]),
-                {*filter(self._is_state, self._latest.generators)},
+                self._list_seeded(),
             )
             if (copy := start_copy(partial(_respond, experiment.find_proof, values))) is not None:
                 self._round = _Round(copy)

@@ -37,7 +37,7 @@ from types import (
 from typing import Any
 
 from map_reduce.analysis.bytecode import can_store_outside, find_imports, inner_code
-from map_reduce.pickling.generators import get_state
+from map_reduce.pickling.generators import get_state, list_global_generators
 from map_reduce.pickling.ownership import PER_WORKER_MODULE, THIS_LIBRARY, is_user_module
 
 CONTAINER_VALUES_MAX = 4096
@@ -170,6 +170,9 @@ class Snapshot:
             # Another thread has resized a container during its iteration.
             self.is_incomplete = True
         self.can_change |= bool(self.is_incomplete or self._data or self.generators)
+        if self._is_for_check and "seed" in self.names:
+            # These are data too, so that it is a doubt if another step seeds them or draws.
+            self._data |= {id(one): get_state(one) for one in list_global_generators().values()}
         self._per_worker_values.clear()
         self._contents.clear()
         self._named.clear()

@@ -1,3 +1,5 @@
+import random
+
 import pytest
 from shared_servers import inline_server, printed, server, worker_server  # noqa: F401  # fixtures
 
@@ -38,3 +40,16 @@ class CallLog:
 @pytest.fixture
 def calls(tmp_path):
     return CallLog(tmp_path / "calls.log")
+
+
+@pytest.fixture
+def unseeded_script():
+    """Reseed the global generators from the OS, to undo any seeding by other tests."""
+    import numpy as np
+
+    state, bits = random.getstate(), np.random.get_bit_generator()
+    random.seed()
+    np.random.set_bit_generator(np.random.MT19937())
+    yield
+    random.setstate(state)
+    np.random.set_bit_generator(bits)

@@ -39,6 +39,20 @@ def listed_in(table):
 harmless, varying, faulty = map(listed_in, (HARMLESS, VARYING, FAULTY))
 
 
+def seed_once(module, *seed):
+    """Return a function that seeds a global generator at its first call, and then draws."""
+    is_seeded = False
+
+    def draw(word):
+        nonlocal is_seeded
+        if not is_seeded:
+            module.seed(*seed)
+            is_seeded = True
+        return word, module.random()
+
+    return draw
+
+
 def with_progress(function):
     """Return a function that also counts its calls, so that it is tested."""
     calls = 0
@@ -225,6 +239,22 @@ def reused_dict_whose_order_varies():
 
 
 @harmless
+def global_generators_seeded_for_each_item():
+    def draw(word):
+        random.seed(word)
+        np.random.seed(int(word[1:]))
+        return random.random(), np.random.random()
+
+    return with_progress(draw)
+
+
+@harmless
+def fixed_seed_for_a_choice_that_does_not_matter():
+    draw = seed_once(random, 0)
+    return lambda word: draw(word)[0]
+
+
+@harmless
 def generator_seeded_for_each_item():
     generator = random.Random(0)
 
@@ -333,6 +363,22 @@ def ids_with_random_prefix():
 @varying
 def global_random_numbers():
     return with_progress(lambda word: (word, random.random()))
+
+
+@varying
+def global_generator_seeded_once_by_the_system():
+    return seed_once(random)
+
+
+@varying
+def numpy_seeded_once_by_the_system():
+    return seed_once(np.random)
+
+
+@varying
+def global_generator_seeded_once_by_the_clock():
+    start = per_worker(lambda: random.seed(time.time()))
+    return lambda word: (word, start() or random.random())
 
 
 @varying
@@ -538,6 +584,22 @@ def mutable_default():
         return found[-3:]
 
     return collect
+
+
+@faulty
+def global_generator_seeded_once():
+    return seed_once(random, 0)
+
+
+@faulty
+def numpy_seeded_once():
+    return seed_once(np.random, 0)
+
+
+@faulty
+def global_generator_seeded_in_per_worker():
+    start = per_worker(lambda: random.seed(0))
+    return lambda word: start() or random.random()
 
 
 @faulty

@@ -3,8 +3,10 @@
 import asyncio
 import itertools
 import os
+import random
 import tempfile
 from collections import Counter
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from map_reduce.system import confined_copy
 
 pytestmark = [
     pytest.mark.workers,
+    pytest.mark.usefixtures("unseeded_script"),
     pytest.mark.skipif(not confined_copy.is_supported(), reason="the check needs Linux"),
 ]
 
@@ -143,6 +146,24 @@ def test_steps_can_pass_data_through_a_variable(server):
     words = server.read(WORDS).map(lambda word: pending.update({word: len(word)}) or word)
     lengths = words.map(lambda word: done.append(word) or pending.pop(word, None))
     assert lengths.collect() == [*map(len, WORDS)]
+
+
+@pytest.mark.long
+def test_step_can_draw_after_another_step_or_the_job_has_set_the_seed(server):
+    settings = SimpleNamespace(seed=1)
+
+    def start(word):
+        random.seed(word)
+
+    def draw(*_):
+        return settings.seed + random.random()
+
+    assert server.read(WORDS).map(start).map(draw).collect() == [draw(start(one)) for one in WORDS]
+    options = Options(seed=1)
+    assert len({*server.read(WORDS, options=options).map(draw).collect()}) == len(WORDS)
+    assert len({*server.map(draw, WORDS, options=options)}) == len(WORDS)
+    job = server.startup(WORDS, lambda *_: [(draw(), 1)], reducers.sum, options=options)
+    assert len(job.result()) == len(WORDS)
 
 
 def test_divide_by_time_declares_that_state_does_not_matter(server):

@@ -11,23 +11,13 @@ from map_reduce.pickling.generators import is_seeded
 pytestmark = [
     pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning"),
     pytest.mark.workers,
+    pytest.mark.usefixtures("unseeded_script"),
 ]
 
 
 def with_global(generator):
     """Return a function that uses ``generator`` through a global variable, as in a script."""
     return eval("lambda _: rng.random()", {"rng": generator})
-
-
-@pytest.fixture(autouse=True)
-def unseeded_script():
-    """Reseed the global generators from the OS, to undo any seeding by other tests."""
-    state, bits = random.getstate(), np.random.get_bit_generator()
-    random.seed()
-    np.random.set_bit_generator(np.random.MT19937())
-    yield
-    random.setstate(state)
-    np.random.set_bit_generator(bits)
 
 
 @pytest.mark.long
