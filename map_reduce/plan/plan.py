@@ -442,12 +442,13 @@ class ProbeBroadcast(JoinOperation, frozen=True):
     """Joins each item with the broadcast side, which is the output of ``stage``.
 
     If ``known`` is set, each pair also carries the columns of the optional side
-    (``side_columns.py``).
+    (``side_columns.py``). ``untyped`` is as for ``find_join_conflict``.
     """
 
     key: ItemKey
     stage: int
     known: KnownColumns = ()
+    untyped: tuple[int, ...] = ()
 
 
 class ProbeStored(ProbeBroadcast, frozen=True):
@@ -641,12 +642,13 @@ class SortGroups(Shuffle, frozen=True):
 class JoinGroups(Shuffle, frozen=True):
     """Emits the joined pairs of a shuffle join.
 
-    See :class:`RouteForJoin` for ``sides``, and :class:`ProbeBroadcast` for ``known``.
+    See :class:`RouteForJoin` for ``sides``, and :class:`ProbeBroadcast` for the later fields.
     """
 
     how: JoinKind
     sides: tuple[int, int]
     known: KnownColumns = ()
+    untyped: tuple[int, ...] = ()
 
 
 class LaterSteps(msgspec.Struct, frozen=True):

@@ -4,13 +4,17 @@ CSV cells are strings unless ``types=`` is given, so they never equal numbers, a
 each other. A task reduces each key column to its *traits*, such as "numbers" or "a numeral", with
 one example of each. Traits of different tasks can be merged, and some pairs of them conflict.
 
+Two notations for numerals, as in 007 and 7 or in 7.0 and 7, also occur in codes and versions. They
+conflict only in untyped CSV, if the sides spell one number in both ways, or have too many strings
+to compare.
+
 Only columns are checked. A key function states exactly what the user wants to compare.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from itertools import product
@@ -27,6 +31,9 @@ from map_reduce.util.written_numbers import UNKNOWN_VALUE
 Traits = dict[str, str]
 """The traits of one key column, each with an example as messages show it."""
 
+STRINGS_MAX = 1000
+"""Maximum number of distinct strings to keep for a key column. They become part of a sample."""
+
 _TEXT, _NUMBERS, _DATES, _UUIDS, _BYTES = "text", "numbers", "dates", "UUIDs", "bytes"
 _NAIVE, _AWARE = "timestamps without a time zone", "timestamps with a time zone"
 _OTHER = "objects that can equal anything"
@@ -34,7 +41,8 @@ _BOOLS, _FLOATS, _INEXACT = "bools", "floats", "Decimals that no float equals"
 _EMPTY, _WHOLE, _POINT_ZERO = "empty cells", "whole numbers as text", "text that ends in .0"
 _NUMERALS, _DATE_TEXT = "numbers as text", "dates as text"
 _BOOL_TEXT, _UUID_TEXT = "bools as text", "UUIDs as text"
-_PADDED, _DIGITS = "codes with leading zeros", "digits"
+_PADDED, _UNPADDED, _DIGITS = "codes with leading zeros", "codes without leading zeros", "digits"
+_MANY = "too many strings to keep"
 
 _KINDS = (_TEXT, _NUMBERS, _DATES, _NAIVE, _AWARE, _UUIDS, _BYTES)
 """The traits whose values never equal those of another one."""
@@ -62,10 +70,18 @@ _LOOKALIKES = {
 _JOIN_CONFLICTS = {
     **_LOOKALIKES,
     (_WHOLE, _POINT_ZERO): "float",
+    (_PADDED, _UNPADDED): "int",
     (_DATES, _NAIVE): "datetime",
     (_DATES, _AWARE): "date",
     (_NAIVE, _AWARE): "datetime",
     (_EMPTY, _EMPTY): "str",
+}
+
+_NOTATIONS = {
+    _WHOLE: _TEXT_PATTERNS[_WHOLE],
+    _POINT_ZERO: _TEXT_PATTERNS[_POINT_ZERO],
+    _PADDED: r"0\d+",
+    _UNPADDED: r"[1-9]\d*",
 }
 
 
@@ -102,11 +118,13 @@ class KeyTraits:
 
     Attributes:
         columns: the traits of each column.
+        strings: the distinct strings of each column, or none if it has too many.
     """
 
     def __init__(self, key: Any, other: KeyTraits | None = None) -> None:
         self.key = key
         self.columns: list[Traits] = [{} for _ in list_columns(key)]
+        self.strings = [set[str]() for _ in self.columns]
         self._wanted = [{*_TEXT_PATTERNS} for _ in self.columns]
         if other is not None:
             self._wanted = [{*_list_conflicting(traits)} for traits in other.columns]
@@ -126,14 +144,15 @@ class KeyTraits:
 
     def add_columns(self, columns: Iterable[Sequence[Any]]) -> None:
         """Add keys that are given as the cells of each column."""
-        for traits, wanted, cells in zip(self.columns, self._wanted, columns, strict=True):
+        for at, (traits, cells) in enumerate(zip(self.columns, columns, strict=True)):
             types = kinds_of(cells)
             for kind in types - {NoneType}:
                 own = cells
                 if len(types) > 1:
                     own = [cell for cell in cells if type(cell) is kind]
                 if issubclass(kind, str):
-                    _add_strings(traits, own, wanted)
+                    _add_strings(traits, own, self._wanted[at])
+                    self._keep_strings(at, own)
                 else:
                     _add_values(traits, own)
 
@@ -150,9 +169,23 @@ class KeyTraits:
                         f"them apart, pass a key function such as {suggest_function(self.key)}"
                     )
 
-    def merge(self, columns: Sequence[Traits]) -> None:
-        """Add the traits that another task has collected."""
+    def merge(self, columns: Sequence[Traits], strings: Iterable[Collection[str]]) -> None:
+        """Add the traits and the strings that another task has collected."""
         self.columns = [new | old for old, new in zip(self.columns, columns, strict=True)]
+        for at, cells in enumerate(strings):
+            self._keep_strings(at, cells)
+
+    def _keep_strings(self, at: int, cells: Collection[str]) -> None:
+        if _MANY not in self.columns[at]:
+            self.strings[at].update(cells)
+        if len(self.strings[at]) > STRINGS_MAX:
+            self.columns[at][_MANY] = ""
+            self.strings[at].clear()
+
+    def list_numerals(self) -> list[list[str]]:
+        """Return the strings of each column that can be part of a conflict."""
+        is_numeral = re.compile(_TEXT_PATTERNS[_NUMERALS]).fullmatch
+        return [sorted(filter(is_numeral, cells)) for cells in self.strings]
 
 
 def _list_conflicting(traits: Traits) -> Iterator[str]:
@@ -213,7 +246,7 @@ def _classify(value: Any) -> str:
     return _UUIDS if type(value).__module__ == "uuid" else _OTHER
 
 
-def _find_lost_zeros(padded: Traits, other: Traits) -> str | None:
+def _find_lost_zeros(padded: Traits, other: Traits) -> Traits:
     """Return the trait of numerals that are shorter than the other side's codes, like 7 and 007.
 
     A spreadsheet drops the leading zeros of a column. A lone 0 is a placeholder instead.
@@ -224,16 +257,35 @@ def _find_lost_zeros(padded: Traits, other: Traits) -> str | None:
     )
     is_lost = _PADDED in padded and _PADDED not in other and len(widths) == 1
     shorter = [width for width in others if is_lost and width < widths[0]]
-    return f"{max(shorter)} {_DIGITS}" if shorter else None
+    return {_UNPADDED: other[f"{max(shorter)} {_DIGITS}"]} if shorter else {}
 
 
-def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) -> str:
+def _find_two_spellings(notations: Sequence[str], sides: Sequence[set[str]]) -> list[str]:
+    """Return both sides' spellings of a number for which one of them has no match, or []."""
+    ones, others = (
+        {Decimal(cell): cell for cell in filter(re.compile(_NOTATIONS[name]).fullmatch, cells)}
+        for name, cells in zip(notations, sides, strict=True)
+    )
+    matched = sides[0] & sides[1]
+    for number in sorted(ones.keys() & others.keys()):
+        if not {ones[number], others[number]} <= matched:
+            return [shown(ones[number]), shown(others[number])]
+    return []
+
+
+def find_join_conflict(
+    left: KeyTraits, right: KeyTraits, untyped: Collection[int], *, is_complete: bool
+) -> str:
     """Return the reason why the keys of a join's sides do not fit together, or "" if they do.
 
     Args:
+        untyped: the positions of the key columns whose strings can be untyped CSV cells. Other
+            strings are meant as they are.
         is_complete: whether all keys have been added, so that absent traits count too.
     """
     for at, (ones, others) in enumerate(zip(left.columns, right.columns, strict=True)):
+        ones = ones | _find_lost_zeros(others, ones)
+        others = others | _find_lost_zeros(ones, others)
         pairs = [
             (one, other, kind)
             for pair, kind in _JOIN_CONFLICTS.items()
@@ -246,11 +298,15 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
         needs_common_kind = is_complete and str in map(type, names) and _OTHER not in ones | others
         if needs_common_kind and {*kinds[0]}.isdisjoint(kinds[1]):
             pairs += [(one, other, "str") for one, other in product(*kinds)]
-        if shorter := _find_lost_zeros(ones, others):
-            pairs.append((_PADDED, shorter, "int"))
-        if shorter := _find_lost_zeros(others, ones):
-            pairs.append((shorter, _PADDED, "int"))
         for one, other, kind in pairs:
+            is_notation = one in _NOTATIONS
+            if (is_notation or one == _EMPTY) and at not in untyped:
+                continue
+            examples = [ones[one], others[other]]
+            if is_notation and _MANY not in ones | others:
+                examples = _find_two_spellings((one, other), (left.strings[at], right.strings[at]))
+            if not examples:
+                continue
             column = " and ".join(map(repr, names))
             types = " and ".join(suggest_type(name, kind) for name in names)
             if _NUMERALS in (one, other):
@@ -258,6 +314,8 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
                 number = "float" if "." in ones[one] + others[other] else "int"
                 types += f", with {number} in place of str if one side is not CSV,"
             function = f"pass the key as a function, such as {suggest_function(left.key)}"
+            if is_notation:
+                function = f"pass the type str instead, or {function}"
             if one == _EMPTY:
                 return (
                     f"both sides have empty cells in the key {column}, and these would match each "
@@ -265,9 +323,9 @@ def find_join_conflict(left: KeyTraits, right: KeyTraits, *, is_complete: bool) 
                     f"them, {function}"
                 )
             return (
-                f"the key {column} has {one} on the left side, such as {ones[one]}, and {other} on "
-                f"the right side, such as {others[other]}. These never match. Give both sides the "
-                f"same type, with {types} or with assign(). To compare the keys as they are, "
+                f"the key {column} has {one} on the left side, such as {examples[0]}, and {other} "
+                f"on the right side, such as {examples[1]}. These never match. Give both sides "
+                f"the same type, with {types} or with assign(). To compare the keys as they are, "
                 f"{function}"
             )
     return ""

@@ -33,7 +33,7 @@ def counts_of(chain):
 
 
 def new_key_checker():
-    return ProbedKeys("n", KeyTraits("n"), is_left=True, is_whole_table=True)
+    return ProbedKeys("n", KeyTraits("n"), (), is_left=True, is_whole_table=True)
 
 
 def test_steps_count_their_results_over_several_streams():

@@ -11,11 +11,11 @@ from map_reduce.plan import plan
 PlanPart = plan.ItemOperation | plan.StageOutput
 
 
-_NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
+_NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy", "untyped")
 """Fields that are excluded from the form that represents a plan part in cache keys.
 
 Labels and stage numbers are excluded, so that a new comment or a step in another branch does not
-change the key. The cache handles the other fields separately.
+change the key. ``untyped`` only selects checks. The cache handles the other fields separately.
 """
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from map_reduce.client.pipeline import steps
@@ -21,10 +21,10 @@ class TextColumns:
         ordered = steps.topological_order(last)
         sources: list[Any] = steps.list_sources(ordered)
         files = [source.data for source in sources if isinstance(source.data, Csv)]
-        self._has_stored_types = not files and all(
+        self.has_stored_types = not files and all(
             source.is_table or isinstance(source.data, Sql) for source in sources
         )
-        self._has_untyped_cells = any(not csv._is_inferred for csv in files)
+        self.has_untyped_cells = any(not csv._is_inferred for csv in files)
         self._names = {
             fold_name(name)
             for csv in files
@@ -44,7 +44,7 @@ class TextColumns:
 
     def is_declared(self, name: object) -> bool:
         """Return whether ``types=``, a Parquet file or a database gives a column its type."""
-        if self._has_stored_types:
+        if self.has_stored_types:
             return True
         if isinstance(name, str):
             return fold_name(name) in self._names
@@ -54,7 +54,7 @@ class TextColumns:
 
     def can_have_empty_cells(self, name: str) -> bool:
         """Return whether "" in a column can be an empty CSV cell that no type has made None."""
-        return self._has_untyped_cells and not (self.is_declared(name) or name in self._computed)
+        return self.has_untyped_cells and not (self.is_declared(name) or name in self._computed)
 
 
 def _list_new_columns(step: steps.Step) -> Iterator[tuple[str, Any]]:
@@ -76,3 +76,18 @@ def find_ranked_columns(last: steps.Step, key: Any) -> RankedColumns:
         return ()
     text = TextColumns(last)
     return tuple((at, name) for at, name in enumerate(names) if not text.is_declared(name))
+
+
+def find_untyped_keys(inputs: Sequence[steps.Step], keys: Sequence[Any]) -> tuple[int, ...]:
+    """Return the positions of a join's key columns whose strings can be untyped CSV cells.
+
+    ``types=`` for either side confirms both, because the other side need not be CSV.
+    """
+    texts = [*map(TextColumns, inputs)]
+    positions = []
+    for at, names in enumerate(zip(*map(list_columns, keys), strict=False)):
+        sides = [*zip(texts, names, strict=True)]
+        is_typed = any(text.is_declared(name) and not text.has_stored_types for text, name in sides)
+        if not is_typed and any(text.has_untyped_cells for text in texts):
+            positions.append(at)
+    return tuple(positions)

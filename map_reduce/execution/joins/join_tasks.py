@@ -95,7 +95,11 @@ class BroadcastJoin:
             # Only an inner join stores the probed side without narrowing the table to its keys.
             is_whole = operation.how == "inner" or not is_stored
             probed = ProbedKeys(
-                key, self._traits, is_left=operation.is_left, is_whole_table=is_whole
+                key,
+                self._traits,
+                operation.untyped,
+                is_left=operation.is_left,
+                is_whole_table=is_whole,
             )
         seen = None if probed is None else probed.unchecked
         get_key = joins.join_key_function(0 if is_stored else operation.key, seen)
@@ -147,7 +151,7 @@ class ShuffledJoin:
         self._output = output
         paths = [samples[side] for side in output.sides]
         if all(map(list_columns, keys)):
-            check_stored_keys(keys, paths)
+            check_stored_keys(keys, paths, output.untyped)
         if output.known:
             self._seen = [*map(side_columns.read_sampled_columns, paths)]
 

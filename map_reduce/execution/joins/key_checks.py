@@ -25,6 +25,7 @@ from map_reduce.util.user_warnings import report_finding
 
 class _NotedTraits(NamedTuple):
     columns: list[Traits]
+    numerals: list[list[str]]
 
 
 class JoinKeySummary:
@@ -39,16 +40,16 @@ class JoinKeySummary:
     def finish(self) -> tuple[Any, list[str]]:
         columns = self._traits.columns
         names = [f"{at} {trait}" for at, traits in enumerate(columns) for trait in traits]
-        return _NotedTraits(columns), names
+        return _NotedTraits(columns, self._traits.list_numerals()), names
 
 
-def check_stored_keys(keys: Sequence[Any], samples: Sequence[Path]) -> None:
+def check_stored_keys(keys: Sequence[Any], samples: Sequence[Path], untyped: Sequence[int]) -> None:
     """Raise AmbiguousKeysError if the keys of the stored left and right sides conflict."""
     left, right = sides = [*map(KeyTraits, keys)]
     for side, sample in zip(sides, samples, strict=True):
         for note in read_notes(sample, _NotedTraits):
-            side.merge(note.columns)
-    if conflict := find_join_conflict(left, right, is_complete=True):
+            side.merge(*note)
+    if conflict := find_join_conflict(left, right, untyped, is_complete=True):
         raise AmbiguousKeysError(conflict)
 
 
@@ -62,10 +63,19 @@ class ProbedKeys:
         unchecked: the keys since the last check. The join appends to this list.
     """
 
-    def __init__(self, key: Any, table: KeyTraits, *, is_left: bool, is_whole_table: bool) -> None:
+    def __init__(
+        self,
+        key: Any,
+        table: KeyTraits,
+        untyped: Sequence[int],
+        *,
+        is_left: bool,
+        is_whole_table: bool,
+    ) -> None:
         self.unchecked: list[Any] = []
         self._traits = KeyTraits(key, table)
         self._table = table
+        self._untyped = untyped
         self._is_left = is_left
         self._is_whole_table = is_whole_table
 
@@ -95,9 +105,9 @@ class ProbedKeys:
         traits.add_columns([own[0]] if type(own[0]) is int else [*own] for own in columns)
         if self._find_conflict(traits, is_complete=True):
             return False
-        self._traits.merge(traits.columns)
+        self._traits.merge(traits.columns, traits.strings)
         return True
 
     def _find_conflict(self, traits: KeyTraits, is_complete: bool) -> str:
         left, right = (traits, self._table) if self._is_left else (self._table, traits)
-        return find_join_conflict(left, right, is_complete=is_complete)
+        return find_join_conflict(left, right, self._untyped, is_complete=is_complete)

@@ -6,10 +6,10 @@ from uuid import UUID
 
 import pytest
 
-from map_reduce import Csv, Options, maps, reducers
+from map_reduce import Cache, Csv, JsonLines, Options, maps, reducers
 from map_reduce.errors import BadKeyError, ConfigError, InputError
 from map_reduce.scheduling.jobs import stages
-from map_reduce.util.key_kinds import KeyTraits, find_join_conflict
+from map_reduce.util.key_kinds import STRINGS_MAX, KeyTraits, find_join_conflict
 from map_reduce.util.text_ranking import check_ranking, find_witnesses
 
 pytestmark = pytest.mark.workers
@@ -50,6 +50,11 @@ def write(tmp_path):
         ([UUID(int=1)], [str(UUID(int=1))], True),
         ([Decimal("0.1")], [0.1], True),
         (["1.0", "2.0"], ["1", "2"], True),
+        (["2.0", "2.1", "3"], ["2.0", "2.1", "3"], False),
+        (["0420", "1200"], ["40", "1200"], False),
+        (["007"], ["7.0"], True),
+        (["2", "2.0"], ["2"], True),
+        (["2", "2.0"], ["2", "2.0"], False),
         (["3.10", "3.11"], ["3.9", "3.11"], False),
         (["a", ""], ["", "b"], True),
         (["02134", "90210"], ["2134", "90210"], True),
@@ -67,8 +72,8 @@ def write(tmp_path):
 )
 def test_join_keys_conflict_only_if_they_cannot_match(lefts, rights, is_conflict):
     sides = traits_of(lefts), traits_of(rights)
-    assert bool(find_join_conflict(*sides, is_complete=True)) == is_conflict
-    assert bool(find_join_conflict(*sides[::-1], is_complete=True)) == is_conflict
+    assert bool(find_join_conflict(*sides, [0], is_complete=True)) == is_conflict
+    assert bool(find_join_conflict(*sides[::-1], [0], is_complete=True)) == is_conflict
 
 
 @pytest.mark.parametrize("keys", [[10115, "10115"], [DAY, "2024-01-01"], [True, "false"]])
@@ -188,11 +193,59 @@ def test_empty_cells_on_both_sides_need_a_decision(read, write, how):
     assert typed.join(right, "k", how).count() == {"inner": 1, "outer": 3}[how]
 
 
-def test_rows_that_a_parquet_reader_could_skip_are_checked(read, tmp_path):
+@pytest.mark.parametrize("how", ["inner", "left", "outer"])
+@pytest.mark.parametrize("spelling", ["007", "7.0"])
+def test_join_rejects_two_spellings_of_a_number_unless_a_side_is_typed(read, write, how, spelling):
+    paths = write("a.csv", "k", spelling, "120"), write("b.csv", "k", "7", "120")
+    with pytest.raises(BadKeyError, match=f"'{spelling}', and .* '7'.*the type str"):
+        read(paths[0]).join(read(paths[1]), "k", how).count()
+    typed = read(Csv(paths[0], types={"k": str})).rename(k="code")
+    for other in (Csv(paths[1]), Csv(paths[1], types={"k": str}), column("k", ["7", "120"])):
+        joined = typed.join(read(other), left_on="code", right_on="k", how=how)
+        assert joined.count() == {"inner": 1, "left": 2, "outer": 3}[how]
+
+
+@pytest.mark.parametrize("how", ["inner", "outer"])
+def test_join_accepts_untyped_versions_and_codes(read, write, how):
+    left = read(Csv(write("a.csv", "version,code", "2.0,0420", "3,1200")))
+    right = read(Csv(write("b.csv", "version,code", "2.0,40", "3,1200")))
+    assert left.join(right, "version", how).count() == 2
+    assert left.join(right, "code", how).count() == {"inner": 1, "outer": 3}[how]
+
+
+@pytest.mark.parametrize("how", ["inner", "outer"])
+@pytest.mark.parametrize("count", [9, 2 * STRINGS_MAX])
+def test_join_finds_lost_zeros_in_any_file(read, write, tmp_path, how, count):
+    write("a1.csv", "k", *(f"{n:06}" for n in range(1, count)))
+    write("a2.csv", "k", "099999")
+    padded = read(Csv(tmp_path / "a*.csv")).persist()
+    with pytest.raises(BadKeyError, match="codes with leading zeros"):
+        padded.join(read(Csv(write("b.csv", "k", "99999"))), "k", how).count()
+
+
+def test_join_that_was_cached_with_types_is_checked_without_them(read, write):
+    paths = write("a.csv", "k", "7.0"), write("b.csv", "k", "7")
+
+    def count(types):
+        rows = read(Csv(paths[0], types=types), options=Options(cache=Cache()))
+        return rows.join(read(Csv(paths[1])), "k").count()
+
+    assert count({"k": str}) == 0
+    with pytest.raises(BadKeyError, match="These never match"):
+        count(None)
+
+
+@pytest.mark.parametrize("how", ["inner", "outer"])
+def test_strings_of_json_are_joined_as_they_are(read, write, how):
+    rows = read(JsonLines(write("a.jsonl", *(f'{{"k": "{k}"}}' for k in ("", "", "2", "2.0")))))
+    assert rows.join(rows.aggregate("k", n=reducers.count), "k", how).count() == 4
+
+
+def test_rows_that_a_parquet_reader_could_skip_are_checked(read, write, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     keys = [*map(str, range(3000)), "1.0"]
     parquet.write_table(pa.table({"k": keys, "n": range(len(keys))}), tmp_path / "a.parquet")
-    rows, few = read(tmp_path / "a.parquet"), read(column("k", ["1"]))
+    rows, few = read(tmp_path / "a.parquet"), read(Csv(write("b.csv", "k", "1")))
     with pytest.raises(BadKeyError, match=r"'1\.0'"):
         rows.join(few, "k", broadcast=True).count()
     assert rows.filter(lambda row: row["n"] < 3000).join(few, "k", broadcast=True).count() == 1

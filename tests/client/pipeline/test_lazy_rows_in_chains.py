@@ -33,7 +33,7 @@ def is_early(row):
 def join_on_key(keys, keeps, keeps_unmatched=False):
     """Return the chain of a join whose broadcast side has these keys."""
     table = dict.fromkeys(keys, "match")
-    keys = ProbedKeys("key", KeyTraits("key"), is_left=True, is_whole_table=True)
+    keys = ProbedKeys("key", KeyTraits("key"), (), is_left=True, is_whole_table=True)
     lookup = fusion.Lookup(("key",), table, keeps, keeps_unmatched, keys)
     how = {True: "semi", False: "anti", None: "left" if keeps_unmatched else "inner"}[keeps]
     operation = plan.ProbeBroadcast(how, True, "key", 1)
