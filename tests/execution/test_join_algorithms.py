@@ -166,7 +166,7 @@ def test_unusual_items_leave_the_fast_path(tmp_path):
     ],
 )
 def test_broadcast_join_rejects_conflicting_keys(tmp_path, is_left, side, keys, message):
-    operation = plan.ProbeBroadcast("inner", is_left, "k", 1)
+    operation = plan.ProbeBroadcast("inner", is_left, "k", 1, untyped=(0,))
     with pytest.raises(BadKeyError, match=message):
         broadcast(tmp_path, operation, [(side, 0)], [{"k": key} for key in keys])
 
