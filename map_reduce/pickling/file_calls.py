@@ -41,6 +41,9 @@ _OWNERS = (
 )
 """Modules and classes that hold references to the watched functions in some Python version."""
 
+_OWNED_NAMES = frozenset((*_PATH_PARAMETERS, "connect", "_builtin_open", "bltn_open"))
+"""The names of these references. Inline mode replaces them for each task, so it cannot search."""
+
 _PATH_MODULES = frozenset(("os", "posixpath", "genericpath", "pathlib", "glob", "logging"))
 """Modules that use paths only on behalf of their callers."""
 
@@ -66,7 +69,8 @@ Listener = Callable[[FileCall], Callable[[Any], object] | None]
 
 _listeners: list[Listener] = []
 _lock = threading.Lock()
-_is_users: dict[str, bool] = {}
+_known_modules: set[str] = set()
+_user_modules: set[str] = set()
 
 
 def add_listener(listener: Listener) -> None:
@@ -112,20 +116,24 @@ def _wrap_functions() -> None:
     _replace_functions(wrappers)
 
 
-def _list_owners() -> Iterator[object]:
-    """Yield the objects that can hold a watched function, as after ``from os import listdir``."""
+def _list_owners() -> Iterator[tuple[object, Mapping[str, Any]]]:
+    """Yield objects, each with its attributes that can be a watched function."""
     for module, _, inner in (name.partition(":") for name in _OWNERS):
-        yield getattr(sys.modules.get(module), inner, None) if inner else sys.modules.get(module)
-    for name, loaded in sys.modules.copy().items():
-        if name not in _is_users:
-            _is_users[name] = is_user_module(loaded)
-        if _is_users[name]:
-            yield loaded
+        owner = getattr(sys.modules.get(module), inner, None) if inner else sys.modules.get(module)
+        held = getattr(owner, "__dict__", {})
+        yield owner, {name: held[name] for name in _OWNED_NAMES if name in held}
+    for name in {*sys.modules} - _known_modules:
+        if is_user_module(sys.modules.get(name)):
+            _user_modules.add(name)
+        _known_modules.add(name)
+    # The user's modules can choose any name, as in `from os import listdir as ls`.
+    for owner in map(sys.modules.get, [*_user_modules]):
+        yield owner, dict(getattr(owner, "__dict__", {}))
 
 
 def _replace_functions(replacements: Mapping[Any, Any]) -> None:
-    for owner in _list_owners():
-        for name, value in [*getattr(owner, "__dict__", {}).items()]:
+    for owner, attributes in _list_owners():
+        for name, value in attributes.items():
             function = value.__func__ if type(value) is staticmethod else value
             if type(function) in (BuiltinFunctionType, _Watched) and function in replacements:
                 setattr(owner, name, replacements[function])

@@ -75,8 +75,7 @@ class CallFileRecorder:
         for part in parts:
             # Inside a list, a label such as "docs" does not name a folder, and stops no later run.
             log.add_result([part.result] if self._rules.is_paid else part.result)
-        for other in islice(self._running, LOADING_CALLS_MAX):
-            log.add_skipped_reads(other)
+        log.add_skipped_reads(islice(self._running, LOADING_CALLS_MAX))
         states = tuple(filterfalse(_is_new_folder, log.finish(self._earlier)))
         if self._paid is not None and states:
             results = [part.result for part in parts]

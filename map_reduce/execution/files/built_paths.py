@@ -45,9 +45,8 @@ class BuiltPaths:
 
     def forget_folders_of(self, observed: Iterable[str]) -> None:
         """Stop searching the folders of some absolute paths that Python has used."""
-        if self._folders:
-            for folder in {*map(os.path.dirname, observed)}:
-                self._folders.pop(folder, None)
+        for folder in {*map(os.path.dirname, observed)}:
+            self._folders.pop(folder, None)
 
     def covers(self, path: str) -> bool:
         """Return whether an absolute path is in a folder that is still searched."""

@@ -89,6 +89,7 @@ class EarlierReads:
             for memo in code.memos
             for inner in FunctionCode(memo).functions[:1]
         }
+        self._codes = [*self._own, *self._loaders, *self._memos.values()]
         self.built = BuiltPaths(code)
         self.set_ups = code.set_ups
         self.kept_set_ups = FunctionCode((*loaders, *code.memos)).set_ups
@@ -104,6 +105,9 @@ class EarlierReads:
         Args:
             is_output: returns whether the call has written a file, or into a folder.
         """
+        has_reads = reads or self._sites or any(map(_reads_by_code.get, self._codes))
+        if not (has_reads or self._named):
+            return {}
         self._named = {key: state for key, state in self._named.items() if not is_output(key)}
         # Calls without a log of their own have read these.
         unlogged = {site: states for code in self._own for site, states in _list_reads(code)}

@@ -13,8 +13,8 @@ written, and not named                                 not at all: it is a log o
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from itertools import chain
 from typing import Any, Literal
@@ -75,14 +75,9 @@ class FileLog:
         self._last_key = ""
         self._set_ups: set[FileLog] = set()
 
-    @contextmanager
-    def recording(self) -> Iterator[FileLog]:
+    def recording(self) -> AbstractContextManager[None]:
         """Record the file calls of the block, in this log and in those that are already open."""
-        token = OPEN_LOGS.set((*OPEN_LOGS.get(), self))
-        try:
-            yield self
-        finally:
-            OPEN_LOGS.reset(token)
+        return _OpenLogs((*OPEN_LOGS.get(), self))
 
     def add_item(self, arguments: Sequence[Any]) -> bool:
         """Record the paths in a call's arguments, before the call. Return whether it has any."""
@@ -108,9 +103,9 @@ class FileLog:
 
     def add_result(self, result: Any) -> bool:
         """Record the paths in a result. Return whether it has any."""
-        with paused():
-            paths = list_paths([result])
-            self._returned.update({os.path.abspath(path): path for path in paths})
+        paths = list_paths([result])
+        for path in paths:
+            self._returned[os.path.abspath(path)] = path
         return bool(paths)
 
     def add_states(self, states: Iterable[FileState]) -> None:
@@ -158,24 +153,25 @@ class FileLog:
             if access == "update":
                 self._updated.add(key)
 
-    def add_skipped_reads(self, running: FileLog) -> None:
-        """Record what a concurrent call has read at other sites, as ``EarlierReads`` will later."""
-        for site in running._sites.keys() - self._sites.keys():
-            for key in [*running._sites[site]]:
-                if not (key in running._named or running._is_written(key)):
-                    self._read.setdefault(key, running._read[key])
+    def add_skipped_reads(self, running: Iterable[FileLog]) -> None:
+        """Record what concurrent calls have read at other sites, as ``EarlierReads`` will later."""
+        for other in running:
+            for site in other._sites and other._sites.keys() - self._sites.keys():
+                for key in [*other._sites[site]]:
+                    if not (key in other._named or other._is_written(key)):
+                        self._read.setdefault(key, other._read[key])
 
-    def add_write(self, path: str) -> None:
-        """Record a file that the work writes or deletes, or a folder that it creates."""
-        with paused():
-            self._written[key := os.path.abspath(path)] = path
-            forget_read(key)
+    def add_write(self, path: str, *, is_append: bool = False) -> None:
+        """Record a file that the work writes or deletes, or a folder that it creates.
 
-    def add_append(self, path: str) -> None:
-        """Record a log or a database. Other work adds to it too, so it never has a state."""
-        self.add_write(path)
-        with paused():
-            self._appended.add(os.path.abspath(path))
+        Args:
+            is_append: whether it is a log or a database. Other work adds to such a file too, so it
+                never has a state.
+        """
+        self._written[key := os.path.abspath(path)] = path
+        forget_read(key)
+        if is_append:
+            self._appended.add(key)
 
     def has_read(self, path: str) -> bool:
         """Return whether Python code has opened or tested a path, or anything inside it."""
@@ -198,6 +194,8 @@ class FileLog:
         with paused():
             if earlier is not None:
                 self.add_earlier_reads(earlier)
+            if not (self._read or self._named or self._returned or self._set_ups):
+                return ()
             states = self._list_set_up_inputs() | self._list_inputs()
             for key, state in self._named.items():
                 states.update(self._finish_named(key, state))
@@ -207,20 +205,25 @@ class FileLog:
 
     def add_earlier_reads(self, earlier: EarlierReads) -> None:
         """Record the files that the work's function can have kept in memory, after the work."""
-        own = self._list_inputs().keys() - self._named.keys()
-        reads = {
-            site: {key: self._read[key] for key in keys & own}
-            for site, keys in [*self._sites.items()]
-        }
-        for key, state in earlier.exchange(reads, self._is_output).items():
+        for key, state in earlier.exchange(self._list_reads_by_site(), self._is_output).items():
             self._read.setdefault(key, state)
-        earlier.built.forget_folders_of(chain(self._opened, self._written, self._named))
-        for key in filter(earlier.built.covers, self._built):
-            self._read.setdefault(key, self._built[key])
+        if earlier.built:
+            earlier.built.forget_folders_of(chain(self._opened, self._written, self._named))
+            for key in filter(earlier.built.covers, self._built):
+                self._read.setdefault(key, self._built[key])
         for maker in earlier.set_ups:
             log = SET_UP_LOGS.get(maker)
             if log is not None and (log.is_used_unseen or maker in earlier.kept_set_ups):
                 self.add_set_up(log)
+
+    def _list_reads_by_site(self) -> dict[Site, States]:
+        if not self._sites:
+            return {}
+        own = self._list_inputs().keys() - self._named.keys()
+        return {
+            site: {key: self._read[key] for key in keys & own}
+            for site, keys in [*self._sites.items()]
+        }
 
     def _list_inputs(self) -> States:
         for key in [*self._updated]:
@@ -291,11 +294,21 @@ def pass_on(files: Sequence[FileState]) -> None:
         log.add_states(files)
 
 
-@contextmanager
-def paused() -> Iterator[None]:
+def paused() -> AbstractContextManager[None]:
     """Keep a log's own file calls out of all logs."""
-    token = OPEN_LOGS.set(())
-    try:
-        yield
-    finally:
-        OPEN_LOGS.reset(token)
+    return _OpenLogs(())
+
+
+class _OpenLogs:
+    """Sets ``OPEN_LOGS`` in a block. Each call needs several, for which a generator is too slow."""
+
+    __slots__ = ("_logs", "_token")
+
+    def __init__(self, logs: tuple[FileLog, ...]) -> None:
+        self._logs = logs
+
+    def __enter__(self) -> None:
+        self._token = OPEN_LOGS.set(self._logs)
+
+    def __exit__(self, *_: object) -> None:
+        OPEN_LOGS.reset(self._token)

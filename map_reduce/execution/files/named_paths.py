@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import Any
 
 from map_reduce.execution.shuffle.serialization import SCALARS
-from map_reduce.pickling.ownership import is_user_class
+from map_reduce.pickling.ownership import is_user_class, unwrap_watched
 
 PATH_CHARACTERS_MAX = 1024
 
@@ -21,6 +21,9 @@ _SYSTEM_FOLDER = re.compile("/(bin|dev|etc|home|lib|media|opt|proc|root|run|sys|
 """Such a string is the key of a web log far more often than an input, and it can be huge."""
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
+
+_access = unwrap_watched(os.access)
+"""A search is not a read, and must not pay for reporting one."""
 
 
 def list_paths(values: Sequence[Any]) -> list[str]:
@@ -45,7 +48,7 @@ def list_paths(values: Sequence[Any]) -> list[str]:
                 paths[text] = None
         else:
             paths[os.fsdecode(value)] = None
-    return [*filter(_is_valid, paths)]
+    return [*filter(_is_valid, paths)] if paths else []
 
 
 def _is_valid(path: str) -> bool:
@@ -58,7 +61,7 @@ def _is_valid(path: str) -> bool:
 def _exists(path: str) -> bool:
     try:
         # Unlike os.path.exists, this raises no exception for a missing file, which saves a third.
-        return os.access(path, os.F_OK)
+        return _access(path, os.F_OK)
     except ValueError:
         return False
 

@@ -124,7 +124,7 @@ def _add_to_logs(
         return lambda connection: connection.set_authorizer(partial(_authorize, logs, site, files))
     elif call.name == "open" and _is_only_written(call):
         for log in logs:
-            (log.add_append if _is_appended(call) else log.add_write)(path)
+            log.add_write(path, is_append=_is_appended(call))
     elif call.name == "open" and _is_file_or_missing(path):
         read(path, "update" if _is_updated(call) else "read")
     elif call.name in QUERY_FUNCTIONS and _is_file_or_missing(path):
@@ -230,5 +230,5 @@ def _authorize(logs: tuple[FileLog, ...], site: Site, files: tuple[str, ...], *r
             if table in ("sqlite_master", "sqlite_schema"):
                 log.add_read(file, FileRole.OTHER, site, "update")
             else:
-                log.add_append(file)
+                log.add_write(file, is_append=True)
     return 0
