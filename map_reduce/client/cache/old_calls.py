@@ -10,6 +10,7 @@ from map_reduce.calls import CallPolicy
 from map_reduce.client.cache.call_keys import CachedCalls
 from map_reduce.client.cache.last_run import FeedRun, save_run_metadata
 from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.client.cache.moved_project import check_project_folder
 from map_reduce.client.cache.outdated_work import outdated_work_error
 from map_reduce.client.cache.renamed_functions import CODE_DIGITS
 from map_reduce.errors import ConfigError
@@ -41,7 +42,11 @@ def check_old_calls(
         raise outdated_work_error(lookup.session, name)
     if running_commands():
         _check_command_state(lookup, calls, function, name)
-    if not (unrecorded := [entry for entry in entries if has_unrecorded_files(entry.name)]):
+    unrecorded = [entry for entry in entries if has_unrecorded_files(entry.name)]
+    # This walks the function again, so it is skipped once this release has stored all results.
+    if unrecorded or not entries:
+        check_project_folder(lookup, calls, function, policy, name, job_id)
+    if not unrecorded:
         return
     from map_reduce.migrations import wrong_call_results
 
