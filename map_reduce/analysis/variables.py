@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
 from types import CodeType
@@ -14,7 +15,8 @@ from map_reduce.analysis.statements import decode, is_subscript, list_variables
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _STORES = ("STORE_NAME", "STORE_GLOBAL", "STORE_DEREF")
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
-_KEY_USES = ("STORE_SUBSCR", "BUILD_CONST_KEY_MAP", "CALL_FUNCTION_KW", "CALL_KW")
+_KEY_STORES = ("STORE_SUBSCR", "BUILD_CONST_KEY_MAP")
+_KEY_USES = (*_KEY_STORES, "CALL_FUNCTION_KW", "CALL_KW")
 
 
 class CallSite(NamedTuple):
@@ -90,9 +92,19 @@ def list_read_parts(code: CodeType) -> tuple[Part, ...]:
 
 def list_value_constants(code: CodeType) -> list[Any]:
     """Return the constants that the code loads, except as keys or as the names of keywords."""
+    uses = _iter_constant_uses(code)
+    return [value for value, use in uses if not (is_subscript(use) or use.opname in _KEY_USES)]
+
+
+def list_stored_keys(code: CodeType) -> list[Any]:
+    """Return the constants that the code can put into a dict as keys. Some are tuples of keys."""
+    keys = [value for value, use in _iter_constant_uses(code) if use.opname in _KEY_STORES]
+    # The names of a call's keyword arguments are a constant tuple.
+    return keys + [one for one in code.co_consts if type(one) is tuple and "dict" in code.co_names]
+
+
+def _iter_constant_uses(code: CodeType) -> Iterator[tuple[Any, dis.Instruction]]:
     steps = [step for step in decode(code) if step.opname != "EXTENDED_ARG"]
-    return [
-        load.argval
-        for load, use in pairwise([*steps, steps[-1]])
-        if load.opname.endswith("_CONST") and not (is_subscript(use) or use.opname in _KEY_USES)
-    ]
+    for load, use in pairwise([*steps, steps[-1]]):
+        if load.opname.endswith("_CONST"):
+            yield load.argval, use

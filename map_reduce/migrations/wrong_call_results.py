@@ -34,14 +34,19 @@ def describe_constant_test(function: Any) -> str:
 
 def describe_unrecorded_files(function: Any) -> str:
     """Return why a function's results from 0.11.0 or earlier can be outdated, or ""."""
-    code = FunctionCode(function)
-    codes = [code, *(FunctionCode(one.__wrapped__, is_set_up=True) for one in code.set_ups)]
-    if any(one.has_reading_line() or one.list_paths() or one.list_folders() for one in codes):
+    if any(map(_can_read_files, FunctionCode(function).with_set_ups())):
         return (
             "it can read files. Up to map-reduce 0.11.0, results did not record their files, so no "
             "change of one is noticed, now or later"
         )
     return ""
+
+
+def _can_read_files(code: FunctionCode) -> bool:
+    if code.list_readers() or code.list_paths():
+        return True
+    # A string such as "data" can be the name of a folder by chance.
+    return bool(code.list_folders()) and (code.builds_paths() or code.can_read_unobserved())
 
 
 def describe_missed_state(function: Any) -> str:

@@ -2,13 +2,20 @@
 
 import argparse
 import functools
+import io
+import json
 import os
+import pickle
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
+import pandas as pd
 import pytest
+from pyarrow.parquet import read_table
 
 from map_reduce.execution.files.function_code import FunctionCode
+from map_reduce.migrations.wrong_call_results import describe_unrecorded_files
 
 FOLDER = Path("models")
 SETTINGS = {"weights": "models/a.bin", "input": "notes.txt"}
@@ -84,3 +91,63 @@ def test_keys_and_keyword_names_are_not_paths():
     assert (code.list_paths(), code.list_folders()) == ([], [])
     assert FunctionCode(lambda row: load("output") + row["output"]).list_paths() == ["output"]
     assert FunctionCode(lambda store: store["notes.txt"]).list_paths() == ["notes.txt"]
+
+
+def load_assigned_keys():
+    weights = {}
+    weights["a"] = 1
+    return [load(f"models/{name}.bin") for name in weights]
+
+
+@pytest.mark.parametrize(
+    ("function", "path"),
+    [
+        (lambda: [load(f"models/{name}.bin") for name in {"a": 1, "c": 2}], "models/a.bin"),
+        (lambda: [load(f"models/{name}.bin") for name in dict(a=1, c=2)], "models/a.bin"),  # noqa: C408
+        (load_assigned_keys, "models/a.bin"),
+        (lambda: [load(f"{name}/a.bin") for name in {"models": 1, "c": 2}], "models/a.bin"),
+        (lambda: [load(f"{name}.txt") for name in {"notes": 1, "c": 2}], "notes.txt"),
+        (lambda: [read_table(name) for name in {"output": 1, "c": 2}], "output"),
+    ],
+)
+def test_path_that_is_built_from_the_key_of_a_dict_is_found(function, path):
+    Path("output").touch()
+    assert [*map(Path, FunctionCode(function).list_paths())] == [Path(path)]
+
+
+def test_keys_of_a_variable_count_for_a_set_up():
+    weights = {"notes.txt": 1}
+    code = FunctionCode(lambda: [*map(read_table, weights)], is_set_up=True)
+    assert code.list_paths() == ["notes.txt"]
+
+
+def test_keys_of_a_request_are_not_paths():
+    Path("output").touch()
+    code = FunctionCode(lambda ask, text: ask({"models": text, "output": 1}), is_set_up=True)
+    assert (code.list_paths(), code.list_folders()) == ([], [])
+
+
+def read_label(response):
+    return response.read()
+
+
+@pytest.mark.parametrize(
+    ("function", "can_read"),
+    [
+        (lambda response: json.load(response)["label"], False),
+        (lambda response: pickle.load(response), False),
+        (lambda data: np.load(io.BytesIO(data)), False),
+        (lambda response: read_label(response), False),
+        (lambda ask, row: ask(row["read_count"], read_timeout=9) == "open", False),
+        (lambda ask: ask("models"), False),
+        (lambda tool, name: tool(FOLDER / name), True),
+        (lambda tool, name: tool(f"models/{name}"), True),
+        (lambda name: json.load(name.open()), True),
+        (lambda name: json.loads(name.read_text()), True),
+        (lambda name: np.load(io.BytesIO(name.read_bytes())), True),
+        (lambda name: np.load(name), True),
+        (lambda name: pd.read_csv(name), True),
+    ],
+)
+def test_old_results_are_doubted_only_if_the_code_opens_files(function, can_read):
+    assert bool(describe_unrecorded_files(function)) == can_read

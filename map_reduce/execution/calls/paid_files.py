@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,7 +25,8 @@ class PaidFiles:
     """What one job has learned about the files of a paid function."""
 
     def __init__(self, function: Any) -> None:
-        self._spelled = FunctionCode(function).list_base_names()
+        self._code = FunctionCode(function)
+        self._spelled = self._code.list_base_names()
         paths = ColumnUsageAnalysis([function]).find(function, find_union(function))
         is_whole = any(not path or type(path[0]) is not str for path in paths)
         self._columns = None if is_whole else {path[0] for path in paths}
@@ -46,8 +48,9 @@ class PaidFiles:
         for state in states:
             path = os.fsdecode(state.path)
             if state.role == FileRole.ITEM:
-                is_word = os.sep not in path and os.path.isdir(path)
-                if log.has_read(path) or (path in whole and state.stamp != MISSING and not is_word):
+                if os.sep not in path and os.path.isdir(path):
+                    yield from self._select_word(state, path, log)
+                elif log.has_read(path) or (path in whole and state.stamp != MISSING):
                     yield state
                 # Compiled code can have read it, but it can also be a label or a later destination.
                 elif state.stamp != MISSING:
@@ -59,6 +62,23 @@ class PaidFiles:
                     yield state
             elif not self._is_bookkeeping(state, path, log):
                 yield state
+
+    def _select_word(self, state: FileState, word: str, log: FileLog) -> Iterator[FileState]:
+        """Yield the state of a folder whose name is in an item, unless that is by chance."""
+        # A prompt in "data/" is read for every item, and has its own state.
+        if log.has_read(word) and os.path.abspath(word) not in self._own_folders:
+            yield state
+        elif self._can_read_unobserved:
+            yield replace(state, role=FileRole.UNREAD)
+
+    @cached_property
+    def _own_folders(self) -> set[str]:
+        codes = self._code.with_set_ups()
+        return {os.path.abspath(folder) for code in codes for folder in code.list_folders()}
+
+    @cached_property
+    def _can_read_unobserved(self) -> bool:
+        return any(code.can_read_unobserved() for code in self._code.with_set_ups())
 
     def _is_bookkeeping(self, state: FileState, path: str, log: FileLog) -> bool:
         """Return whether a call has used the run's own file, or has tested for an item's output."""

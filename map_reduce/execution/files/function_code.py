@@ -14,7 +14,14 @@ from collections.abc import Iterable, Iterator
 from functools import cache, partial
 from inspect import getattr_static
 from pathlib import PurePath
-from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any
 
 from map_reduce.analysis.bytecode import (
@@ -25,7 +32,7 @@ from map_reduce.analysis.bytecode import (
     inner_code,
     list_operands_by_line,
 )
-from map_reduce.analysis.variables import list_value_constants
+from map_reduce.analysis.variables import list_stored_keys, list_value_constants
 from map_reduce.execution.files.named_paths import PATH_CHARACTERS_MAX
 from map_reduce.pickling.ownership import (
     PER_WORKER_MODULE,
@@ -42,6 +49,17 @@ JOINS_MAX = 10_000
 
 _MEMO = type(cache(len))
 _READING_NAME = re.compile(r"open|load|imread|read_\w+")
+_STREAM_MODULES = ("json", "marshal", "pickle", "plistlib", "tomllib", "yaml")
+"""The modules whose ``load`` takes only an open stream."""
+
+_BUFFERS = ("BytesIO", "StringIO", "io")
+_OBSERVED_READERS = frozenset(("open", "read_bytes", "read_text"))
+_UNOBSERVED_READERS = re.compile(
+    r"ctypes|cv2|deltalake|duckdb|fiona|geopandas|lance\w*|lmdb|osgeo|pandas|polars|pyarrow"
+    r"|pyspark|rasterio|tensorflow|from_pretrained|popen|system|(create_)?subprocess\w*"
+)
+"""The names of packages and functions that read folders in compiled code or a child process."""
+
 _WRITING_NAMES = frozenset(("makedirs", "mkdir", "touch", "write_text", "write_bytes"))
 _WRITING_MODES = frozenset(kind + rest for kind in "awx" for rest in ("", "b", "t", "+", "b+"))
 
@@ -65,19 +83,24 @@ class FunctionCode:
         self._is_set_up = is_set_up
         self.words: set[str] = set()
         self._output_words: set[str] = set()
+        self._names: set[str] = set()
         count = -1
         # An attribute or a key counts if any of the code mentions it, and can lead to more code.
         while count < len(self.words):
             count = len(self.words)
             self._search(function)
+        # A loop over a dict can pass a key to a reader, but {"input": text} is more common.
+        if (paths := {*filter(os.path.exists, self._keys)}) and self.can_read_unobserved():
+            self.texts |= paths
 
     def list_paths(self) -> list[str]:
         """Return the existing paths that the code names, except for its logs and its outputs."""
-        names = {text.strip("/") for text in self.texts} - {""}
+        names = {text.strip("/") for text in self.texts | self._keys} - {""}
         extensions = [name for name in names if name.startswith(".") and name[1:].isalnum()]
-        names |= {name + extension for name in names for extension in extensions}
-        found = [(text, text) for text in sorted(self.texts) if os.path.exists(text)]
-        found += [(folder, "") for folder in sorted(self._code_folders)]
+        files = {name + extension for name in names for extension in extensions}
+        names |= files
+        found = [(text, text) for text in sorted(self.texts | files) if os.path.exists(text)]
+        found += [(folder, "") for folder in sorted(self._code_folders | self._keys)]
         outputs = {"", *self._outputs, *(text.strip("/") for text in self._outputs)}
         paths = []
         folders = set()
@@ -109,14 +132,31 @@ class FunctionCode:
             if not _is_general_folder(os.path.realpath(name))
         ]
 
-    def has_reading_line(self) -> bool:
-        """Return whether the code calls something whose name suggests that it reads a file."""
-        codes = (part for one in self.functions for part in inner_code(one.__code__))
-        return any(
-            any(map(_READING_NAME.fullmatch, words)) and not _is_writing_line(words)
-            for code in codes
-            for words in _iter_lines(code)
-        )
+    def list_readers(self) -> set[str]:
+        """Return the names in the code that suggest that it opens a file for reading."""
+        readers = set()
+        for function in self.functions:
+            # The code of the user's own helpers is searched instead.
+            helpers = {one.__name__ for one in self.functions if one is not function} - {"open"}
+            if _get_package(function.__globals__.get("load")) in _STREAM_MODULES:
+                helpers.add("load")
+            for code in inner_code(function.__code__):
+                readers |= {*_iter_readers(code)} - helpers
+        return readers
+
+    def can_read_unobserved(self) -> bool:
+        """Return whether the code shows that it can pass a path to compiled code or a process."""
+        has_reader = any(map(_UNOBSERVED_READERS.fullmatch, self._names))
+        return has_reader or not _OBSERVED_READERS.issuperset(self.list_readers())
+
+    def builds_paths(self) -> bool:
+        """Return whether the code can join a folder and a name."""
+        has_separator = any("/" in text or os.sep in text for text in self.texts)
+        return has_separator or not self._names.isdisjoint(("path", "pathlib", "posixpath"))
+
+    def with_set_ups(self) -> list[FunctionCode]:
+        """Return this code, and the code of each ``per_worker`` function that it can call."""
+        return [self, *(FunctionCode(one.__wrapped__, is_set_up=True) for one in self.set_ups)]
 
     def list_base_names(self) -> set[str]:
         """Return the last component of each string that the code names."""
@@ -127,11 +167,13 @@ class FunctionCode:
         self.memos: list[Any] = []
         self.set_ups: list[Any] = []
         self.texts: set[str] = set()
+        self._keys: set[str] = set()
         self._outputs: set[str] = set()
         self._code_folders: set[str] = set()
         reached: list[tuple[str, Any]] = [("", function)]
         seen = set()
         for word, value in reached:
+            self._names.add(_get_package(value))
             if issubclass(type(value), str | PurePath):
                 self._add_text(word, os.fspath(value))
             elif id(value) not in seen:
@@ -168,6 +210,8 @@ class FunctionCode:
             parts = [*gc.get_referents(value), *getattr(value, "__dict__", {}).values()]
             return _without_names(one for one in parts if callable(one) or type(one) is tuple)
         if issubclass(kind, dict):
+            if self._is_set_up and dict.__len__(value) <= ELEMENTS_MAX:
+                self._keys.update(key for key in dict.keys(value) if type(key) is str)
             return [(key, dict.get(value, key)) for key in self.words]
         if kind in (list, tuple, set, frozenset):
             elements = value if len(value) <= ELEMENTS_MAX else ()
@@ -192,10 +236,12 @@ class FunctionCode:
             values = {*_iter_literals(list_value_constants(part))}
             # The word in reply["output"] or ask(input=text) names a file only by chance.
             keys = {*filter(str.isidentifier, literals)} - values
+            self._keys |= keys.intersection(_iter_literals(list_stored_keys(part)))
             found += [(text, os.environ.get(text) if text in keys else text) for text in literals]
             # A module that the function imports itself is not among its globals.
             found += [(name, sys.modules.get(name)) for name in part.co_names]
             self.words.update(part.co_names, literals)
+            self._names.update(name.partition(".")[0] for name in part.co_names)
             self._output_words |= _find_output_words(part)
         return found
 
@@ -234,6 +280,27 @@ def _has_user_attributes(value: Any) -> bool:
     if issubclass(kind, type):
         return is_user_class(value)
     return kind.__name__ in ("Namespace", "SimpleNamespace") or is_user_class(kind)
+
+
+def _get_package(value: Any) -> str:
+    """Return the package of a module, a function, a class, or an object's class."""
+    kind = type(value)
+    if kind is ModuleType:
+        return str(vars(value).get("__name__")).partition(".")[0]
+    is_definition = kind in (FunctionType, BuiltinFunctionType, type) or "cython" in kind.__name__
+    return str((value if is_definition else kind).__module__).partition(".")[0]
+
+
+def _iter_readers(code: CodeType) -> Iterator[str]:
+    """Yield the globals and attributes with a reader's name, unless they get a stream."""
+    for operands in list_operands_by_line(code):
+        if _is_writing_line({*_iter_literals(operands)}):
+            continue
+        words = ["", *(one for one in operands if type(one) is str), ""]
+        for owner, name, argument in zip(words, words[1:], words[2:], strict=False):
+            is_stream = (name == "load" and owner in _STREAM_MODULES) or argument in _BUFFERS
+            if _READING_NAME.fullmatch(name) and name in code.co_names and not is_stream:
+                yield name
 
 
 def _iter_literals(constants: Iterable[Any]) -> Iterator[str]:

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import PurePath
 from types import ModuleType
 from typing import Any
@@ -22,7 +22,7 @@ _SYSTEM_FOLDER = re.compile("/(bin|dev|etc|home|lib|media|opt|proc|root|run|sys|
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
-_access = unwrap_watched(os.access)
+_access: Callable[[str, int], bool] = unwrap_watched(os.access)
 """A search is not a read, and must not pay for reporting one."""
 
 

@@ -8,6 +8,8 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from map_reduce import Options, ServerInterface
@@ -80,6 +82,55 @@ def test_changed_field_that_the_call_was_not_seen_to_read_needs_consent(run):
     with pytest.raises(ConfigError, match=r"source\.txt"):
         run(ask, [{"file": "source.txt"}], retry=1)
     assert Path("paid.log").read_text() == "x"
+
+
+def translate_with_prompt(word):
+    return Path("out/prompt.txt").read_text() + word, pay()
+
+
+@pytest.mark.parametrize("function", [lambda word: (word.upper(), pay()), translate_with_prompt])
+def test_word_that_is_the_name_of_a_changing_folder_causes_no_call_and_no_error(run, function):
+    Path("out/prompt.txt").write_text("Translate ")
+    first = run(function, ["in", "out"], retry=1)
+    Path("out/results.txt").write_text("written by the script")
+    assert run(function, ["in", "out"], retry=1) == first
+    assert Path("paid.log").read_text() == "xx"
+
+
+def list_in_a_process(folder):
+    code = f"import os; print(os.listdir({folder!r}))"
+    return subprocess.check_output([sys.executable, "-S", "-c", code])
+
+
+@pytest.mark.parametrize(
+    "function", [lambda name: pq.ParquetDataset(name).files, list_in_a_process]
+)
+def test_changed_folder_that_compiled_code_can_have_read_needs_consent(run, function):
+    pq.write_table(pa.table({"n": [1]}), "out/1.parquet")
+    run(function, ["out"], retry=1)
+    pq.write_table(pa.table({"n": [2]}), "out/2.parquet")
+    with pytest.raises(ConfigError, match="the folder 'out' has changed"):
+        run(function, ["out"], retry=1)
+
+
+def test_changed_folder_that_the_call_has_listed_is_a_new_item(run):
+    def count(folder):
+        return len(os.listdir(folder))
+
+    assert run(count, ["out"], retry=1) == [0]
+    Path("out/a.txt").touch()
+    assert run(count, ["out"], retry=1) == [1]
+
+
+def test_table_that_arrow_reads_by_the_key_of_a_dict_is_not_stale(run):
+    def weigh(_):
+        weights = {"train": 1, "test": 10}.items()
+        return sum(len(pq.read_table(f"out/{name}.parquet")) * weight for name, weight in weights)
+
+    for rows in (1, 2):
+        for name in ("train", "test"):
+            pq.write_table(pa.table({"n": range(rows)}), f"out/{name}.parquet")
+        assert run(weigh, [1]) == [11 * rows]
 
 
 def test_optional_file_that_the_code_spells_stops_a_paid_step_once_it_appears(run):
