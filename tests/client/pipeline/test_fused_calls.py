@@ -226,3 +226,10 @@ def test_write_follows_a_default(read, batch_size, tmp_path):
     rows = read([{"text": text} for text in "1x3"])
     rows.with_column("n", parse, "text", batch_size=batch_size, default=0).write(append)
     assert sorted((tmp_path / "written").read_text().split()) == ["0", "1", "3"]
+
+
+def test_stage_names_the_step_once():
+    with ServerInterface("inline") as server:
+        text = server.read(ROWS).with_column("twice", double, "n").explain()
+    assert "with_column(double)" in text
+    assert "with_column(double), with_column(double)" not in text

@@ -73,7 +73,8 @@ class StageBuilder:
         """Return the flow with an operation appended to each of its feeds."""
         operation = self.label(operation, step)
         feeds = tuple(_with_operation(feed, operation) for feed in flow.feeds)
-        return Flow(feeds, (*flow.names, step.name), flow.samples)
+        is_named = step.is_part and flow.names[-1:] == (step.name,)
+        return Flow(feeds, flow.names if is_named else (*flow.names, step.name), flow.samples)
 
     def store(self, flow: Flow) -> Flow:
         """Add a stage that runs the flow's pending operations, if any, and stores the items."""
