@@ -1,4 +1,4 @@
-"""Small whole files are read in batches, and the script does not open the old ones."""
+"""Small whole files are read in batches, and only a worker opens them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import codecs
 import gzip
 import os
 import random
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -78,6 +80,7 @@ def test_batches_have_the_records_of_single_files(tmp_path, monkeypatch, argumen
         (b"TWO", InputChangedError),
         (b"t", InputChangedError),
         (b"rewritten", InputChangedError),
+        (b"two and more", InputChangedError),
         (None, InputMissingError),
     ],
 )
@@ -95,13 +98,62 @@ def test_changed_file_fails_after_the_files_before_it(tmp_path, is_old, data, er
         next(batches)
 
 
-@pytest.mark.parametrize("is_old", [True, False])
-def test_file_can_grow(tmp_path, is_old):
-    paths = write_files(tmp_path, [b"one\n", b"two\n"], is_old=is_old)
+def test_second_attempt_rejects_a_small_file_that_has_grown(tmp_path):
+    paths = write_files(tmp_path, [b"one\n", b"two\n"])
+    split = plan_one_split(paths)
+    assert [value for value, *_ in list_records(split)] == ["one\n", "two\n"]
+    with paths[1].open("ab") as log:
+        log.write(b"more\n")
+    with pytest.raises(InputChangedError, match=r"001\.txt .* 4 bytes and now has 9 .* as lines"):
+        list_records(split)
+
+
+def test_large_file_can_grow(tmp_path):
+    text = "x" * split_reader.CHUNK_BYTES + "\n"
+    paths = write_files(tmp_path, [b"one\n", text.encode()])
     split = plan_one_split(paths)
     with paths[1].open("ab") as log:
         log.write(b"more\n")
-    assert [value for value, *_ in list_records(split)] == ["one\n", "two\n"]
+    assert [value for value, *_ in list_records(split)] == ["one\n", text]
+
+
+COUNTING_HOOK = """
+import os, sys
+
+def record_open(event, arguments):
+    if event == "open" and str(arguments[0]).endswith(".note"):
+        with open(os.environ["OPENS"], "a") as log:
+            print(os.getpid(), os.path.basename(arguments[0]), file=log)
+
+sys.addaudithook(record_open)
+"""
+
+READING_SCRIPT = """
+import os
+from map_reduce import ServerInterface, WholeFiles
+
+with ServerInterface("embedded", slots=2, quiet=True) as server:
+    print(os.getpid(), sum(server.read(WholeFiles("*.note")).map(int).collect()))
+"""
+
+
+@pytest.mark.long
+def test_each_file_is_opened_once_and_not_by_the_script(tmp_path):
+    names = [f"{number:03}.note" for number in range(200)]
+    for number, name in enumerate(names):
+        (tmp_path / name).write_text(str(number))
+        os.utime(tmp_path / name, (0, 1e9))
+    # Python imports this module in every process, including the workers.
+    (tmp_path / "sitecustomize.py").write_text(COUNTING_HOOK)
+    log = tmp_path / "opens.log"
+    env = {**os.environ, "PYTHONPATH": str(tmp_path), "OPENS": str(log)}
+    command = [sys.executable, "-c", READING_SCRIPT]
+    output = subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=120)
+    script_pid, total = output.split()
+    assert int(total) == sum(range(200))
+    opens = [line.split() for line in log.read_text().splitlines()]
+    assert sorted(name for _, name in opens) == names
+    assert script_pid not in {pid for pid, _ in opens}
 
 
 @pytest.fixture

@@ -47,8 +47,13 @@ class OpenFile(io.FileIO):
             return
         if now.st_size == split.file_size:
             reason = "its content was changed"
-        elif now.st_size < split.file_size or not split.ending:
+        elif now.st_size < split.file_size:
             reason = f"it had {split.file_size} bytes and now has {now.st_size}"
+        elif not split.ending:
+            reason = (
+                f"it had {split.file_size} bytes and now has {now.st_size} (if it is a log that "
+                "keeps growing, read it as lines, or pass a copy to WholeFiles)"
+            )
         elif tail_checksum(read_tail(self.fileno(), split.file_size), now) != split.ending:
             reason = "it was rewritten or replaced by another file"
         else:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from map_reduce.messages import FileStamp, FileText, TextFormat
 from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.split_reader import CHUNK_BYTES
 from map_reduce.readers.storage.compressed_files import detect_compression
 from map_reduce.readers.storage.local import (
     OpenFile,
@@ -29,7 +30,6 @@ from map_reduce.system.files import (
     changed_at_ns,
     file_identity,
     has_other_writer,
-    open_descriptor,
 )
 from map_reduce.system.paths import to_extended_path
 
@@ -83,25 +83,21 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
 
 
 def snapshot_whole_file(path: str, format: TextFormat) -> FileText | None:
-    """Return the split for a file that is one record, and that only this machine reads.
+    """Return the split for a small file that is one record, and that only this machine reads.
 
-    Returns None if :func:`snapshot_file` has to wait for the file, or to report an error.
+    The file is not opened. So the split has no checksum, and growth is an error like any change.
+    Returns None for a large file, or if :func:`snapshot_file` has to wait or to report an error.
     """
     try:
-        status = os.stat(to_extended_path(path))
-        size = status.st_size
-        is_new = time.time() - status.st_mtime < RECENT_S
-        if not stat.S_ISREG(status.st_mode) or (is_new and not CAN_SEE_WRITERS):
-            return None
-        # The checksum lets the file grow during the job. A file object would take twice as long.
-        descriptor = open_descriptor(path, os.O_RDONLY)
-        try:
-            checksum = tail_checksum(read_tail(descriptor, size), status)
-        finally:
-            os.close(descriptor)
+        status = os.stat(extended := to_extended_path(path))
     except OSError:
         return None
-    return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, checksum)
+    size = status.st_size
+    if size > CHUNK_BYTES or not (stat.S_ISREG(status.st_mode) and os.access(extended, os.R_OK)):
+        return None
+    if not CAN_SEE_WRITERS and time.time() - status.st_mtime < RECENT_S:
+        return None
+    return FileText(path, 0, size, 0, size, status.st_mtime_ns, format)
 
 
 def _guess_encoding(stamp: FileStamp, changed_ns: int, format: TextFormat) -> TextFormat:
