@@ -104,15 +104,18 @@ def list_small_frame(frame: Any) -> list[dict[Any, Any]] | None:
     names = frame.columns.tolist()
     if index.name is not None or index.dtype.kind != "i" or len({*names}) < len(names):
         return None
-    rows = frame.to_numpy(object).tolist()
-    # Getting the dtypes takes longer than all the rest, and they matter only for other values.
-    if not all(kinds_of(row) <= {int, float, bool, str} and all(map(eq, row, row)) for row in rows):
-        if not all(map(_is_plain_dtype, frame.dtypes.tolist())):
-            return None
-        rows = [*map(_python_values, rows)]
-        if not all(kinds_of(row) <= _NATIVE_TYPES for row in rows):
-            return None
-    return [dict(zip(names, row, strict=True)) for row in rows]
+    # The method is private, but pandas' public ways to get a column or its dtype build a Series.
+    if not (names and hasattr(type(frame), "_iter_column_arrays")):
+        return None
+    columns = []
+    for array in frame._iter_column_arrays():
+        cells = array.astype(object).tolist()
+        if not (kinds_of(cells) <= {int, float, bool, str} and all(map(eq, cells, cells))):
+            cells = _python_values(cells)
+            if not (_is_plain_dtype(array.dtype) and kinds_of(cells) <= _NATIVE_TYPES):
+                return None
+        columns.append(cells)
+    return rows_of(names, columns)
 
 
 def _is_plain_dtype(dtype: Any) -> bool:
