@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
+from map_reduce.client.results.file_merging import map_files
 from map_reduce.client.results.staged_files import Outlines
 from map_reduce.errors import OutputError
 from map_reduce.execution.outputs.csv_files import read_csv_header, rewrite_csv, unpack
@@ -109,7 +110,7 @@ def _align_parquet(
 
     # Output parts with keys do not list their columns, so read the columns from the files.
     if rule.has_keys:
-        align_schemas([*files], splits=splits)
+        align_schemas([*files], splits=splits, map_files=map_files)
         return
     layouts = {
         path: part.columns or columns_from_names(parquet.read_schema(path).names)
@@ -117,4 +118,4 @@ def _align_parquet(
     }
     names = _name_all_columns(layouts.values(), rule)
     new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
-    align_schemas([*files], new_names, [*names.values()], outlines.fetch, splits)
+    align_schemas([*files], new_names, [*names.values()], outlines.fetch, splits, map_files)

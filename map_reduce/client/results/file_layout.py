@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from contextvars import copy_context
 from itertools import chain
 from pathlib import Path
 from typing import Any, cast
@@ -21,21 +20,16 @@ from map_reduce.client.results.publishing import PART, Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.small_files import MergeRule, TaskFile, group_by_source
 from map_reduce.client.results.staged_files import Outlines, StagedFileHandle
-from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import OutputError
 from map_reduce.messages import OutputPart
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import delete_file
-from map_reduce.system.machine import processors
 from map_reduce.writers.chunking import has_fixed_chunks
 from map_reduce.writers.file_limits import FileLimits
 from map_reduce.writers.formats import file_extension, is_merge_byte_identical, look_up_format
 
 PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
-
-MERGING_THREADS_MAX = 4
-"""Maximum number of concurrent merges. Each holds a row group in memory."""
 
 PendingFiles = list[tuple[str, Path]]
 """The partition folder ("" or, say, ``year=2026/``) and temporary path of each new file."""
@@ -126,7 +120,7 @@ class FileLayoutDestination:
         if self._divided:
             folders = {path: folder for folder, path in self._files}
             groups = group_by_source(self._describe_files())
-            merged = zip(groups, self._merge_all(groups), strict=True)
+            merged = zip(groups, file_merging.map_files(self._merge, groups), strict=True)
             self._files = [(folders[old[0].path], path) for old, new in merged for path in new]
         if self._options.mode == "append" and self._location.earlier:
             try:
@@ -149,17 +143,6 @@ class FileLayoutDestination:
             staged = self._outlines.get(path)
             size_bytes = path.stat().st_size if staged is None else staged.file.size_bytes
             yield TaskFile(path, source, task, rows, size_bytes)
-
-    def _merge_all(self, groups: list[list[TaskFile]]) -> list[list[Path]]:
-        """Merge the groups concurrently. pyarrow and the compressors release the GIL."""
-        context = copy_context()
-        return map_concurrently(
-            lambda group: context.copy().run(self._merge, group),
-            groups,
-            min(MERGING_THREADS_MAX, processors()),
-            # A merge that outlived the clean-up would leave its file in the destination.
-            always_waits=True,
-        )
 
     def _merge(self, group: list[TaskFile]) -> list[Path]:
         """Return the files that replace a group of files with the same source."""

@@ -10,10 +10,12 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import OutputError, shortened
 from map_reduce.execution.outputs.csv_files import (
     read_csv_header,
@@ -23,12 +25,31 @@ from map_reduce.execution.outputs.csv_files import (
 )
 from map_reduce.readers.tables.partition_columns import TYPES_KEY
 from map_reduce.system.files import open_for_writing
+from map_reduce.system.machine import processors
 from map_reduce.util.plurals import format_count
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_from_names
 from map_reduce.writers.compressors import CHUNK_BYTES
 from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import look_up_format, make_packer, split_format
+
+REWRITING_THREADS_MAX = 4
+"""Maximum number of files that are written concurrently. Each holds a row group in memory."""
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+def map_files(write: Callable[[T], R], sources: Sequence[T]) -> list[R]:
+    """Write files concurrently. pyarrow and the compressors release the GIL."""
+    context = copy_context()
+    return map_concurrently(
+        lambda source: context.copy().run(write, source),
+        sources,
+        min(REWRITING_THREADS_MAX, processors()),
+        # A thread that outlived the clean-up would leave its file in the destination.
+        always_waits=True,
+    )
 
 
 def merge_files(
@@ -228,10 +249,12 @@ def cast_parquet_files(paths: Sequence[Path], schema: Any, fetch: Callable[[Path
     """Cast Parquet files to ``schema``. Raises OutputError if a value would change or be lost."""
     from pyarrow import parquet
 
-    for path in paths:
+    def cast(path: Path) -> None:
         if lost := [name for name in parquet.read_schema(path).names if name not in schema.names]:
             raise OutputError(f"only some of its files have the column {lost[0]!r}")
         parquet_files.cast_file(path, schema, fetch)
+
+    map_files(cast, paths)
 
 
 def _check_same_names(old: Sequence[str], new: Sequence[str]) -> None:
