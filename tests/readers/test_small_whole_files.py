@@ -79,8 +79,6 @@ def test_batches_have_the_records_of_single_files(tmp_path, monkeypatch, argumen
     [
         (b"TWO", InputChangedError),
         (b"t", InputChangedError),
-        (b"rewritten", InputChangedError),
-        (b"two and more", InputChangedError),
         (None, InputMissingError),
     ],
 )
@@ -98,14 +96,13 @@ def test_changed_file_fails_after_the_files_before_it(tmp_path, is_old, data, er
         next(batches)
 
 
-def test_second_attempt_rejects_a_small_file_that_has_grown(tmp_path):
-    paths = write_files(tmp_path, [b"one\n", b"two\n"])
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("text", ["one\nmore\n", "rewritten\n"])
+def test_small_file_that_has_grown_is_read_completely(tmp_path, count, text):
+    paths = write_files(tmp_path, [b"one\n"] * count)
     split = plan_one_split(paths)
-    assert [value for value, *_ in list_records(split)] == ["one\n", "two\n"]
-    with paths[1].open("ab") as log:
-        log.write(b"more\n")
-    with pytest.raises(InputChangedError, match=r"001\.txt .* 4 bytes and now has 9 .* as lines"):
-        list_records(split)
+    paths[-1].write_bytes(text.encode())
+    assert [value for value, *_ in list_records(split)] == ["one\n"] * (count - 1) + [text]
 
 
 def test_large_file_can_grow(tmp_path):

@@ -157,7 +157,9 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 def _list_visible_operations(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
     own = (op for op in operations if not isinstance(op, _PREPARATIONS))
     own = (op for op in own if steps.get_function(op) is not plan.drop_key)
-    return [op for op in own if op.label.name not in (steps.HELPER, steps.DEDUPE)]
+    shown = [op for op in own if op.label.name not in (steps.HELPER, steps.DEDUPE)]
+    # The operations of one step have the same text, and the last one does its work.
+    return [*{op.label.text: op for op in shown}.values()]
 
 
 def _describe_operations(operations: list[plan.ItemOperation]) -> str:

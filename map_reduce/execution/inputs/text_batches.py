@@ -34,7 +34,7 @@ from map_reduce.readers.columns import read_columns
 from map_reduce.readers.columns.cells import CellSelection
 from map_reduce.readers.kinds import WholeText, get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_small_file, read_text_streams
-from map_reduce.readers.storage.local import is_address
+from map_reduce.readers.storage.local import extend_grown_file, is_address
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled, count_line_ends, lines_of
@@ -349,6 +349,10 @@ def _read_files(
 def _open_text_streams(
     split: FileText, wanted: CellSelection | None
 ) -> Iterator[split_reader.Text]:
+    is_whole = isinstance(get_record_kind(split.format), WholeText)
+    if is_whole and not (split.ending or is_address(split.path)):
+        # Without a checksum, the former length could cut a rewritten file in two.
+        split = extend_grown_file(split)
     if wanted is None:
         return read_text_streams(split)
     if get_record_kind(split.format).is_table:

@@ -8,6 +8,8 @@ import re
 import stat
 import zlib
 
+from msgspec.structs import replace
+
 from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import FileText, FileTexts, Split, SplitGroup
 from map_reduce.system.files import DELETABLE, changed_at_ns, read_at
@@ -47,18 +49,27 @@ class OpenFile(io.FileIO):
             return
         if now.st_size == split.file_size:
             reason = "its content was changed"
-        elif now.st_size < split.file_size:
+        elif now.st_size < split.file_size or not split.ending:
             reason = f"it had {split.file_size} bytes and now has {now.st_size}"
-        elif not split.ending:
-            reason = (
-                f"it had {split.file_size} bytes and now has {now.st_size} (if it is a log that "
-                "keeps growing, read it as lines, or pass a copy to WholeFiles)"
-            )
         elif tail_checksum(read_tail(self.fileno(), split.file_size), now) != split.ending:
             reason = "it was rewritten or replaced by another file"
         else:
             return
         raise changed_error(split.path, reason)
+
+
+def extend_grown_file(split: FileText) -> FileText:
+    """Return the split of a whole file with its current length, if the file has grown."""
+    try:
+        now = os.stat(to_extended_path(split.path))
+        if (size := now.st_size) <= split.file_size:
+            return split
+        with OpenFile(split.path) as file:
+            ending = tail_checksum(read_tail(file.fileno(), size), now)
+    except OSError:
+        # The reader reports why it cannot be opened.
+        return split
+    return replace(split, end=size, file_size=size, file_mtime_ns=now.st_mtime_ns, ending=ending)
 
 
 def is_address(path: str) -> bool:

@@ -85,7 +85,7 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
 def snapshot_whole_file(path: str, format: TextFormat) -> FileText | None:
     """Return the split for a small file that is one record, and that only this machine reads.
 
-    The file is not opened. So the split has no checksum, and growth is an error like any change.
+    The file is not opened. So the split has no checksum, and a worker reads all that it finds.
     Returns None for a large file, or if :func:`snapshot_file` has to wait or to report an error.
     """
     try:
