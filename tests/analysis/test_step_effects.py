@@ -1,6 +1,7 @@
 """Which steps show an effect that a later step could need."""
 
 import decimal
+import functools
 import glob
 import logging
 import os
@@ -10,6 +11,8 @@ import time
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
+from random import seed as reseed
+from types import SimpleNamespace
 
 import pytest
 
@@ -53,6 +56,35 @@ def report(path):
     logging.getLogger(__name__).info("listing %s", path)
     time.sleep(0)
     return os.listdir(path)
+
+
+def count_suffixes(folder):
+    counts = {}
+    for name in os.listdir(folder):
+        counts[Path(name).suffix] = counts.get(Path(name).suffix, 0)
+        counts[Path(name).suffix] += 1
+    return [*counts.items()]
+
+
+@functools.cache
+def get_client():
+    return SimpleNamespace(headers={})
+
+
+def set_header(path):
+    get_client().headers["document"] = path
+    return [1, 2]
+
+
+def extend_header(path):
+    client = get_client()
+    client.headers[path] += "/"
+    return [1, 2]
+
+
+def start_with_a_bare_call(_):
+    reseed()
+    return [1, 2]
 
 
 def seed(path):
@@ -102,6 +134,7 @@ def pause(path):
         os.listdir,
         list_members,
         report,
+        count_suffixes,
         lambda folder: sorted(path for path in Path(folder).iterdir() if path.is_file()),
         lambda path: Document(path).list_pages(),
     ],
@@ -118,6 +151,9 @@ def test_step_that_uses_libraries_for_their_results_can_run_ahead(function):
         write_scratch,
         set_precision,
         set_variable,
+        set_header,
+        extend_header,
+        start_with_a_bare_call,
         add_to_index,
         unpack_arguments,
         lambda path: pause(path),

@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 
 from map_reduce.analysis.bytecode import has_loop, inner_code
 from map_reduce.analysis.harmless import HarmlessValues, find_stateless_codes
-from map_reduce.analysis.statements import decode, iter_discarded_calls
+from map_reduce.analysis.statements import assigns_into_object, iter_discarded_calls
 from map_reduce.execution.pipeline.group_functions import OnGroups
 from map_reduce.plan import plan
 from map_reduce.shipping.function_state import keeps_state, list_user_code
@@ -74,7 +74,7 @@ def _iter_methods(kind: type) -> Iterator[FunctionType]:
 
 def _shows_effect(code: CodeType) -> bool:
     pauses = code.co_flags & inspect.CO_GENERATOR and code.co_name != "<genexpr>"
-    assigns = code.co_name != "__init__" and any(one.opname == "STORE_ATTR" for one in decode(code))
+    assigns = code.co_name != "__init__" and assigns_into_object(code)
     calls = iter_discarded_calls(code)
     are_plain = (
         name in _PLAIN_CALLS or (is_own and name in _PLAIN_METHODS) for name, is_own in calls
