@@ -51,8 +51,6 @@ def check_no_total_row(rows: Sequence[Sequence[str]], source: str, reader: str) 
         if is_statistic or not any(map(_parse_numbers, row)):
             continue
         above = rows[:-count]
-        if _is_category(row, above):
-            return
         subtotals = [at for at in range(1, len(above)) if _is_subtotal(above[at])]
         data = [other for other in above if not _is_subtotal(other)]
         # The last row can be the subtotal of the last group, without a grand total.
@@ -75,16 +73,6 @@ def check_no_total_row(rows: Sequence[Sequence[str]], source: str, reader: str) 
                 f"{advise_separate_inputs(reader)}"
             )
         return
-
-
-def _is_category(row: Sequence[str], above: Sequence[Sequence[str]]) -> bool:
-    """Return whether a row's label ends a cycle of names, as in used, free, total, used, free."""
-    at = next((at for at, cell in enumerate(row) if _LABEL.fullmatch(cell)), None)
-    if at is None or row[at].lower().startswith(("sub", "grand")) or not all(row[:at]):
-        return False
-    names = [other[at] for other in reversed([*above, row]) if at < len(other)]
-    period = names.index(row[at], 1) if row[at] in names[1:] else 0
-    return period > 1 and names[:period] == names[period : 2 * period]
 
 
 def _is_subtotal(row: Sequence[str]) -> bool:

@@ -123,6 +123,17 @@ def unpack_arguments(path):
     return [1, 2]
 
 
+@functools.cache
+def get_settings():
+    return {}
+
+
+def fill_memoized_value(path):
+    settings = get_settings()
+    settings["path"] = path
+    return [1, 2]
+
+
 def pause(path):
     with open(path) as file:
         yield from file
@@ -156,6 +167,8 @@ def test_step_that_uses_libraries_for_their_results_can_run_ahead(function):
         start_with_a_bare_call,
         add_to_index,
         unpack_arguments,
+        fill_memoized_value,
+        lambda path: range(len(shutil.copy(path, f"scratch{os.getpid()}"))),
         lambda path: pause(path),
         lambda path: [*seed(path)],
         lambda path: SeedingDocument(path).list_pages(),

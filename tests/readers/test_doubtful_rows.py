@@ -181,6 +181,7 @@ def test_first_row_with_words_for_its_numbers_is_data(tmp_path, source, save):
         ["a,1", "b,2", "Total North,3", "c,4", "Total South,4", "Total,7"],
         ["a,1", "b,2", "Subtotal,3", "a,4", "b,1", "Subtotal,5"],
         ["a,1", "b,2", "Total,3", "c,4", "d,1", "Total,5"],
+        ["a,1", "b,2", "Total,3", "a,4", "b,1", "Total,5"],
         ["a,1", "b,2", "Total,3", "a,4", "Total,4", "Total,7"],
     ],
 )
@@ -241,8 +242,6 @@ def test_total_row_raises_until_it_is_skipped_or_kept(tmp_path, source, save, be
         ["city,1,2,3", "Rome,4,5,6", "Oslo,7,8,9"],
         ["2024-01,2024-02", "5,6", "7,8", "9,1"],
         ["group,0,1", "a,1,1", "b,1,2", "c,2,0"],
-        ["host,metric,mb", *["a,used,3", "a,free,7", "a,total,10"] * 40],
-        ["metric,host,mb", "used,a,3", "total,a,64", "used,b,5", "total,b,64"],
         [",score", "Ann,NA", "Bob,1", "Cy,2"],
     ],
 )

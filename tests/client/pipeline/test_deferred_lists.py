@@ -76,7 +76,7 @@ def test_items_that_name_a_new_file_stay_in_their_task(read, tmp_path):
         document.write_text(document.name)
 
     def copy_and_list_pages(document):
-        return list_pages(shutil.copy(document, tmp_path / f"scratch{os.getpid()}"))
+        return list_pages(shutil.copy(document, tmp_path / f"scratch{threading.get_native_id()}"))
 
     pages = read([documents]).flat_map(list).flat_map(copy_and_list_pages).map(start_slowly)
     texts = pages.map(lambda page: Path(page[0]).read_text())

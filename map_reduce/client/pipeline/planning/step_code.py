@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Sequence
+from functools import cache
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -26,6 +27,8 @@ _PLAIN_CALLS = frozenset(("sleep", "print", "debug", "info", "warning", "error",
 
 _PLAIN_METHODS = MUTATING_METHODS | {"sort", "reverse", "close", "raise_for_status"}
 """The same for the methods of a local variable."""
+
+_MEMOIZED = type(cache(int))
 
 
 def calls_other_code(operations: Operations) -> bool:
@@ -59,6 +62,9 @@ def can_run_ahead(operations: Operations) -> bool:
     _, named = list_user_code(functions)
     classes = (value if isinstance(value, type) else type(value) for value in (*functions, *named))
     functions += tuple(method for kind in classes for method in _iter_methods(kind))
+    # The value of a memoized function belongs to its process, like that of ``per_worker``.
+    if any(isinstance(value, _MEMOIZED) for value in named):
+        return False
     codes = (part for code in list_user_code(functions)[0] for part in inner_code(code))
     return not (keeps_state(functions) or any(map(_shows_effect, codes)))
 
@@ -79,7 +85,9 @@ def _shows_effect(code: CodeType) -> bool:
     are_plain = (
         name in _PLAIN_CALLS or (is_own and name in _PLAIN_METHODS) for name, is_own in calls
     )
-    return bool(pauses or assigns or not all(are_plain))
+    # Such code can give each worker its own scratch file.
+    names_process = "getpid" in code.co_names
+    return bool(pauses or assigns or names_process or not all(are_plain))
 
 
 def _list_harmless_codes(operations: Operations) -> list[CodeType] | None:
