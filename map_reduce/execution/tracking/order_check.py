@@ -88,7 +88,9 @@ _PROCESS_NAMES = frozenset(
 )
 """Code with these names can give each worker its own prefix or seed, and then count on purpose."""
 
-_SEED_SOURCES = frozenset(("time", "time_ns", "now", "getrandbits", "randint", "randrange"))
+_SEED_SOURCES = frozenset(
+    ("time", "time_ns", "now", "getrandbits", "randbelow", "randbits", "randint", "randrange")
+)
 """With these names, a generator that a worker has created can have a seed of its own."""
 
 _checks: dict[int, OrderCheck] = {}

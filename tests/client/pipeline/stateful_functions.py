@@ -382,6 +382,12 @@ def global_generator_seeded_once_by_the_clock():
 
 
 @varying
+def global_generator_seeded_once_with_random_bits():
+    start = per_worker(lambda: np.random.seed(secrets.randbits(32)))
+    return lambda word: (word, start() or np.random.random())
+
+
+@varying
 def rare_random_event():
     return with_progress(lambda word: (word, np.random.random() < 0.02))
 
