@@ -25,7 +25,13 @@ from map_reduce.readers.storage.compressed_files import (
     detect_archive_format,
     detect_compression,
 )
-from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
+from map_reduce.readers.storage.local import (
+    OpenFile,
+    is_address,
+    open_file,
+    read_unchanged,
+    unreadable_error,
+)
 from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 from map_reduce.readers.text.encoding import DETECTION_BYTES
@@ -129,10 +135,8 @@ def read_small_file(split: FileText, kind: WholeText) -> Any:
     if split.end > CHUNK_BYTES or is_address(split.path):
         return None
     try:
-        with open_file(split.path) as file:
-            data = file.read(split.end)
-            file.check_unchanged(split)
-        if len(data) < split.end or (kind.is_text and detect_compression(data, split.path)):
+        data = read_unchanged(split)
+        if data is None or (kind.is_text and detect_compression(data, split.path)):
             return None
         format, start, _ = detect_format(data, split.format, split.path)
         return kind.decode(Lines(split.path, format, start), data[start:])

@@ -14,7 +14,9 @@ does none of these                               the first 16, and then samples 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
 from itertools import chain, groupby, islice
 from types import GeneratorType
 from typing import Any
@@ -22,6 +24,8 @@ from typing import Any
 from map_reduce.analysis.generator_code import find_facts
 from map_reduce.execution.operations.item_window import Consumer, ItemWindow
 from map_reduce.execution.shuffle.serialization import SCALARS
+from map_reduce.util.job_local import JobLocal
+from map_reduce.util.record_clock import task_setup
 
 ITEMS_PER_SAMPLE = 16
 
@@ -30,6 +34,10 @@ HARMLESS_ITEMS = 128
 
 GAP_MAX = 1 << 15
 """Maximum number of items or calls between two samples, which then cost about 2 ns per item."""
+
+_call_gaps: JobLocal[Counter[Any]] = JobLocal(Counter)
+"""The gap between sampled calls, by the generator's code. It outlasts a task, whose samples could
+otherwise make its records so slow that all tasks stay short."""
 
 
 class ItemWatch:
@@ -51,7 +59,6 @@ class ItemWatch:
         self._harmless_items = 0
         self._is_mutable = False
         self._calls_to_skip = 0
-        self._call_gap = 0
         # A function can return another kind of generator for each item. These kinds are sampled.
         self._sampled_codes: set[Any] = set()
         self._call: _Lookahead | None = None
@@ -104,8 +111,11 @@ class ItemWatch:
         try:
             for number, item in enumerate(call):
                 if not number and is_first:
-                    window.facts = find_facts(call.source)
-                window.open(item)
+                    with task_setup():
+                        window.facts = find_facts(call.source)
+                # Samples become rare, so they must not make the first records look slow.
+                with nullcontext() if window.facts.can_change else task_setup():
+                    window.open(item)
                 self.has_changed |= window.has_changed
                 if number >= ITEMS_PER_SAMPLE and not self._needs_all_items(window):
                     window.pause()
@@ -142,8 +152,9 @@ class ItemWatch:
         # The facts are missing if the generator had no items.
         elif window.has_items or code in self._sampled_codes:
             self._sampled_codes.add(code)
-            self._calls_to_skip = self._call_gap // 4
-            self._call_gap = min(GAP_MAX, 2 * self._call_gap + 1)
+            gaps = _call_gaps.get()
+            self._calls_to_skip = gaps[code] // 4
+            gaps[code] = min(GAP_MAX, 2 * gaps[code] + 1)
 
 
 class _Lookahead:

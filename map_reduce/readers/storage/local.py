@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import FileText, FileTexts, Split, SplitGroup
-from map_reduce.system.files import DELETABLE, changed_at_ns, read_at
+from map_reduce.system.files import DELETABLE, changed_at_ns, open_descriptor, read_at
 from map_reduce.system.paths import to_extended_path, to_forward_slashes
 from map_reduce.util.redaction import redact_argument
 
@@ -56,6 +56,22 @@ class OpenFile(io.FileIO):
         else:
             return
         raise changed_error(split.path, reason)
+
+
+def read_unchanged(split: FileText) -> bytes | None:
+    """Return the contents of a small file, or None if it has changed. Raises OSError.
+
+    Unlike :func:`open_file`, this needs no file object, and inspects the file only once.
+    """
+    # The file can have been replaced by a named pipe.
+    descriptor = open_descriptor(split.path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
+    try:
+        data = os.read(descriptor, split.end)
+        now = os.fstat(descriptor)
+    finally:
+        os.close(descriptor)
+    is_same = len(data) == now.st_size == split.file_size and now.st_mtime_ns == split.file_mtime_ns
+    return data if is_same else None
 
 
 def extend_grown_file(split: FileText) -> FileText:
