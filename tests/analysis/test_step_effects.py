@@ -7,7 +7,6 @@ import logging
 import os
 import random
 import shutil
-import time
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -54,7 +53,6 @@ def list_members(path):
 def report(path):
     print("listing", os.path.basename(path), flush=True)
     logging.getLogger(__name__).info("listing %s", path)
-    time.sleep(0)
     return os.listdir(path)
 
 

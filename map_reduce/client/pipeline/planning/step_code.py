@@ -73,8 +73,8 @@ def _iter_methods(kind: type) -> Iterator[FunctionType]:
     for base in kind.__mro__:
         for name, member in vars(base).items():
             function = member.__func__ if type(member) in (classmethod, staticmethod) else member
-            # The version that dataclasses generate tracks its recursion in a set.
-            if type(function) is FunctionType and name != "__repr__":
+            # The versions that dataclasses generate have harmless effects.
+            if type(function) is FunctionType and name not in ("__repr__", "__annotate_func__"):
                 yield function
 
 
