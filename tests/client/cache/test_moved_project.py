@@ -41,7 +41,9 @@ def run(tmp_path, monkeypatch):
 
     def run(number, locate, start=in_pipeline, model="/models/small", take_over=()):
         folder = next(tmp_path.glob("project-*")).rename(tmp_path / f"project-{number}") / "src"
-        monkeypatch.setattr(sys.modules["__main__"], "__file__", str(folder / "main.py"))
+        monkeypatch.setattr(
+            sys.modules["__main__"], "__file__", str(folder / "main.py"), raising=False
+        )
         monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)
         project_folder.cache_clear()
         monkeypatch.chdir(folder)
