@@ -59,8 +59,9 @@ def report(path):
 def count_suffixes(folder):
     counts = {}
     for name in os.listdir(folder):
-        counts[Path(name).suffix] = counts.get(Path(name).suffix, 0)
-        counts[Path(name).suffix] += 1
+        suffix = Path(name).suffix
+        counts[suffix] = counts.get(suffix, 0)
+        counts[suffix] += 1
     return [*counts.items()]
 
 
