@@ -39,32 +39,6 @@ def list_statement(steps: list[dis.Instruction], end: int) -> list[dis.Instructi
     return steps[find_start(steps, end, missing) : end]
 
 
-def iter_discarded_calls(code: CodeType) -> Iterator[tuple[str, bool]]:
-    """Yield each call whose result is unused: its name, and whether it is a local's method."""
-    steps = [*decode(code)]
-    for at, call in enumerate(steps[:-1]):
-        is_discarded = call.opname.startswith("CALL") and steps[at + 1].opname == "POP_TOP"
-        end = at - (steps[at - 1].opname == "PRECALL")
-        # A ``with`` block ends with such a call, whose arguments are None.
-        if is_discarded and any(step.argval is not None for step in steps[:end][-3:]):
-            end -= steps[end - 1].opname == "KW_NAMES"
-            start = find_start(steps, end, (call.arg or 0) + call.opname.endswith("_KW"))
-            start -= steps[start - 1].opname == "PUSH_NULL"
-            yield str(steps[start - 1].argval), "LOAD_FAST" in steps[start - 2].opname
-
-
-def assigns_into_object(code: CodeType) -> bool:
-    """Return whether code assigns an attribute, or an entry of anything but a variable."""
-    steps = [*decode(code)]
-    for at, step in enumerate(steps):
-        if step.opname == "STORE_SUBSCR":
-            # An augmented assignment computes its value after the key.
-            key = find_start(steps, at, 1 + (steps[at - 1].opname in ("SWAP", "ROT_THREE")))
-            if not list_variables(steps[key - 1], "LOAD"):
-                return True
-    return any(step.opname == "STORE_ATTR" for step in steps)
-
-
 def find_start(steps: list[dis.Instruction], end: int, values: int) -> int:
     """Return the index of the first instruction that computes the last values before ``end``."""
     start = end

@@ -161,11 +161,8 @@ def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
     numbers = [*filter(_is_number_or_date, names)]
     if not numbers:
         return False
-    if names[-len(numbers) :] == [*map(str, range(len(numbers)))]:
-        # pandas numbers its columns after the index, but a row of flags can look the same.
-        cells = {cell for row in rows for cell in row[-len(numbers) :]}
-        if len(numbers) == len(names) or (len(numbers) > 1 and not cells <= {"0", "1", ""}):
-            return False
+    if names == [*map(str, range(len(names)))]:
+        return False
     if NUMBERED_COLUMNS_MIN <= len(numbers) < len(names) and all(map(str.isdecimal, numbers)):
         first, *steps = (later - earlier for earlier, later in pairwise(map(int, numbers)))
         if first > 0 and {*steps} == {first}:

@@ -205,6 +205,7 @@ def test_escapes_are_decoded_only_in_quoted_fields():
 def test_suspicious_rows_raise_except_in_samples(parser):
     for text, format, message in [
         ("a,b\n0,0\n" + '1,"x\n2,y\n3,z"\n' * 2, CSV, "join lines 3 to 5"),
+        ('a\n"x\n32"\n', CSV, "join lines 2 to 3"),
         ('a,b\n1,"x\ny"z\n', CSV, "join lines 2 to 3"),
         ("0,1\n2,3\n0,1\n0,1\n", CSV, "line 3 of 'f' equals"),
         ("a,b\na,x\ny,z\ny,z\na,b\n", CSV, "line 5 of 'f' equals"),

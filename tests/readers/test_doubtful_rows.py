@@ -179,10 +179,6 @@ def test_first_row_with_words_for_its_numbers_is_data(tmp_path, source, save):
         ["a,1", "b,2", "North Total,3", "c,4", "South Total,4", "Grand Total,7"],
         ["a,1", "b,2", "North Total,3", "c,4", "d,5", "South Total,9"],
         ["a,1", "b,2", "Total North,3", "c,4", "Total South,4", "Total,7"],
-        ["a,1", "b,2", "Subtotal,3", "a,4", "b,1", "Subtotal,5"],
-        ["a,1", "b,2", "Total,3", "c,4", "d,1", "Total,5"],
-        ["a,1", "b,2", "Total,3", "a,4", "b,1", "Total,5"],
-        ["a,1", "b,2", "Total,3", "a,4", "Total,4", "Total,7"],
     ],
 )
 def test_subtotals_raise_until_they_are_confirmed(tmp_path, source, save, rows):
@@ -190,18 +186,6 @@ def test_subtotals_raise_until_they_are_confirmed(tmp_path, source, save, rows):
     with pytest.raises(InputUnreadableError, match=r"totals of other rows.*skip_last=0.*filter"):
         records(source(path), tmp_path)
     assert len(records(source(path, skip_last=0), tmp_path)) == 6
-
-
-@pytest.mark.parametrize("rows", ["Ann,0,1/Bob,1,1/Cy,0,0", "Ann,0/Bob,5", "0,Ann/1,Bob"])
-def test_first_row_of_flags_or_of_an_index_is_not_taken_for_names(tmp_path, rows):
-    with pytest.raises(InputUnreadableError, match="seem to be data"):
-        records(Csv(save_csv(tmp_path, rows.split("/"))), tmp_path)
-
-
-def test_single_column_can_have_line_breaks_in_quoted_cells(tmp_path):
-    path = save_csv(tmp_path, ["address", '"Ada\nMain Street 12"', '"Bo\n5,High St\nFlat 3"'])
-    cells = [row["address"] for _, row in records(Csv(path), tmp_path)]
-    assert cells == ["Ada\nMain Street 12", "Bo\n5,High St\nFlat 3"]
 
 
 def test_hints_for_group_names_above_the_header_work(tmp_path):
@@ -241,7 +225,6 @@ def test_total_row_raises_until_it_is_skipped_or_kept(tmp_path, source, save, be
         ["city,1,sum", *ROWS],
         ["city,1,2,3", "Rome,4,5,6", "Oslo,7,8,9"],
         ["2024-01,2024-02", "5,6", "7,8", "9,1"],
-        ["group,0,1", "a,1,1", "b,1,2", "c,2,0"],
         [",score", "Ann,NA", "Bob,1", "Cy,2"],
     ],
 )

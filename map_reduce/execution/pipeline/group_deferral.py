@@ -10,7 +10,7 @@ any worker can take. So a task *defers* the steps in two cases:
 Deferred items are stored among the finished results, so the order stays the same. The task runs the
 steps itself from the first item that a copy cannot replace: one that is not plain data, or that
 shares a mutable object with another item. It also runs them for each item that its generator still
-refers to. The earlier steps show no effect that later ones could need (``planning/step_code.py``).
+refers to. The earlier steps are known to have no side effects (``planning/deferred_groups.py``).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import is_dataclass
 from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.counters import providing_origins
@@ -303,12 +303,12 @@ class Deferrer:
         while self._unchecked:
             if not _are_separate(self._unchecked.popitem()[1]):
                 return False
-        # The earlier steps can overwrite a file that they have written, and other nodes lack it.
-        if self._obstacles.find(holder):
+        # A generator can overwrite a file that its item names.
+        if self._has_generator and self._obstacles.find(holder):
             return False
         # A copy of a set can have another order, and an array can be a view.
         parts = find_mutable_objects(holder).values()
-        return all(isinstance(part, dict | list | PurePath) or is_dataclass(part) for part in parts)
+        return all(isinstance(part, dict | list) or is_dataclass(part) for part in parts)
 
 
 def _are_separate(items: Iterable[Any]) -> bool:

@@ -147,12 +147,14 @@ def contains_embedded_rows(
         columns: the number of columns in the table, or 0 if unknown.
         is_ragged: whether the lines with the stray quotes may have too few cells.
     """
-    # With one column, any line is a valid row, so the lines prove nothing.
-    if columns == 1:
-        return False
     delimiter = separator[0]
     for index, cell in enumerate(row):
-        if "\n" not in cell or not has_separators(cell, separator):
+        if "\n" not in cell:
+            continue
+        # With one column, every line is a valid row, so the only evidence is an inch mark.
+        if columns == 1:
+            return re.search(r"\b\d\d?\Z", cell[-3:]) is not None
+        if not has_separators(cell, separator):
             continue
         first, *middle, last = re.split("\r?\n", cell)
         outer = [index + first.count(delimiter) + 1, last.count(delimiter) + len(row) - index]

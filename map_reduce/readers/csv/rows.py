@@ -392,7 +392,7 @@ class CsvReader:
         separator = self._separator
         columns = len(self._columns)
         # For speed, first check all rows together.
-        if set(map(type, rows)) == {list}:
+        if columns != 1 and set(map(type, rows)) == {list}:
             cells = [cell for row in rows for cell in row if "\n" in cell]
             if not has_separators("\0".join(cells), separator):
                 return

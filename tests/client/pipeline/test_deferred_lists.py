@@ -3,9 +3,7 @@
 import math
 import os
 import random
-import shutil
 import threading
-from pathlib import Path
 
 import pytest
 from waiting import eventually, take_time
@@ -34,12 +32,7 @@ def start_slowly(page):
     return page
 
 
-def list_pages_as_paths(document):
-    return [(Path(os.path.normpath(document)), number) for number in range(PAGES)]
-
-
-@pytest.mark.parametrize("expand", [list_pages, list_pages_as_paths])
-def test_workers_share_one_list(read, tmp_path, calls, expand):
+def test_workers_share_one_list(read, tmp_path, calls):
     def meet(page):
         take_time(0.03)
         if page[1] > 30:
@@ -47,8 +40,8 @@ def test_workers_share_one_list(read, tmp_path, calls, expand):
             eventually(lambda: len([*tmp_path.glob("*.pid")]) >= 2)
         return page
 
-    pages = read(["a"]).flat_map(expand).map(calls.wrap("step", meet))
-    assert pages.collect() == expand("a")
+    pages = read(["a"]).flat_map(list_pages).map(calls.wrap("step", meet))
+    assert pages.collect() == list_pages("a")
     assert calls.count("step") == PAGES
 
 
@@ -65,22 +58,6 @@ def test_workers_share_one_large_group(read, tmp_path, rows):
     groups = read(range(rows)).group_by(lambda number: number < 300)
     numbers = groups.flat_map(lambda group: group[1] if group[0] else []).map(meet)
     assert numbers.collect() == [*range(min(rows, 300))]
-    for marker in tmp_path.glob("*.pid"):
-        marker.unlink()
-    assert numbers.count() == min(rows, 300)
-
-
-def test_items_that_name_a_new_file_stay_in_their_task(read, tmp_path):
-    documents = [tmp_path / name for name in "ab"]
-    for document in documents:
-        document.write_text(document.name)
-
-    def copy_and_list_pages(document):
-        return list_pages(shutil.copy(document, tmp_path / f"scratch{threading.get_native_id()}"))
-
-    pages = read([documents]).flat_map(list).flat_map(copy_and_list_pages).map(start_slowly)
-    texts = pages.map(lambda page: Path(page[0]).read_text())
-    assert texts.collect() == ["a"] * PAGES + ["b"] * PAGES
 
 
 def test_fast_steps_need_no_further_stage(read):

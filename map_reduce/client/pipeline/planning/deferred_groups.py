@@ -6,20 +6,15 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Container, Sequence
+from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
+from map_reduce.analysis.harmless import HarmlessValues, find_stateless_codes
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.pipeline.planning.small_start import can_start_with_few_tasks
-from map_reduce.client.pipeline.planning.step_code import (
-    FUNCTIONS,
-    Operations,
-    calls_other_code,
-    can_be_slow,
-    can_run_ahead,
-    only_computes,
-)
+from map_reduce.execution.pipeline.group_functions import OnGroups
 from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
 from map_reduce.messages.stages import STAGES_MAX, StageInput
@@ -27,6 +22,8 @@ from map_reduce.plan import plan
 
 SMALL_INPUT_BYTES_MAX, SMALL_INPUT_ITEMS_MAX = 2 << 20, 50_000
 """Maximum size of an input whose groups are stored before their steps are known to be slow."""
+
+_FUNCTIONS = (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
 
 
 def find_deferrals(
@@ -46,8 +43,8 @@ def find_deferrals(
     deferrals: dict[int, plan.Deferral] = {}
     for number, stage in enumerate(pipeline.stages, 1):
         has_groups = isinstance(stage.output, plan.CollectGroups)
-        # Deferring then needs no further stage, unless it happens.
-        is_free = can_end_early or number < len(pipeline.stages)
+        # Deferring then costs nothing unless it happens.
+        is_free = can_end_early and number == len(pipeline.stages)
         if not (has_groups or (is_free and _is_plain_map(stage, pipeline, deferrals))):
             continue
         operations = stage.last_operations
@@ -56,18 +53,15 @@ def find_deferrals(
         positions = [at for owner, at in rebalances if owner == number and at < len(operations)]
         if any(positions):
             position = min(filter(None, positions))
-            if can_run_ahead(operations[:position]):
+            if _only_compute(operations[:position]):
                 deferrals[number] = plan.Deferral(position, is_eager=True)
         elif positions:
             deferrals[number] = plan.Deferral(0, is_eager=True)
-        elif has_groups and all(map(_is_small, inputs)) and calls_other_code(operations):
-            # If the flat_map itself can be slow, whole groups must be deferred.
-            position = _count_expanding_steps(operations, only_computes)
-            deferrals[number] = plan.Deferral(position, is_eager=True)
-        elif is_free:
-            position = _count_expanding_steps(operations, can_run_ahead)
-            if position and can_be_slow(operations[position:]):
-                deferrals[number] = plan.Deferral(position, is_eager=False)
+        elif _calls_other_code(operations):
+            position = _count_expanding_steps(operations)
+            is_eager = has_groups and all(map(_is_small, inputs))
+            if is_eager or (position and is_free):
+                deferrals[number] = plan.Deferral(position, is_eager)
     return deferrals
 
 
@@ -94,12 +88,14 @@ def _is_plain_map(
     return stores_all and len(stage.feeds) == 1 and not resumes
 
 
-def _count_expanding_steps(operations: Operations, accepts: Callable[[Operations], bool]) -> int:
+def _count_expanding_steps(operations: Sequence[plan.ItemOperation]) -> int:
     """Count the steps up to the last ``flat_map`` whose items other workers could take, if any."""
     count = 0
     for at, operation in enumerate(operations[:-1], 1):
         if isinstance(operation, plan.FlatMapItems):
-            if inspect.isgeneratorfunction(operation.function) or not accepts(operations[:at]):
+            if inspect.isgeneratorfunction(operation.function) or not _only_compute(
+                operations[:at]
+            ):
                 break
             count = at
     return count
@@ -112,7 +108,7 @@ def _can_resume(pipeline: plan.PipelinePlan, number: int, options: Options) -> b
     # Only the task that reads a group or a record can skip it as a whole.
     if options.skip is not None or number == STAGES_MAX:
         return False
-    if not all(type(operation) in FUNCTIONS for operation in deferring.operations):
+    if not all(type(operation) in _FUNCTIONS for operation in deferring.operations):
         return False
     readers = [one.output for one in later for feed in one.feeds if feed.input.stage == number]
     # Each reader would call the functions. Limits and origins depend on the stored items' numbers.
@@ -132,3 +128,33 @@ def _is_small(data: AnyInput) -> bool:
         return sum(map(get_split_bytes, data.splits)) <= SMALL_INPUT_BYTES_MAX
     is_file = isinstance(data, FileInput) and not data.pipes
     return is_file and data.size_bytes <= SMALL_INPUT_BYTES_MAX
+
+
+def _calls_other_code(operations: Sequence[plan.ItemOperation]) -> bool:
+    """Return whether the steps can do more than compute with built-in functions.
+
+    Otherwise they are almost always quick on a small input, and another stage would only cost time.
+    """
+    functions = _list_functions(operations)
+    # Users cannot put rebalance() inside map_groups to mark a slow function in plain Python.
+    if any(issubclass(type(function), OnGroups) for function in functions):
+        return True
+    return HarmlessValues(_open_plan_function, None).find_reachable(functions) is None
+
+
+def _only_compute(operations: Sequence[plan.ItemOperation]) -> bool:
+    """Return whether the steps provably have no side effects and no state.
+
+    Later steps could depend on a side effect, such as a temporary file or a seed.
+    """
+    return find_stateless_codes(_list_functions(operations), _open_plan_function) is not None
+
+
+def _list_functions(operations: Sequence[plan.ItemOperation]) -> tuple[Any, ...]:
+    return tuple(one.function for one in operations if isinstance(one, _FUNCTIONS))
+
+
+def _open_plan_function(value: Any) -> tuple[object, ...] | None:
+    if value is plan.drop_contents:
+        return ()
+    return astuple(value) if issubclass(type(value), plan.PlanFunction) else None
