@@ -66,13 +66,17 @@ def _align_csv(
     layouts = [layout for written in files.values() for layout in written.layouts]
     names = _name_all_columns(layouts, rule)
     first_row = choose_header(header, [*names.values()], has_rows=bool(layouts))
-    for path, written in files.items():
+
+    def align(path: Path) -> None:
+        written = files[path]
         own_header = outlines[path].file.header if path in outlines else None
         keeps_header = rule.has_header and own_header == to_custom_header(header)
         if not (keeps_header and written.layouts == [tuple(names)]):
             outlines.fetch(path)
             has_header = rule.has_header and own_header is not False
             rewrite_csv(path, format, written, names, first_row, has_header=has_header)
+
+    map_files(align, [*files])
 
 
 def _name_all_columns(

@@ -23,6 +23,7 @@ from map_reduce.execution.outputs.csv_files import (
     rewrite_csv,
     unpack,
 )
+from map_reduce.readers.csv.dialect import unlimited_field_size
 from map_reduce.readers.tables.partition_columns import TYPES_KEY
 from map_reduce.system.files import open_for_writing
 from map_reduce.system.machine import processors
@@ -41,15 +42,17 @@ R = TypeVar("R")
 
 
 def map_files(write: Callable[[T], R], sources: Sequence[T]) -> list[R]:
-    """Write files concurrently. pyarrow and the compressors release the GIL."""
+    """Write files concurrently. pyarrow, the compressors and the C extension release the GIL."""
     context = copy_context()
-    return map_concurrently(
-        lambda source: context.copy().run(write, source),
-        sources,
-        min(REWRITING_THREADS_MAX, processors()),
-        # A thread that outlived the clean-up would leave its file in the destination.
-        always_waits=True,
-    )
+    # The limit is global, so a thread must not restore it while another one reads a CSV file.
+    with unlimited_field_size():
+        return map_concurrently(
+            lambda source: context.copy().run(write, source),
+            sources,
+            min(REWRITING_THREADS_MAX, processors()),
+            # A thread that outlived the clean-up would leave its file in the destination.
+            always_waits=True,
+        )
 
 
 def merge_files(
@@ -134,9 +137,12 @@ def match_csv_columns(
         raw = f"{look_up_format(format).suffix}-raw.{split_format(format)[1]}".rstrip(".")
         # Use a huge row count, so that this column layout applies to every row.
         written = FileColumns([columns_from_names(new)], [0, 1 << 62])
-        for path in paths:
+
+        def reorder(path: Path) -> None:
             fetch(path)
             rewrite_csv(path, raw, written, columns_from_names(old), old, has_header=True)
+
+        map_files(reorder, paths)
 
 
 def has_compatible_header(path: Path, other: Path, format: str) -> bool:

@@ -5,12 +5,12 @@ Fields are quoted such that ``readers/csv/separator.py`` can only detect the com
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import re
-from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import closing
-from itertools import chain, islice
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,8 @@ from map_reduce.messages.work import OutputPart
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, unlimited_field_size
 from map_reduce.readers.csv.separator import SEPARATORS
 from map_reduce.system.files import delete_file, replace_file, write_file
-from map_reduce.writers.columns import ColumnUnion, ResultColumn
+from map_reduce.util.native import compiled
+from map_reduce.writers.columns import ResultColumn
 from map_reduce.writers.compressors import import_gzip, import_zstd
 from map_reduce.writers.csv_cells import (
     SPREADSHEET_SEPARATORS,
@@ -77,22 +78,31 @@ def rewrite_csv(
     Raises:
         OSError: the file cannot be written.
     """
-    old_rows = read_rows(path, format)
-    below_header = islice(old_rows, int(has_header), None)
-    selectors = [ColumnUnion(layout).make_column_selector(columns) for layout in written.layouts]
-    rows = chain.from_iterable(
-        map(selectors[layout], islice(below_header, count)) for layout, count in written.runs()
-    )
+    places = [{column: at for at, column in enumerate(layout)} for layout in written.layouts]
+    positions = [tuple(own.get(column, -1) for column in columns) for own in places]
     temporary = path.with_name(f".{path.name}.csv.unfinished")
     writer = TextWriter(temporary, format, digests=digests)
     header, format_row = prepare_csv(names or (), format)
+    select = _make_cell_selector(format_row, look_up_format(format).separator)
     try:
         if names:
             writer.add(0, encode_lines([header]))
-        with unlimited_field_size(), closing(old_rows):
-            while lines := [*map(format_row, islice(rows, BATCH_ROWS))]:
-                writer.add(len(lines), encode_lines(lines))
-                writer.flush()
+        with unlimited_field_size(), open(path, "rb") as file:
+            source = unpack(file, format)
+            if has_header:
+                read_raw_row(source)
+            done = 0
+            for layout, count in written.runs():
+                end = done + count
+                while data := _read_raw_rows(
+                    source, min(end - done, BATCH_ROWS - done % BATCH_ROWS)
+                ):
+                    rows, text = select(data, positions[layout])
+                    writer.add(rows, text)
+                    done += rows
+                    # The bytes of a gzip file depend on the sizes of the writes.
+                    if done % BATCH_ROWS == 0:
+                        writer.flush()
         rewritten = writer.finish()
         if rewritten.ref is None:
             write_file(temporary, rewritten.inline)
@@ -103,30 +113,53 @@ def rewrite_csv(
     return rewritten
 
 
+def _make_cell_selector(
+    format_row: Callable[[Sequence[Any]], str], separator: str
+) -> Callable[[bytes, tuple[int, ...]], tuple[int, bytes]]:
+    """Return a function with the result of the C extension's ``select_csv_cells``, for any rows."""
+    characters = bytes(range(256)).decode("ascii", "surrogateescape")
+    special = bytes(format_row([one]).startswith('"') for one in characters)
+
+    def select(data: bytes, positions: tuple[int, ...]) -> tuple[int, bytes]:
+        # A byte-order mark forces quotes too, but is not a single byte.
+        if compiled is not None and codecs.BOM_UTF8 not in data:
+            result = compiled.select_csv_cells(data, positions, separator.encode(), special)
+            if result is not None:
+                return result
+        lines = [
+            format_row([row[at] if 0 <= at < len(row) else None for at in positions])
+            for row in _parse_rows(data, separator)
+        ]
+        return len(lines), encode_lines(lines)
+
+    return select
+
+
 def read_csv_header(path: Path, format: str) -> list[str]:
     """Return the column names of a CSV file that a task has written."""
-    with unlimited_field_size(), closing(read_rows(path, format)) as rows:
-        return next(rows)
+    with unlimited_field_size(), open(path, "rb") as file:
+        header = read_raw_row(unpack(file, format))
+        return next(_parse_rows(header, look_up_format(format).separator))
 
 
-def read_rows(path: Path, format: str) -> Generator[list[str], None, None]:
-    """Yield the header and all rows of a CSV file. Unlike the input reader, skip no rows."""
-    with open(path, "rb") as file:
-        data = unpack(file, format)
-        with io.TextIOWrapper(data, "utf-8", "surrogateescape", newline="") as text:
-            yield from csv.reader(text, delimiter=look_up_format(format).separator)
+def _parse_rows(data: bytes, separator: str) -> Iterator[list[str]]:
+    text = io.StringIO(data.decode("utf-8", "surrogateescape"), newline="")
+    return csv.reader(text, delimiter=separator)
 
 
 def read_raw_row(file: Any) -> bytes:
     """Read the raw bytes of the next CSV row, which can span several lines."""
-    lines = []
-    quotes = 0
-    while line := file.readline():
-        lines.append(line)
+    return _read_raw_rows(file, 1)
+
+
+def _read_raw_rows(file: Any, lines: int) -> bytes:
+    """Read a number of lines, and the rest of the row to which the last one belongs."""
+    parts = [b"".join(islice(file, lines))]
+    quotes = parts[0].count(b'"')
+    while quotes % 2 and (line := file.readline()):
+        parts.append(line)
         quotes += line.count(b'"')
-        if quotes % 2 == 0:
-            break
-    return b"".join(lines)
+    return b"".join(parts)
 
 
 def unpack(file: Any, format: str) -> Any:
