@@ -179,8 +179,12 @@ class KeyTraits:
         if _MANY not in self.columns[at]:
             self.strings[at].update(cells)
         if len(self.strings[at]) > STRINGS_MAX:
-            self.columns[at][_MANY] = ""
-            self.strings[at].clear()
+            self.forget_strings(at)
+
+    def forget_strings(self, at: int) -> None:
+        """Record that not all strings of a column are known, so that only its traits count."""
+        self.columns[at][_MANY] = ""
+        self.strings[at].clear()
 
     def list_numerals(self) -> list[list[str]]:
         """Return the strings of each column that can be part of a conflict."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from map_reduce.execution.inputs.side_inputs import read_notes
+from map_reduce.messages.stages import SAMPLES_MAX
 from map_reduce.plan.labels import StepLabel
 from map_reduce.util.key_kinds import (
     AmbiguousKeysError,
@@ -47,8 +48,13 @@ def check_stored_keys(keys: Sequence[Any], samples: Sequence[Path], untyped: Seq
     """Raise AmbiguousKeysError if the keys of the stored left and right sides conflict."""
     left, right = sides = [*map(KeyTraits, keys)]
     for side, sample in zip(sides, samples, strict=True):
-        for note in read_notes(sample, _NotedTraits):
+        notes = [*read_notes(sample, _NotedTraits)]
+        for note in notes:
             side.merge(*note)
+        # The master keeps a sample for each trait, but not for each string.
+        if len(notes) > SAMPLES_MAX // 2:
+            for at in range(len(side.columns)):
+                side.forget_strings(at)
     if conflict := find_join_conflict(left, right, untyped, is_complete=True):
         raise AmbiguousKeysError(conflict)
 

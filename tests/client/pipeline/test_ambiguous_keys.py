@@ -1,5 +1,6 @@
 """Keys and cells that allow two results cause an error, whose hints lead to each result."""
 
+from contextlib import closing
 from datetime import date, datetime, timezone
 from decimal import Decimal
 from uuid import UUID
@@ -8,6 +9,8 @@ import pytest
 
 from map_reduce import Cache, Csv, JsonLines, Options, maps, reducers
 from map_reduce.errors import BadKeyError, ConfigError, InputError
+from map_reduce.execution.joins.key_checks import JoinKeySummary, check_stored_keys
+from map_reduce.execution.outputs.item_writers import SamplingWriter
 from map_reduce.scheduling.jobs import stages
 from map_reduce.util.key_kinds import STRINGS_MAX, KeyTraits, find_join_conflict
 from map_reduce.util.text_ranking import check_ranking, find_witnesses
@@ -352,3 +355,23 @@ def test_broadcast_join_accepts_a_file_whose_ids_are_all_words(read):
 def test_percentages_and_dates_with_month_names_are_not_ranked_as_text(cells):
     with pytest.raises(BadKeyError, match="compared as text"):
         check_ranking(cells, "a")
+
+
+def test_shuffled_join_finds_two_spellings_in_a_sample_that_the_master_drops(tmp_path):
+    def store_samples(name, tasks):
+        samples = []
+        for keys in tasks:
+            with closing(SamplingWriter(tmp_path / "out", summaries=[JoinKeySummary("k")])) as one:
+                one.keys += keys
+                one.values += keys
+                one.finish()
+                samples.append(one.sample())
+        kept = stages._downsample(tuple(samples))
+        (tmp_path / name).write_bytes(b"".join(sample.inline for sample in kept))
+        return tmp_path / name
+
+    right = store_samples("right", [["7"]])
+    check_stored_keys("kk", [store_samples("left", [["001"]] * 100), right], [0])
+    left = store_samples("left", [["001"], ["007"], *[["001"]] * (stages.SAMPLES_MAX - 1)])
+    with pytest.raises(BadKeyError, match="codes with leading zeros"):
+        check_stored_keys("kk", [left, right], [0])
