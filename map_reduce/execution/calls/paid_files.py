@@ -78,7 +78,8 @@ class PaidFiles:
 
     @cached_property
     def _can_read_unobserved(self) -> bool:
-        return any(code.can_read_unobserved() for code in self._code.with_set_ups())
+        codes = self._code.with_set_ups()
+        return any(code.can_read_unobserved() or code.uses_compiled_package() for code in codes)
 
     def _is_bookkeeping(self, state: FileState, path: str, log: FileLog) -> bool:
         """Return whether a call has used the run's own file, or has tested for an item's output."""

@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator
 from functools import cache, partial
+from importlib.machinery import EXTENSION_SUFFIXES
 from inspect import getattr_static
 from pathlib import PurePath
 from types import (
@@ -59,6 +60,11 @@ _UNOBSERVED_READERS = re.compile(
     r"|pyspark|rasterio|tensorflow|from_pretrained|popen|system|(create_)?subprocess\w*"
 )
 """The names of packages and functions that read folders in compiled code or a child process."""
+
+_PACKAGES_WITHOUT_READERS = frozenset(
+    (THIS_LIBRARY, "aiohttp", "msgspec", "numpy", "orjson", "regex", "tiktoken", "yaml")
+)
+"""Common packages whose compiled code reads no folders."""
 
 _WRITING_NAMES = frozenset(("makedirs", "mkdir", "touch", "write_text", "write_bytes"))
 _WRITING_MODES = frozenset(kind + rest for kind in "awx" for rest in ("", "b", "t", "+", "b+"))
@@ -148,6 +154,15 @@ class FunctionCode:
         """Return whether the code shows that it can pass a path to compiled code or a process."""
         has_reader = any(map(_UNOBSERVED_READERS.fullmatch, self._names))
         return has_reader or not _OBSERVED_READERS.issuperset(self.list_readers())
+
+    def uses_compiled_package(self) -> bool:
+        """Return whether the code names an installed package that has loaded an extension."""
+        packages = self._names - sys.stdlib_module_names - _PACKAGES_WITHOUT_READERS
+        return any(
+            name.partition(".")[0] in packages
+            and str(getattr_static(module, "__file__", "")).endswith(tuple(EXTENSION_SUFFIXES))
+            for name, module in [*sys.modules.items()]
+        )
 
     def builds_paths(self) -> bool:
         """Return whether the code can join a folder and a name."""

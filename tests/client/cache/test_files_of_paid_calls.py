@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -88,7 +89,14 @@ def translate_with_prompt(word):
     return Path("out/prompt.txt").read_text() + word, pay()
 
 
-@pytest.mark.parametrize("function", [lambda word: (word.upper(), pay()), translate_with_prompt])
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda word: (word.upper(), pay()),
+        lambda word: (np.sqrt(len(word)), pay()),
+        translate_with_prompt,
+    ],
+)
 def test_word_that_is_the_name_of_a_changing_folder_causes_no_call_and_no_error(run, function):
     Path("out/prompt.txt").write_text("Translate ")
     first = run(function, ["in", "out"], retry=1)
@@ -102,8 +110,15 @@ def list_in_a_process(folder):
     return subprocess.check_output([sys.executable, "-S", "-c", code])
 
 
+def pass_to_an_unknown_extension(name):
+    from isal import isal_zlib
+
+    return isal_zlib.crc32(name.encode())
+
+
 @pytest.mark.parametrize(
-    "function", [lambda name: pq.ParquetDataset(name).files, list_in_a_process]
+    "function",
+    [lambda name: pq.ParquetDataset(name).files, list_in_a_process, pass_to_an_unknown_extension],
 )
 def test_changed_folder_that_compiled_code_can_have_read_needs_consent(run, function):
     pq.write_table(pa.table({"n": [1]}), "out/1.parquet")
