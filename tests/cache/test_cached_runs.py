@@ -35,7 +35,7 @@ def weigh(number):
 
 def read_control(name):
     # Read a file that the cache cannot see, so that the test's own changes repeat nothing.
-    with io.FileIO(name + ".control") as file:
+    with io.FileIO(name + "_control") as file:
         return file.read().decode()
 
 def parse(line_number, line):
@@ -53,7 +53,7 @@ def outcome(server, cache):
     results = sorted((key.number, value) for key, value in job.result().items())
     return [results, job.counters, sorted(map(str, job.skipped))], job.report.cache
 
-Path("pid.control").write_text(str(os.getpid()))
+Path("pid_control").write_text(str(os.getpid()))
 with ServerInterface(slots={slots}, quiet=True, progress=False) as server:
     cached, said = outcome(server, True)
     calls = Path("calls").read_text().splitlines()
@@ -95,7 +95,7 @@ class Project:
         rules = f"{comments}def group(number):\n    return number % {self.code['modulus']}\n"
         (folder / "rules.py").write_text(rules)
         (folder / "calls").write_text("")
-        (folder / "kill-at.control").write_text(kill_at)
+        (folder / "kill-at_control").write_text(kill_at)
         (folder / "tmp").mkdir(exist_ok=True)  # a killed script leaves its temporary files
         env = {"MR_CACHE_FOLDER": str(folder / "cache"), "TMPDIR": str(folder / "tmp")}
         done = subprocess.run(
