@@ -66,10 +66,15 @@ _UNKNOWN = object()
 
 
 class ReachableDefinitions(NamedTuple):
-    """The classes and code objects that are reachable from a harmless value."""
+    """The classes and code objects that are reachable from a harmless value.
+
+    Attributes:
+        has_mutable_data: whether a mutable container is reachable, and not only its class.
+    """
 
     classes: set[type]
     codes: list[CodeType]
+    has_mutable_data: bool
 
 
 def is_flat(item: Any, depth: int = 2) -> bool:
@@ -118,9 +123,9 @@ class HarmlessValues:
             classes |= {value if type(value) is type else type(value), *kinds}
             if not kinds <= _ATOMS:
                 unseen += (part for part in parts if type(part) not in _ATOMS)
-        return ReachableDefinitions(
-            classes, [value for value in seen.values() if type(value) is CodeType]
-        )
+        codes = [value for value in seen.values() if type(value) is CodeType]
+        mutable = (_CONTAINERS - _IMMUTABLE_CONTAINERS).intersection(map(type, seen.values()))
+        return ReachableDefinitions(classes, codes, bool(mutable))
 
     def _list_parts(self, value: Any) -> Iterable[Any] | None:
         kind = type(value)
@@ -162,7 +167,7 @@ def find_stateless_codes(
 ) -> list[CodeType] | None:
     """Return the code that is reachable from a harmless value, or None if it might keep state."""
     reachable = HarmlessValues(open_value, None).find_reachable(root)
-    if reachable is None or reachable.classes & (_CONTAINERS - _IMMUTABLE_CONTAINERS):
+    if reachable is None or reachable.has_mutable_data:
         return None
     return None if any(map(bytecode.find_rebound_names, reachable.codes)) else reachable.codes
 

@@ -32,7 +32,8 @@ def start_slowly(page):
     return page
 
 
-def test_workers_share_one_list(read, tmp_path, calls):
+@pytest.mark.parametrize("split", [list_pages, lambda name: list(list_pages(name))])
+def test_workers_share_one_list(read, tmp_path, calls, split):
     def meet(page):
         take_time(0.03)
         if page[1] > 30:
@@ -40,7 +41,7 @@ def test_workers_share_one_list(read, tmp_path, calls):
             eventually(lambda: len([*tmp_path.glob("*.pid")]) >= 2)
         return page
 
-    pages = read(["a"]).flat_map(list_pages).map(calls.wrap("step", meet))
+    pages = read(["a"]).flat_map(split).map(calls.wrap("step", meet))
     assert pages.collect() == list_pages("a")
     assert calls.count("step") == PAGES
 

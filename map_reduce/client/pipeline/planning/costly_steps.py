@@ -57,7 +57,7 @@ def find_costly_steps(last: steps.Step) -> list[steps.Step]:
         if step not in proofs.deterministic:
             return True
         if isinstance(step, steps.ReadStep):
-            classes, codes = proofs.harmless[step]
+            classes, codes, _ = proofs.harmless[step]
             return bool(codes) or Pattern in classes
         return _may_contain_loop(list_functions(step))
 

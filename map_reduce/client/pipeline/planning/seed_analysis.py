@@ -137,7 +137,7 @@ class SeedAnalysis:
 
     def _can_compute_values(self, step: Step) -> bool:
         """Return whether a step can compute new values, rather than only select them from items."""
-        classes, codes = self.harmless[step]
+        classes, codes, _ = self.harmless[step]
         if isinstance(step, steps.ReduceStep) or not _CALLABLES.isdisjoint(classes):
             return True
         return any(bytecode.has_calls(code) or bytecode.has_arithmetic(code) for code in codes)
