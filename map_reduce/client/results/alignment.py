@@ -14,7 +14,7 @@ from pathlib import Path
 from map_reduce.client.results.file_merging import map_files
 from map_reduce.client.results.staged_files import Outlines
 from map_reduce.errors import OutputError
-from map_reduce.execution.outputs.csv_files import read_csv_header, rewrite_csv, unpack
+from map_reduce.execution.outputs.csv_files import prepare_csv, read_csv_header, rewrite_csv, unpack
 from map_reduce.execution.outputs.result_writer import PART_COLUMNS_MAX
 from map_reduce.execution.pipeline.staging import to_custom_header
 from map_reduce.messages import OutputPart
@@ -66,17 +66,21 @@ def _align_csv(
     layouts = [layout for written in files.values() for layout in written.layouts]
     names = _name_all_columns(layouts, rule)
     first_row = choose_header(header, [*names.values()], has_rows=bool(layouts))
-
-    def align(path: Path) -> None:
-        written = files[path]
+    had_header = {}
+    for path, written in files.items():
         own_header = outlines[path].file.header if path in outlines else None
         keeps_header = rule.has_header and own_header == to_custom_header(header)
         if not (keeps_header and written.layouts == [tuple(names)]):
-            outlines.fetch(path)
-            has_header = rule.has_header and own_header is not False
-            rewrite_csv(path, format, written, names, first_row, has_header=has_header)
+            had_header[path] = rule.has_header and own_header is not False
 
-    map_files(align, [*files])
+    def rewrite(path: Path) -> None:
+        outlines.fetch(path)
+        rewrite_csv(path, format, files[path], names, first_row, has_header=had_header[path])
+
+    if had_header:
+        # This warns about the header in the calling thread, whose stack has the user's line.
+        prepare_csv(first_row or (), format)
+        map_files(rewrite, [*had_header])
 
 
 def _name_all_columns(
