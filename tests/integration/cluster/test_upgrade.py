@@ -197,7 +197,7 @@ HOME = os.getcwd()
 server = ServerInterface(sys.argv[1], quiet=True)
 
 def ask(number):
-    while number == 15 and not os.path.exists(f"{HOME}/open"):
+    while number == 15 and os.path.exists(f"{HOME}/blocked"):
         time.sleep(0.02)
     with open(f"{HOME}/calls.log", "a") as log:
         print(number, file=log)
@@ -271,12 +271,14 @@ def ring_of_three(versions: Versions, release: str | None) -> Iterator[str]:
 def test_upgrade_keeps_stored_data_and_fails_unfinished_job(tmp_path: Path, release: str) -> None:
     versions = Versions(tmp_path)
     calls = versions.home / "calls.log"
+    (versions.home / "blocked").touch()
     with ring_of_three(versions, release) as address:
         ids = versions.script(release, BEFORE_UPGRADE, address).split()
     # Two calls can have been logged without having returned, apart from the blocked one.
     interrupted = {"15", *calls.read_text().split()[-2:]}
     calls.write_text("")
-    (versions.home / "open").touch()
+    # If a file that the step names still existed, its old results would need the user's consent.
+    (versions.home / "blocked").unlink()
     with ring_of_three(versions, None) as address:
         seen = json.loads(versions.script(None, AFTER_UPGRADE, address, *ids))
         shown = [

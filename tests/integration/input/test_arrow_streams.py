@@ -7,7 +7,7 @@ import itertools
 import pyarrow as pa
 import pytest
 
-from map_reduce.errors import InputUnreadableError, MapReduceWarning
+from map_reduce.errors import InputUnreadableError
 
 ROWS = [{"n": number, "tags": ["a"]} for number in range(5)]
 TABLE = pa.Table.from_pylist(ROWS)
@@ -43,11 +43,10 @@ def test_a_stream_is_read_only_as_far_as_needed(server):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("wrap", "items"), [(Stream, ROWS), (iter, TABLE.to_batches())])
-def test_consumed_stream_warns_when_read_again(server, wrap, items):
+def test_consumed_stream_is_empty_like_any_iterator(server, wrap, items):
     stream = wrap(TABLE.to_reader())
     assert server.read(stream).collect() == items
-    with pytest.warns(MapReduceWarning, match="has been read before"):
-        assert server.read(stream).collect() == []
+    assert server.read(stream).collect() == []
 
 
 @pytest.mark.parametrize(
