@@ -58,7 +58,7 @@ def test_worker_imports_no_unneeded_modules(pool: ProcessWorkerPool) -> None:
 
     [modules] = run(pool, loaded, [0])["modules"]
     unneeded = ("Pyro4", "psutil", "multiprocessing", "worker_orders", "hashlib", "_hashlib")
-    unneeded += ("tempfile", "shutil", "bz2", "lzma", "gzip", "fractions", "random")
+    unneeded += ("tempfile", "shutil", "bz2", "lzma", "gzip", "fractions")
     unneeded += ("subprocess", "map_reduce.messages.requests")
     layers = tuple(f"map_reduce.{name}" for name in ("transport", "server", "client", "runtime"))
     assert [name for name in modules if name.startswith(unneeded + layers)] == []

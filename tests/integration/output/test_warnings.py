@@ -152,14 +152,16 @@ def test_same_warning_from_many_tasks_is_raised_once(server, tmp_path, cache):
 
 def test_submission_warning_is_raised_once_and_recorded(server, tmp_path):
     (tmp_path / "a.txt").write_text("a\n")
-    names, jobs = [str(tmp_path / "a.txt")], []
+    (tmp_path / "_temporary").mkdir()
+    (tmp_path / "_temporary/b.txt").write_text("b\n")
+    pattern, jobs = str(tmp_path / "**/*.txt"), []
 
     def run_job():
-        jobs.append(server.startup(names, lambda number, name: [(name, 1)], reducers.sum))
+        jobs.append(server.startup(pattern, lambda number, line: [(line, 1)], reducers.sum))
         jobs[-1].result()
 
     def run_pipeline():
-        jobs.append(server.read(names).distinct().start())
+        jobs.append(server.read(pattern).distinct().start())
         jobs[-1].result()
 
     for run in (run_job, run_pipeline):
