@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import warnings
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
@@ -125,10 +123,9 @@ def _warn_of_unused_cluster(reason: str) -> None:
 
     This is a warning rather than a notice, because ``quiet`` suppresses notices.
     """
-    text = f"jobs run in this process, not on the cluster: {reason}"
-    # Python raises a ValueError if standard error is closed.
-    with suppress(ValueError):
-        warnings.warn(text, RuntimeWarning, stacklevel=5)
+    from map_reduce.util.user_warnings import raise_warning
+
+    raise_warning(f"jobs run in this process, not on the cluster: {reason}", RuntimeWarning)
 
 
 def _warn_of_unreachable_cluster(found: ClusterLocation) -> None:

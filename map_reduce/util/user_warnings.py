@@ -184,11 +184,11 @@ def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
     return tuple(pair for pair in texts.items() if pair[0] in kept or is_finding(pair[0]))
 
 
-def raise_warning(text: str) -> None:
+def raise_warning(text: str, category: type[Warning] = MapReduceWarning) -> None:
     """Issue a warning that points to the line of user code that called the library."""
     # Python raises a ValueError if standard error is closed, or cannot encode the warning.
     with suppress(ValueError):
-        warnings.warn(text, MapReduceWarning, stacklevel=_find_user_frame()[0])
+        warnings.warn(text, category, stacklevel=_find_user_frame()[0])
 
 
 def prepare_warning() -> Callable[..., None]:
