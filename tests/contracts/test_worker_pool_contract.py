@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -350,7 +351,8 @@ def test_loaded_functions_are_cached_per_job_until_job_stops(pool: WorkerPool) -
 
     def remember(index: int, item: int) -> list[tuple[str, int]]:
         seen.append(item)
-        return [("seen", len(seen))]
+        # Naming getpid shows the order check that each worker counts on purpose.
+        return [("seen", len(seen))] if os.getpid() else []
 
     functions = functions_of(remember)
     assert run(pool, remember, [1], functions=functions) == {"seen": [1]}

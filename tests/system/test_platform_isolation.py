@@ -15,6 +15,8 @@ NOT_ON_WINDOWS = (
     # The fork server, and code that only Linux containers need
     *("workers/child/forkserver.py", "workers/child/preload.py", "workers/oom_guard.py"),
     *("workers/pool/forkserver_client.py", "workers/stream_pipes.py"),
+    # The connections of on_gpu
+    *("workers/gpu/protocol.py", "workers/pool/handle.py"),
     # Nodes and their clients
     *(
         "cli/init_process.py",
