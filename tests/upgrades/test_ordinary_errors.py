@@ -41,7 +41,11 @@ def test_ordinary_error_is_at_most_weak_evidence(url, kind, monkeypatch):
 def list_differing_numbers(case, old, new):
     """Return the numbers whose calls differ between all old and all new reports of a case."""
     differing = []
+    # After an error about memory or files, further calls find the good items of a batch.
+    rescued = {number // 4 for number in set(new[-1]["outcome"]) - set(old[-1]["outcome"])}
     for number in NUMBERS:
+        if case.shape == "batches" and number // 4 in rescued:
+            continue
         old_calls = {report["calls"][number] for report in old}
         new_calls = {report["calls"][number] for report in new}
         if not case.is_suspicious:
@@ -63,7 +67,7 @@ def check_outcome(case, old, new):
     if case.shape != "batches" or not case.arguments:
         assert new["outcome"] == case.good, case
     elif not case.is_suspicious:
-        assert new["outcome"] == old["outcome"], case
+        assert set(old["outcome"]) <= set(new["outcome"]) <= set(case.good), case
 
 
 def compare_with_reference(versions, url, seeds):
