@@ -43,8 +43,8 @@ Recovering all of them makes the search 2.5 times as slow, so only the first two
 _TWISTS_MAX = 400
 """Maximum number of Mersenne Twister rounds (312 floats each) to undo when detecting a seed."""
 
-_seed_check_cache: dict[tuple[int, ...], bool] = {}
-"""Whether the most recently examined generator state came from an explicit seed.
+_seed_check_cache: dict[tuple[int, ...], tuple[int, ...]] = {}
+"""The result of :func:`_find_first_words` for the most recently examined generator state.
 
 The next check can stop undoing draws as soon as it reaches that state.
 """
@@ -222,7 +222,7 @@ def is_seeded(generator: Any) -> bool:
     if id(generator) in PROCESS.kept_generators:
         return True
     if isinstance(generator, random.Random):
-        return _has_short_seed(random.Random.getstate(generator)[1][:_WORDS])
+        return bool(_find_first_words(generator))
     bits = getattr(generator, "_bit_generator", generator)
     if not hasattr(bits, "_seed_seq"):
         return False
@@ -235,10 +235,21 @@ def is_seeded(generator: Any) -> bool:
 
 def has_fixed_seed(generator: Any) -> bool:
     """Like :func:`is_seeded`, for a global generator. NumPy's ``seed()`` does not count."""
-    if isinstance(generator, random.Random):
-        return is_seeded(generator)
-    words = generator.get_state(legacy=False)["state"].get("key", ())
-    return len(words) == _WORDS and _has_short_seed(words.tolist())
+    return id(generator) in PROCESS.kept_generators or bool(_find_first_words(generator))
+
+
+def has_seed_among(generator: Any, values: Sequence[Any]) -> bool:
+    """Return whether a random generator was seeded with one of these numbers or strings."""
+    numbers = {value for value in values if type(value) is int}
+    sequence = getattr(getattr(generator, "_bit_generator", None), "_seed_seq", None)
+    if sequence is not None:
+        return type(sequence.entropy) is int and sequence.entropy in numbers
+    if not (words := _find_first_words(generator)):
+        return False
+    if not isinstance(generator, random.Random):
+        return any(_mix_word(seed, 1812433253) + 1 & _MASK == words[0] for seed in numbers)
+    seeds = {value for value in values if type(value) in (int, float, str, bytes)}
+    return any(random.Random(seed).getstate()[1][1:4] == words for seed in seeds)
 
 
 def _iter_program_values() -> Iterator[Any]:
@@ -305,31 +316,38 @@ def keep_state(generator: Any) -> Any:
     return generator
 
 
-def _has_short_seed(words: Sequence[int]) -> bool:
-    """Return whether a ``random`` state derives from an explicit seed.
+def _find_first_words(generator: Any) -> tuple[int, ...]:
+    """Return words 1 to 3 of a Mersenne Twister's state after an explicit seed, or else ``()``.
 
     The generator does not record this. But seeding repeats the seed until it fills the state, and
     a seed from the operating system is as long as the state. So this function reverses the draws
     and the seeding, and looks for a repetition.
     """
+    if isinstance(generator, random.Random):
+        words = random.Random.getstate(generator)[1][:_WORDS]
+    else:
+        words = tuple(map(int, generator.get_state(legacy=False)["state"].get("key", ())))
+    if len(words) != _WORDS:
+        return ()
     state = [*words]
-    verdict = False
+    first: tuple[int, ...] = ()
     for twists in range(_TWISTS_MAX):
         if (known := _seed_check_cache.get(tuple(state[1:4]))) is not None:
-            verdict = known
+            first = known
             break
         length = _WORDS if twists < 2 else _SEED_WORDS_MAX
         # NumPy derives each word from the previous one if the seed is an int.
         is_from_int = state[2] == _mix_word(state[1], 1812433253) + 2 & _MASK
-        if verdict := is_from_int or _has_repeated_words(_recover_seed(state, length)):
+        if is_from_int or _has_repeated_words(_recover_seed(state, length)):
+            first = tuple(state[1:4])
             break
         # Seeding sets the first word to this value, so there are no more rounds to undo.
         if state[0] == 1 << 31:
             break
         _untwist(state)
     _seed_check_cache.clear()
-    _seed_check_cache[tuple(words[1:4])] = verdict
-    return verdict
+    _seed_check_cache[words[1:4]] = first
+    return first
 
 
 def _untwist(state: list[int]) -> None:

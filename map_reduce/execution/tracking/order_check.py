@@ -26,8 +26,9 @@ from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.diagnostics.worker_health import HEALTH
 from map_reduce.execution.failures import OrderDependenceError
 from map_reduce.execution.shuffle.serialization import dumps_without_consuming
+from map_reduce.execution.tracking.fixed_seeds import FixedSeeds
 from map_reduce.execution.tracking.state_watch import Snapshot
-from map_reduce.pickling import PROCESS, generators
+from map_reduce.pickling import PROCESS
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.system import IS_LINUX
 from map_reduce.util.size_meter import count_own_bytes
@@ -88,11 +89,6 @@ _PROCESS_NAMES = frozenset(
 )
 """Code with these names can give each worker its own prefix or seed, and then count on purpose."""
 
-_SEED_SOURCES = frozenset(
-    ("time", "time_ns", "now", "getrandbits", "randbelow", "randbits", "randint", "randrange")
-)
-"""With these names, a generator that a worker has created can have a seed of its own."""
-
 _checks: dict[int, OrderCheck] = {}
 
 
@@ -130,7 +126,7 @@ class OrderCheck:
         self._root = root
         self._first = self._latest = self._take_snapshot()
         self.is_needed = self._first.can_change and _PROCESS_NAMES.isdisjoint(self._first.names)
-        self._is_seeded: dict[int, bool] = {}
+        self._seeds = FixedSeeds(self._first)
         self._calls = self._resume_at = 0
         self._compare_at = self._compare_at_s = 0.0
         self._snapshots_s = self._trials_s = 0.0
@@ -200,6 +196,8 @@ class OrderCheck:
         if self._has_changed:
             self._start_round(trial, expands=expands, is_fresh=follows_generator)
         data = self._pickle(arguments)
+        if self._calls == 1:
+            self._seeds.start_first_call()
         start_s = time.thread_time()
         result = function(*arguments)
         self._call_start_s = start_s
@@ -214,6 +212,7 @@ class OrderCheck:
         assert self._call_start_s is not None
         now_s = time.thread_time()
         cpu_s, self._call_start_s = now_s - self._call_start_s, None
+        self._seeds.end_call()
         if (current := self._round) is not None:
             current.cpu_s += cpu_s
             if len(current.items) in TRIAL_SIZES:
@@ -245,28 +244,7 @@ class OrderCheck:
             for key, (_, state) in current.generators.items()
             if key not in earlier.generators or earlier.generators[key][1] != state
         )
-        return any(map(self._is_state, changed))
-
-    def _is_state(self, key: int) -> bool:
-        """Return whether all workers draw the same numbers from the generator with this id."""
-        if key not in self._is_seeded:
-            generator = self._latest.generators[key][0]
-            is_copy = key in self._first.generators
-            self._is_seeded[key] = (
-                (is_copy or _SEED_SOURCES.isdisjoint(self._latest.names))
-                and key not in map(id, PROCESS.new_generators)
-                and key not in map(id, generators.list_global_generators().values())
-                and generators.is_seeded(generator)
-            )
-        return self._is_seeded[key]
-
-    def _list_seeded(self) -> set[int]:
-        """Return the ids of the generators from which all workers draw the same numbers."""
-        seeded = {*filter(self._is_state, self._latest.generators)}
-        if "seed" in self._latest.names and _SEED_SOURCES.isdisjoint(self._latest.names):
-            shared = generators.list_global_generators().values()
-            seeded.update(map(id, filter(generators.has_fixed_seed, shared)))
-        return seeded
+        return any(self._seeds.is_state(key, current) for key in changed)
 
     def _start_round(self, trial: Function, *, expands: bool, is_fresh: bool) -> None:
         """Fork the copy, unless there is a doubt.
@@ -290,7 +268,7 @@ class OrderCheck:
             experiment = Trial(
                 lambda *arguments: outline(trial(*arguments)),
                 (self._root, [value.peek() for value in values.values()]),
-                self._list_seeded(),
+                self._seeds.list_seeded(self._latest),
             )
             if (copy := start_copy(partial(_respond, experiment.find_proof, values))) is not None:
                 self._round = _Round(copy)

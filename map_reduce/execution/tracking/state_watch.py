@@ -143,6 +143,7 @@ class Snapshot:
         can_change: whether a later snapshot could differ.
         names: the globals and attributes that the user's code names.
         generators: each random generator and its state, by id.
+        constants: the literals of the user's code, and the scalars that it can reach.
     """
 
     def __init__(
@@ -151,6 +152,7 @@ class Snapshot:
         self.is_incomplete = self.can_change = False
         self.names: set[str] = set()
         self.generators: dict[int, tuple[Any, bytes]] = {}
+        self.constants: list[Any] = []
         self._is_for_check = per_worker_values is not None
         self._per_worker_values = {id(key): one for key, one in (per_worker_values or {}).items()}
         self._divisor = QUICK_DIVISOR if self._is_for_check else 1
@@ -200,7 +202,9 @@ class Snapshot:
         while self._named or (self._contents and self._cost < cost_max):
             is_named = bool(self._named)
             value = (self._named if is_named else self._contents).popleft()
-            if id(type(value)) not in _SCALAR_IDS and id(value) not in self._seen:
+            if id(type(value)) in _SCALAR_IDS:
+                self.constants.append(value)
+            elif id(value) not in self._seen:
                 self._seen.add(id(value))
                 self._cost += OBJECT_COST
                 self._inspect(value, is_named)
@@ -268,6 +272,7 @@ class Snapshot:
         self._definitions[id(function)] = _summarize([*variables, *vars(function).values()])
         package = namespace.get("__package__") or ""
         for code in codes:
+            self.constants += code.co_consts
             for statement in find_imports(code):
                 self._named += map(sys.modules.get, statement.modules(package))
 
@@ -323,7 +328,9 @@ class Snapshot:
             return
         self._cost += len(values)
         summary = _summarize(values)
-        if summary is not values:
+        if summary is values:
+            self.constants += values
+        else:
             self._contents += values
         # A tuple cannot change, so one that an import has added is not state.
         records = self._definitions if kind is tuple else self._data

@@ -388,6 +388,29 @@ def global_generator_seeded_once_with_random_bits():
 
 
 @varying
+def global_generators_seeded_once_with_a_drawn_number():
+    @per_worker
+    def start():
+        seed = random.randint(0, 2**32 - 1)
+        random.seed(seed)
+        np.random.seed(seed)
+
+    return lambda word: (word, start() or random.random() + np.random.random())
+
+
+@varying
+def generator_seeded_with_a_drawn_float():
+    generator = per_worker(lambda: random.Random(random.random()))
+    return lambda word: (word, generator().random())
+
+
+@varying
+def numpy_generator_seeded_with_a_scaled_float():
+    generator = per_worker(lambda: np.random.default_rng(int(random.random() * 1e9)))
+    return lambda word: (word, generator().random())
+
+
+@varying
 def rare_random_event():
     return with_progress(lambda word: (word, np.random.random() < 0.02))
 
@@ -606,6 +629,45 @@ def numpy_seeded_once():
 def global_generator_seeded_in_per_worker():
     start = per_worker(lambda: random.seed(0))
     return lambda word: start() or random.random()
+
+
+@faulty
+def dice_after_a_literal_seed():
+    start = per_worker(lambda: random.seed(42))
+    return lambda word: start() or random.randint(1, 1000)
+
+
+@faulty
+def numpy_dice_after_a_seed_from_the_settings():
+    settings = {"seed": 2027, "sides": 1000}
+    start = per_worker(lambda: np.random.seed(settings["seed"]))
+    return lambda word: start() or np.random.randint(settings["sides"])
+
+
+@faulty
+def own_dice_with_a_text_as_seed():
+    name = "experiment"
+    dice = per_worker(lambda: random.Random(name))
+    return lambda word: dice().randrange(1000)
+
+
+@faulty
+def own_numpy_dice():
+    dice = per_worker(lambda: np.random.RandomState(7))
+    return lambda word: dice().randint(1000)
+
+
+@faulty
+def seeded_noise_in_a_function_that_sleeps():
+    noise = per_worker(lambda: np.random.default_rng(7))
+    return lambda word: time.sleep(0) or noise().normal()
+
+
+@faulty
+def generator_with_a_computed_seed():
+    base = 40
+    generator = per_worker(lambda: random.Random(base * 3 + 1))
+    return lambda word: generator().random()
 
 
 @faulty
