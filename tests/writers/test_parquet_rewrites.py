@@ -6,6 +6,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from map_reduce.client.results.file_merging import merge_files
 from map_reduce.errors import OutputError
 from map_reduce.writers import parquet
 from map_reduce.writers.column_types import EMPTY_DECIMALS
@@ -147,11 +148,12 @@ def test_cast_only_widens_the_original_type_and_cleans_up_after_a_failure(
 
 def test_joined_file_keeps_order_and_schema(write, tmp_path):
     joined = tmp_path / "joined"
-    parquet.merge_parquet([write("b", table_of([1, 2])), write("a", table_of([3]))], joined)
+    paths = [write("b", table_of([1, 2])), write("a", table_of([3]))]
+    merge_files([paths], joined, "parquet", has_header=False)
     assert read(joined) == {"a": [1, 2, 3]}
     schema = pa.schema({"a": pa.int8()}, {b"kept": b"yes"})
     pq.ParquetWriter(tmp_path / "empty", schema).close()
-    parquet.merge_parquet([tmp_path / "empty"], joined)
+    merge_files([[tmp_path / "empty"]], joined, "parquet", has_header=False)
     found = parquet.read_schema(joined)
     assert (found, found.metadata) == (schema, schema.metadata)
 

@@ -13,7 +13,8 @@ import random
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextvars import copy_context
 from typing import TypeVar
 
 from map_reduce.errors import MapReduceError
@@ -227,6 +228,43 @@ def map_concurrently(
     if errors:
         raise errors[min(errors)]
     return [results[number] for number in range(len(items))]
+
+
+def produce_ahead(items: Iterable[T], count: int) -> Generator[T, None, None]:
+    """Yield the items, while another thread produces up to ``count`` further ones.
+
+    Close the generator before deleting anything that ``items`` reads. That waits for the thread.
+    """
+    ready: queue.SimpleQueue[tuple[T] | Exception | None] = queue.SimpleQueue()
+    room = threading.Semaphore(count - 1)
+    is_closed = False
+
+    def produce() -> None:
+        try:
+            for item in items:
+                ready.put((item,))
+                room.acquire()
+                if is_closed:
+                    break
+            ready.put(None)
+        except Exception as error:  # noqa: BLE001  the consumer raises it
+            ready.put(error)
+
+    run = copy_context().run
+    thread = threading.Thread(target=run, args=(produce,), name="map-reduce-read", daemon=True)
+    if not try_start_thread(thread):
+        yield from items
+        return
+    try:
+        while (produced := ready.get()) is not None:
+            if isinstance(produced, Exception):
+                raise produced
+            room.release()
+            yield produced[0]
+    finally:
+        is_closed = True
+        room.release()
+        thread.join()
 
 
 def try_start_thread(thread: threading.Thread) -> bool:

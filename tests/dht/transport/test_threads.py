@@ -15,6 +15,7 @@ from map_reduce.dht.transport.threads import (
     DaemonThreadPool,
     PeriodicThread,
     map_concurrently,
+    produce_ahead,
     run_logging_errors,
 )
 from map_reduce.errors import Unreachable
@@ -262,3 +263,28 @@ def test_concurrent_map_stops_after_errors_and_raises_that_of_earliest_item():
     with pytest.raises(ValueError, match="0"):
         map_concurrently(fail, range(6), 3)
     assert sorted(called) == [0, 1, 2]
+
+
+def test_items_are_produced_ahead_in_order_and_then_the_error():
+    has_reached_the_end = threading.Event()
+
+    def produce():
+        yield from range(3)
+        has_reached_the_end.set()
+        raise ValueError("damaged")
+
+    items = produce_ahead(produce(), 3)
+    assert next(items) == 0
+    assert has_reached_the_end.wait(60)
+    assert [next(items), next(items)] == [1, 2]
+    with pytest.raises(ValueError, match="damaged"):
+        next(items)
+
+
+def test_closing_stops_a_producer_that_is_a_few_items_ahead():
+    source = iter(range(100))
+    items = produce_ahead(source, 3)
+    assert next(items) == 0
+    items.close()
+    assert next(source) <= 4
+    assert not [one for one in threading.enumerate() if one.name == "map-reduce-read"]
