@@ -17,7 +17,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from functools import partial
+from functools import cached_property, partial
 from operator import itemgetter
 from types import (
     BuiltinFunctionType,
@@ -62,6 +62,10 @@ _LIBRARY = {
 _INTROSPECTION_PREFIXES = ("__", "gi_", "cr_", "ag_")
 """Prefixes of attribute names that give access to classes, globals and frames."""
 
+_DATA_MODULES = ("enum", "fractions", "numbers", "pathlib", "uuid", "zoneinfo")
+_IMPLICIT_METHODS = ("__call__", "__getattr__", "__getitem__", "__iter__", "__len__")
+_TUPLE_METHODS = ("_asdict", "_make", "_replace")
+
 _UNKNOWN = object()
 
 
@@ -88,6 +92,30 @@ def is_flat(item: Any, depth: int = 2) -> bool:
         return False
     parts = [part for part in gc.get_referents(item) if part is not AnySpellingRow]
     return _CELLS.issuperset(map(type, parts)) or all(is_flat(one, depth - 1) for one in parts)
+
+
+def is_plain_data(value: Any) -> bool:
+    """Return whether a value has no methods but those of the standard library's data types."""
+    seen: set[int] = set()
+    level = [value]
+    while level := [one for one in level if type(one) not in _ATOMS and id(one) not in seen]:
+        seen.update(map(id, level))
+        kinds = {one if isinstance(one, type) else type(one) for one in level}
+        if not all(_is_data_type(base) for kind in kinds for base in kind.__mro__):
+            return False
+        level = gc.get_referents(*(one for one in level if not isinstance(one, type)))
+    return True
+
+
+def _is_data_type(kind: type) -> bool:
+    """Return whether a class is a standard data type, or adds no methods to its bases."""
+    if kind in _CLASSES or kind is object or kind.__module__.partition(".")[0] in _DATA_MODULES:
+        return True
+    return not any(
+        name in _IMPLICIT_METHODS or not (name.endswith("_") or name in _TUPLE_METHODS)
+        for name, member in vars(kind).items()
+        if callable(member) or isinstance(member, property | cached_property | classmethod)
+    )
 
 
 class HarmlessValues:

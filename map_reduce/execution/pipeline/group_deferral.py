@@ -10,7 +10,8 @@ any worker can take. So a task *defers* the steps in two cases:
 Deferred items are stored among the finished results, so the order stays the same. The task runs the
 steps itself from the first item that a copy cannot replace: one that is not plain data, or that
 shares a mutable object with another item. It also runs them for each item that its generator still
-refers to. The earlier steps are known to have no side effects (``planning/deferred_groups.py``).
+refers to. The earlier steps' own code has no side effects (``planning/deferred_groups.py``). A
+method of their record could have some, so the record must be plain data too.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from map_reduce.analysis.harmless import is_plain_data
 from map_reduce.counters import providing_origins
 from map_reduce.execution.batches import NO_ORIGIN_UNIT, Batch
 from map_reduce.execution.current_step import ROWS_READ
@@ -157,6 +159,8 @@ class Deferrer:
         # The latest results of the earlier flat_map steps, unless they have been checked.
         self._unchecked: dict[int, Any] = {}
         self._latest: Sized = ()
+        # The latest record, or None once it has been checked.
+        self._record: Any = None
         self._has_generator = False
         self._obstacles = SpoolObstacles(list)
         # The durations of the timed items since the last check, and their capped sum.
@@ -169,6 +173,15 @@ class Deferrer:
         # Timing each of many small groups would take longer than most steps.
         is_short = type(values) is list and len(values) <= SHORT_LIST_MAX
         self._is_small_group = is_short and not self._is_eager
+
+    def watch_records(self, function: ItemFunction) -> ItemFunction:
+        """Wrap the function of the first step, so that its argument can be checked."""
+
+        def watched(record: Any) -> Any:
+            self._record = record
+            return function(record)
+
+        return watched
 
     def watch(self, function: ItemFunction) -> ItemFunction:
         """Wrap the function of an earlier ``flat_map``, so that its results can be checked."""
@@ -300,6 +313,9 @@ class Deferrer:
 
     def _is_independent(self, holder: list[Any]) -> bool:
         """Return whether the list's item is plain data that shares nothing with other items."""
+        record, self._record = self._record, None
+        if not is_plain_data(record):
+            return False
         while self._unchecked:
             if not _are_separate(self._unchecked.popitem()[1]):
                 return False

@@ -4,6 +4,8 @@ import math
 import os
 import random
 import threading
+from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from waiting import eventually, take_time
@@ -145,6 +147,39 @@ def test_items_keep_sharing_an_object(read, expand, get_list):
 
     counts = read(["a"]).flat_map(expand).map(start_slowly).map(count_earlier)
     assert counts.collect() == [*range(PAGES)]
+
+
+class Document:
+    def open(self):
+        os.environ["OPEN_DOCUMENT"] = "a"
+        return list_pages("a")
+
+
+@pytest.mark.parametrize(
+    ("record", "expand"),
+    [
+        (Document(), lambda document: document.open()),
+        ({"file": Document()}, lambda row: row["file"].open()),
+        (Document().open, lambda open_: open_()),
+    ],
+)
+def test_step_sees_the_effect_of_its_records_method(read, record, expand):
+    pages = read([record]).flat_map(expand).map(start_slowly)
+    pages = pages.map(lambda _: os.environ.get("OPEN_DOCUMENT"))
+    assert pages.collect() == ["a"] * PAGES
+    assert STAGE not in pages.explain()
+
+
+@dataclass
+class Book:
+    path: Path
+
+
+def test_list_of_a_record_without_methods_is_shared(read):
+    pages = read([Book(Path("a"))]).flat_map(lambda book: list_pages(book.path.name))
+    pages = pages.map(start_slowly)
+    assert pages.collect() == list_pages("a")
+    assert STAGE in pages.explain()
 
 
 def seed_and_list_pages(document):

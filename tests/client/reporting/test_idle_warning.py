@@ -72,14 +72,32 @@ def test_long_record_with_steps_after_flat_map_gets_a_hint(expands_early, per_s)
     assert ("add rebalance()" in texts[1]) == (expands_early and not per_s)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("rows", [100, 60_000])
-def test_generator_on_a_group_gets_a_hint(tmp_path, monkeypatch, caplog, rows):
-    monkeypatch.setattr(idle_slots, "SAMPLE_S", 0.3)
-    warned = tmp_path / "warned"
-
+def expand_group(server, rows):
     def expand(group):
         yield from group[1][:3]
+
+    return server.read(range(rows)).group_by(lambda _: 0).flat_map(expand)
+
+
+def expand_list(server):
+    return server.read([3]).flat_map(range)
+
+
+UNSHARED = {
+    "small group": (lambda server: expand_group(server, 100), lambda items, _: items.collect()),
+    "large group": (lambda server: expand_group(server, 60_000), lambda items, _: items.collect()),
+    "save": (expand_list, lambda items, folder: items.save(folder / "saved")),
+    "count": (expand_list, lambda items, _: items.count()),
+    "loop": (expand_list, lambda items, _: [*items]),
+    "shuffle": (expand_list, lambda items, _: items.distinct().collect()),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("read", "act"), UNSHARED.values(), ids=UNSHARED)
+def test_items_that_stay_in_their_task_get_a_hint(tmp_path, monkeypatch, caplog, read, act):
+    monkeypatch.setattr(idle_slots, "SAMPLE_S", 0.3)
+    warned = tmp_path / "warned"
 
     def wait_for_warning(number):
         eventually(warned.exists)
@@ -91,8 +109,7 @@ def test_generator_on_a_group_gets_a_hint(tmp_path, monkeypatch, caplog, rows):
 
     caplog.handler.addFilter(mark_warned)
     with ServerInterface("embedded", slots=8, quiet=True) as server:
-        numbers = server.read(range(rows)).group_by(lambda _: 0).flat_map(expand)
-        assert numbers.map(wait_for_warning).collect() == [0, 1, 2]
+        act(read(server).map(wait_for_warning), tmp_path)
     caplog.handler.removeFilter(mark_warned)
     assert "add rebalance()" in caplog.messages[0]
 
