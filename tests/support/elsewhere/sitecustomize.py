@@ -65,7 +65,9 @@ stat, setrlimit, getrusage = os.stat, resource.setrlimit, resource.getrusage
 
 def is_called_by_psutil() -> bool:
     frame = sys._getframe()
-    while frame.f_code.co_filename == __file__ or frame.f_code.co_filename.startswith("<frozen"):
+    # A worker wraps ``open`` to record the files of cached functions.
+    wrappers = __file__, "/pickling/file_calls.py"
+    while (name := frame.f_code.co_filename).endswith(wrappers) or name.startswith("<frozen"):
         frame = frame.f_back
     return frame.f_globals.get("__package__") == "psutil"
 
