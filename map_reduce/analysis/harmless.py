@@ -63,8 +63,13 @@ _INTROSPECTION_PREFIXES = ("__", "gi_", "cr_", "ag_")
 """Prefixes of attribute names that give access to classes, globals and frames."""
 
 _DATA_MODULES = ("enum", "fractions", "numbers", "pathlib", "uuid", "zoneinfo")
-_IMPLICIT_METHODS = ("__call__", "__getattr__", "__getitem__", "__iter__", "__len__")
-_TUPLE_METHODS = ("_asdict", "_make", "_replace")
+
+_RECORD_METHODS = (
+    "annotate annotate_func asdict delattr eq ge generate_next_value getnewargs getstate gt hash "
+    "init le lt make member_type new new_member post_init replace repr setattr setstate "
+    "value_repr"
+)
+"""The members of dataclasses, named tuples and enums, without their outer underscores."""
 
 _UNKNOWN = object()
 
@@ -98,8 +103,9 @@ def is_plain_data(value: Any) -> bool:
     """Return whether a value has no methods but those of the standard library's data types."""
     seen: set[int] = set()
     level = [value]
-    while level := [one for one in level if type(one) not in _ATOMS and id(one) not in seen]:
-        seen.update(map(id, level))
+    while new := {id(one): one for one in level if type(one) not in _ATOMS and id(one) not in seen}:
+        seen.update(new)
+        level = [*new.values()]
         kinds = {one if isinstance(one, type) else type(one) for one in level}
         if not all(_is_data_type(base) for kind in kinds for base in kind.__mro__):
             return False
@@ -111,8 +117,8 @@ def _is_data_type(kind: type) -> bool:
     """Return whether a class is a standard data type, or adds no methods to its bases."""
     if kind in _CLASSES or kind is object or kind.__module__.partition(".")[0] in _DATA_MODULES:
         return True
-    return not any(
-        name in _IMPLICIT_METHODS or not (name.endswith("_") or name in _TUPLE_METHODS)
+    return all(
+        name.startswith("_") and name.strip("_") in _RECORD_METHODS.split()
         for name, member in vars(kind).items()
         if callable(member) or isinstance(member, property | cached_property | classmethod)
     )

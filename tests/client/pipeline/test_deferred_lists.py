@@ -11,6 +11,7 @@ import pytest
 from waiting import eventually, take_time
 
 from map_reduce import ServerInterface, counter, errors, origin
+from map_reduce.analysis.harmless import is_plain_data
 
 pytestmark = pytest.mark.workers
 
@@ -155,9 +156,15 @@ class Document:
         return list_pages("a")
 
 
+class Number:
+    def __int__(self):
+        return len(Document().open())
+
+
 @pytest.mark.parametrize(
     ("record", "expand"),
     [
+        (Number(), lambda pages: [("a", number) for number in range(int(pages))]),
         (Document(), lambda document: document.open()),
         ({"file": Document()}, lambda row: row["file"].open()),
         (Document().open, lambda open_: open_()),
@@ -180,6 +187,13 @@ def test_list_of_a_record_without_methods_is_shared(read):
     pages = pages.map(start_slowly)
     assert pages.collect() == list_pages("a")
     assert STAGE in pages.explain()
+
+
+def test_record_with_shared_parts_is_checked_in_linear_time():
+    tree = []
+    for _ in range(60):
+        tree = [tree, tree]
+    assert is_plain_data(tree)
 
 
 def seed_and_list_pages(document):
