@@ -235,7 +235,7 @@ def produce_ahead(items: Iterable[T], count: int) -> Generator[T, None, None]:
 
     Close the generator before deleting anything that ``items`` reads. That waits for the thread.
     """
-    ready: queue.SimpleQueue[tuple[T] | Exception | None] = queue.SimpleQueue()
+    ready: queue.SimpleQueue[tuple[T] | BaseException | None] = queue.SimpleQueue()
     room = threading.Semaphore(count - 1)
     is_closed = False
 
@@ -247,7 +247,7 @@ def produce_ahead(items: Iterable[T], count: int) -> Generator[T, None, None]:
                 if is_closed:
                     break
             ready.put(None)
-        except Exception as error:  # noqa: BLE001  the consumer raises it
+        except BaseException as error:  # noqa: BLE001  the consumer raises it
             ready.put(error)
 
     run = copy_context().run
@@ -257,7 +257,7 @@ def produce_ahead(items: Iterable[T], count: int) -> Generator[T, None, None]:
         return
     try:
         while (produced := ready.get()) is not None:
-            if isinstance(produced, Exception):
+            if isinstance(produced, BaseException):
                 raise produced
             room.release()
             yield produced[0]
