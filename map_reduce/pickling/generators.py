@@ -243,12 +243,15 @@ def has_seed_among(generator: Any, values: Sequence[Any]) -> bool:
     numbers = {value for value in values if type(value) is int}
     sequence = getattr(getattr(generator, "_bit_generator", None), "_seed_seq", None)
     if sequence is not None:
-        return type(sequence.entropy) is int and sequence.entropy in numbers
+        return (
+            type(sequence.entropy) is int and sequence.entropy in numbers and not sequence.spawn_key
+        )
     if not (words := _find_first_words(generator)):
         return False
     if not isinstance(generator, random.Random):
         return any(_mix_word(seed, 1812433253) + 1 & _MASK == words[0] for seed in numbers)
-    seeds = {value for value in values if type(value) in (int, float, str, bytes)}
+    seeds: set[Any] = {value for value in values if type(value) in (int, float, bytes)}
+    seeds |= {value.encode(errors="replace") for value in values if type(value) is str}
     return any(random.Random(seed).getstate()[1][1:4] == words for seed in seeds)
 
 

@@ -64,6 +64,9 @@ COST_MAX = 30_000
 OBJECT_COST = 30
 """Cost of inspecting an object, in addition to its values."""
 
+SETTINGS_MAX = 50
+"""Maximum length of a dict that counts as settings. A table could contain any seed by chance."""
+
 PAUSE_FACTOR = 20
 """Minimum time between two comparisons, as a multiple of the first one's duration."""
 
@@ -143,7 +146,7 @@ class Snapshot:
         can_change: whether a later snapshot could differ.
         names: the globals and attributes that the user's code names.
         generators: each random generator and its state, by id.
-        constants: the literals of the user's code, and the scalars that it can reach.
+        constants: the literals of the user's code, and the scalars in its variables and settings.
     """
 
     def __init__(
@@ -203,7 +206,8 @@ class Snapshot:
             is_named = bool(self._named)
             value = (self._named if is_named else self._contents).popleft()
             if id(type(value)) in _SCALAR_IDS:
-                self.constants.append(value)
+                if is_named:
+                    self.constants.append(value)
             elif id(value) not in self._seen:
                 self._seen.add(id(value))
                 self._cost += OBJECT_COST
@@ -328,10 +332,10 @@ class Snapshot:
             return
         self._cost += len(values)
         summary = _summarize(values)
-        if summary is values:
-            self.constants += values
-        else:
+        if summary is not values:
             self._contents += values
+        if is_named and base is dict and length <= SETTINGS_MAX:
+            self.constants += filter(lambda one: id(type(one)) in _SCALAR_IDS, values)
         # A tuple cannot change, so one that an import has added is not state.
         records = self._definitions if kind is tuple else self._data
         records[id(value)] = length, summary, checksum

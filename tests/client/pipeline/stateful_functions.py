@@ -411,6 +411,28 @@ def numpy_generator_seeded_with_a_scaled_float():
 
 
 @varying
+def drawn_seed_that_is_also_in_a_table():
+    ids = [*range(2000, 3000)]
+    generator = per_worker(lambda: random.Random(random.choice(ids) + random.randrange(1)))
+    return lambda word: (word, generator().random())
+
+
+@varying
+def seed_from_the_clock_beside_a_surrogate():
+    generator = per_worker(lambda: random.Random(time.time_ns()))
+    return lambda word: (word.strip("\ud800"), generator().random())
+
+
+@varying
+def fixed_entropy_with_a_spawn_key_from_the_clock():
+    @per_worker
+    def generator():
+        return np.random.default_rng(np.random.SeedSequence(42, spawn_key=(time.time_ns(),)))
+
+    return lambda word: (word, generator().random())
+
+
+@varying
 def rare_random_event():
     return with_progress(lambda word: (word, np.random.random() < 0.02))
 
