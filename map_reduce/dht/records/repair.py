@@ -276,6 +276,9 @@ class RecordRepair:
 
     def _leave(self, within_s: float) -> RecordSteps[None]:
         self._own.leaving = True
+        # A limit of 0 turns the handover off, as under Slurm, where all nodes stop together.
+        if not within_s:
+            return
         until_s = self._clock.now_s() + within_s
         ring = {member.address: member for member in self._ring()}
         for held in self._own.all_entries():
