@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import dis
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from itertools import pairwise
+from itertools import islice, pairwise
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -15,8 +15,10 @@ from map_reduce.analysis.statements import decode, is_subscript, list_variables
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _STORES = ("STORE_NAME", "STORE_GLOBAL", "STORE_DEREF")
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
+_DICT_BUILDERS = ("BUILD_MAP", "MAP_ADD")
 _KEY_STORES = ("STORE_SUBSCR", "BUILD_CONST_KEY_MAP")
-_KEY_USES = (*_KEY_STORES, "CALL_FUNCTION_KW", "CALL_KW")
+_TAKEN_JUMPS = ("JUMP_FORWARD", "FOR_ITER", "SEND")
+_KEY_USES = (*_KEY_STORES, "BINARY_SUBSCR", "CALL_FUNCTION_KW", "CALL_KW")
 
 
 class CallSite(NamedTuple):
@@ -92,19 +94,41 @@ def list_read_parts(code: CodeType) -> tuple[Part, ...]:
 
 def list_value_constants(code: CodeType) -> list[Any]:
     """Return the constants that the code loads, except as keys or as the names of keywords."""
-    uses = _iter_constant_uses(code)
-    return [value for value, use in uses if not (is_subscript(use) or use.opname in _KEY_USES)]
+    return [value for value, use in _iter_constant_uses(code) if use not in _KEY_USES]
 
 
 def list_stored_keys(code: CodeType) -> list[Any]:
     """Return the constants that the code can put into a dict as keys. Some are tuples of keys."""
-    keys = [value for value, use in _iter_constant_uses(code) if use.opname in _KEY_STORES]
+    keys = [value for value, use in _iter_constant_uses(code) if use in _KEY_STORES]
     # The names of a call's keyword arguments are a constant tuple.
     return keys + [one for one in code.co_consts if type(one) is tuple and "dict" in code.co_names]
 
 
-def _iter_constant_uses(code: CodeType) -> Iterator[tuple[Any, dis.Instruction]]:
+def _iter_constant_uses(code: CodeType) -> Iterator[tuple[Any, str]]:
+    """Yield each constant with its next operation. The key of a dict display counts as stored."""
     steps = [step for step in decode(code) if step.opname != "EXTENDED_ARG"]
-    for load, use in pairwise([*steps, steps[-1]]):
-        if load.opname.endswith("_CONST"):
-            yield load.argval, use
+    for at, (load, use) in enumerate(pairwise([*steps, steps[-1]]), 1):
+        if not load.opname.endswith("_CONST"):
+            continue
+        if type(load.argval) is str and _builds_dict_with_key(islice(steps, at, None)):
+            yield load.argval, "STORE_SUBSCR"
+        else:
+            yield load.argval, "BINARY_SUBSCR" if is_subscript(use) else use.opname
+
+
+def _builds_dict_with_key(steps: Iterable[dis.Instruction]) -> bool:
+    """Return whether the instructions make the top of the stack a key of a dict display."""
+    above = target = 0
+    for step in steps:
+        if step.offset < target:
+            continue
+        if step.opname in _DICT_BUILDERS:
+            pairs = step.argval if step.opname == "BUILD_MAP" else 1
+            if above < 2 * pairs:
+                return above % 2 == 1
+        is_taken = step.opname in _TAKEN_JUMPS
+        target = step.argval if is_taken else 0
+        above += dis.stack_effect(step.opcode, step.arg, jump=is_taken)
+        if above < 0 or step.opname.startswith(("RETURN_", "RAISE_")):
+            break
+    return False

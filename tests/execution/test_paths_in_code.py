@@ -121,10 +121,39 @@ def test_keys_of_a_variable_count_for_a_set_up():
     assert code.list_paths() == ["notes.txt"]
 
 
-def test_keys_of_a_request_are_not_paths():
+async def request_after_awaiting(text):
+    return {"models": await text, "output": 1}
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        lambda ask, text: ask({"models": text, "output": 1}),
+        lambda ask, text: ask({"models": text}),
+        lambda ask, text: ask({"models": text.strip() if text else None, **ask.defaults}),
+        lambda ask, text: ask({"models": [{"output": word} for word in text], text: 1}),
+        request_after_awaiting,
+    ],
+)
+def test_keys_of_a_request_are_not_paths(request_):
     Path("output").touch()
-    code = FunctionCode(lambda ask, text: ask({"models": text, "output": 1}), is_set_up=True)
+    code = FunctionCode(request_, is_set_up=True)
     assert (code.list_paths(), code.list_folders()) == ([], [])
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        lambda ask, text: ask({text: "models"}),
+        lambda ask, text: ask({text: "models", ask: 1}),
+        lambda ask, text: ask("models", {text: 1}),
+        lambda ask, text: ask("models", text, {text: 1}),
+        lambda ask, text: {ask("models"): text},
+        lambda ask, text: {text: ask("models", text), ask: text},
+    ],
+)
+def test_values_and_arguments_beside_a_dict_are_paths(request_):
+    assert FunctionCode(request_, is_set_up=True).list_folders() == ["models"]
 
 
 def read_label(response):
