@@ -680,9 +680,9 @@ def own_numpy_dice():
 
 
 @faulty
-def seeded_noise_in_a_function_that_sleeps():
+def seeded_noise_in_a_function_that_names_the_time_module():
     noise = per_worker(lambda: np.random.default_rng(7))
-    return lambda word: time.sleep(0) or noise().normal()
+    return lambda word: (time.gmtime(0).tm_year, noise().normal())
 
 
 @faulty
