@@ -13,11 +13,11 @@ import sys
 import sysconfig
 import types
 import weakref
+from email import policy
 
 import cloudpickle
 import numpy
 import pytest
-from hypothesis.utils import conventions
 
 from map_reduce.pickling import objects, process_state
 from map_reduce.pickling.pickler import DataPickler, Pickler, ValuePickler, dump_bytes
@@ -221,11 +221,11 @@ def test_class_can_have_unresolvable_annotations():
 
 @pytest.mark.parametrize("kind", [Pickler, DataPickler, ValuePickler])
 def test_constants_of_installed_modules_keep_their_identity(kind):
-    constants = [conventions.not_set, dataclasses.MISSING, functools._initial_missing]
-    others = [conventions.UniqueIdentifier("other"), object()]
+    constants = [policy.SMTP, dataclasses.MISSING, functools._initial_missing]
+    others = [policy.SMTP.clone(linesep="other"), object()]
     *arrived, other, plain = pickle.loads(dump_bytes(constants + others, kind))
     assert all(one is constant for one, constant in zip(arrived, constants, strict=True))
-    assert (other.identifier, type(plain)) == ("other", object)
+    assert (other.linesep, type(plain)) == ("other", object)
 
 
 INSTALLED = """

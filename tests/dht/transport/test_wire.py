@@ -34,6 +34,7 @@ from map_reduce.messages import (
     Request,
 )
 from map_reduce.messages.blocks import REQUEST_DATA_BYTES_MAX
+from map_reduce.messages.cache_blocks import ReadCached
 
 
 @functools.cache
@@ -75,7 +76,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from(kind)
     assert issubclass(kind, msgspec.Struct), kind
     hints = get_type_hints(kind, include_extras=True)
-    made = {ReduceWork: reduce_work, GetRanges: get_ranges}.get(kind, kind)
+    made = {ReduceWork: reduce_work, GetRanges: get_ranges, ReadCached: read_cached}.get(kind, kind)
     return st.builds(made, **{name: values(hints[name]) for name in kind.__struct_fields__})
 
 
@@ -90,6 +91,12 @@ def get_ranges(prefix: str, rows: Any) -> GetRanges:
     return GetRanges(
         prefix, tuple((*row[:2], row[2] % (REQUEST_DATA_BYTES_MAX // 3)) for row in rows)
     )
+
+
+def read_cached(names: Any, rows: Any) -> ReadCached:
+    """Build a valid ``ReadCached``, in the same ways."""
+    named = ((row[0] % len(names), *row[1:]) for row in rows if names)
+    return ReadCached(names, get_ranges("", named).rows)
 
 
 messages = st.one_of(*map(values, MESSAGES))
