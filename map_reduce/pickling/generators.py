@@ -255,6 +255,15 @@ def has_seed_among(generator: Any, values: Sequence[Any]) -> bool:
     return any(random.Random(seed).getstate()[1][1:4] == words for seed in seeds)
 
 
+def identify_seed(generator: Any) -> str:
+    """Return a text that is equal for generators with the same explicit seed, or "" if unknown."""
+    sequence = getattr(getattr(generator, "_bit_generator", generator), "_seed_seq", None)
+    if sequence is not None:
+        return repr((sequence.entropy, sequence.spawn_key)) if hasattr(sequence, "entropy") else ""
+    can_have_words = isinstance(generator, random.Random) or hasattr(generator, "get_state")
+    return repr(words) if can_have_words and (words := _find_first_words(generator)) else ""
+
+
 def _iter_program_values() -> Iterator[Any]:
     """Yield the literals and global variables of the user's code that is running."""
     for frame, _ in traceback.walk_stack(sys._getframe()):

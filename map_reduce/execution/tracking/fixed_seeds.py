@@ -2,15 +2,18 @@
 
 Such a generator is state for ``order_check.py``. A worker can also choose a seed of its own, from a
 clock or from another generator. If there is a sign of that, a seed counts as fixed only if the
-program contained it before the function's first call.
+program contained it before the function's first call, or if another worker of the node has it too.
 """
 
 from __future__ import annotations
 
+import hashlib
+import os
 from typing import Any
 
 from map_reduce.execution.tracking.state_watch import Snapshot
 from map_reduce.pickling import PROCESS, generators
+from map_reduce.util.running_task import DOWNLOADS
 
 _SEED_SOURCES = frozenset(
     ("time", "time_ns", "now", "getrandbits", "randbelow", "randbits", "randint", "randrange")
@@ -66,5 +69,19 @@ class FixedSeeds:
         """Return whether the explicit seed that this worker has set is the same in all workers."""
         has_source = not _SEED_SOURCES.isdisjoint(latest.names)
         if has_source or not all(map(generators.has_fixed_seed, self._used)):
-            return generators.has_seed_among(generator, self._first.constants)
+            is_constant = generators.has_seed_among(generator, self._first.constants)
+            return is_constant or _is_shared(generators.identify_seed(generator))
         return True
+
+
+def _is_shared(seed: str) -> bool:
+    """Record this worker's seed, and return whether another worker of the job has recorded it."""
+    if not seed or (folder := DOWNLOADS.get()) is None:
+        return False
+    name = f"seed-{hashlib.sha256(seed.encode()).hexdigest()}"
+    try:
+        folder.mkdir(exist_ok=True)
+        (folder / f"{name}-{os.getpid()}").touch()
+        return len([*folder.glob(f"{name}-*")]) > 1
+    except OSError:
+        return False

@@ -450,7 +450,7 @@ def unseeded_generator_in_per_worker():
 
 @varying
 def generator_seeded_by_the_clock():
-    generator = per_worker(lambda: random.Random(int(time.time())))
+    generator = per_worker(lambda: random.Random(int(time.time() * 1e6)))
     return lambda word: (word, generator().random())
 
 

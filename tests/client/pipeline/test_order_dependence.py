@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from stateful_functions import FAULTY, HARMLESS, VARYING, seen_set, with_progress
+from waiting import eventually
 
 from map_reduce import Options, ServerInterface, counter, per_worker, reducers
 from map_reduce.errors import MapError, ReduceError
@@ -47,6 +48,27 @@ def test_results_that_vary_for_other_reasons_are_not_an_error(server, name):
 def test_dependence_on_earlier_items_stops_the_run(server, name):
     with pytest.raises(MapError, match=PROOF):
         server.read(WORDS).map(FAULTY[name]()).collect()
+
+
+COMPUTED_SEEDS = {
+    "global": lambda base: random.seed(base * 3 + 1) or random,
+    "own": lambda base: random.Random(f"run {base}"),
+    "numpy": lambda base: np.random.RandomState(base * 3 + 1),
+}
+
+
+@pytest.mark.parametrize("name", list_cases(COMPUTED_SEEDS))
+def test_computed_seed_stops_the_run_if_two_workers_have_it(server, tmp_path, name):
+    make = COMPUTED_SEEDS[name]
+    dice = per_worker(lambda: make(40))
+
+    def meet(word):
+        (tmp_path / f"{os.getpid()}.pid").touch()
+        eventually(lambda: len(os.listdir(tmp_path)) >= 2)
+        return word
+
+    with pytest.raises(MapError, match=PROOF):
+        server.read(WORDS).map(meet).map(lambda _: dice().randint(1, 1000)).collect()
 
 
 def yield_new(is_new):
