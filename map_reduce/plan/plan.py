@@ -514,6 +514,15 @@ class StoreItems(StageOutput, frozen=True):
     limit: int | None = None
 
 
+class StoreLists(StoreItems, frozen=True):
+    """Stores the items of each record's ``flat_map``, or defers the record (``list_storing.py``).
+
+    Storing a list can take ``free_s``, or as long as computing it took.
+    """
+
+    free_s: float = 0.0
+
+
 class StoreAtOrigins(StoreItems, frozen=True):
     """Takes (origin, item) pairs, and stores each item with that origin."""
 
@@ -797,6 +806,14 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     """The stages of a pipeline in execution order. Stage numbers start at 1."""
 
     stages: tuple[PlannedStage, ...]
+
+    def describe_for_master(self) -> tuple[Stage, ...]:
+        """Return the descriptions of all stages."""
+        stages = [stage.describe_for_master() for stage in self.stages]
+        if isinstance(self.stages[0].output, StoreLists):
+            # However the first stage was divided, its items form one split, as its records did.
+            stages[1] = msgspec.structs.replace(stages[1], joined_bytes=1 << 40)
+        return tuple(stages)
 
     def list_calls(self) -> dict[int, CallItems]:
         """Return the steps whose calls are cached one by one, in the order of their labels.

@@ -16,12 +16,9 @@ method of their record could have some, so the record must be plain data too.
 
 from __future__ import annotations
 
-import io
 import math
-import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
-from dataclasses import is_dataclass
 from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
 from pathlib import Path
@@ -36,11 +33,12 @@ from map_reduce.execution.inputs.batch_reader import batch_with_origins
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
 from map_reduce.execution.operations.record_steps import ItemStream, StepCount
 from map_reduce.execution.outputs.item_writers import ItemWriter
+from map_reduce.execution.pipeline import exact_copies
 from map_reduce.execution.pipeline.later_steps import (
     CHECK_S,
     SLOW_ITEM_S,
     TIME_CREDIT_S_MAX,
-    Deferred,
+    ExpandedItem,
 )
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.serialization import load
@@ -49,7 +47,6 @@ from map_reduce.execution.skipping.reduce_wrappers import FLATTEN_CHUNK_SIZE, re
 from map_reduce.execution.sources.spool_obstacles import SpoolObstacles
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.work import SHARED_S_MIN
-from map_reduce.pickling import pickler
 from map_reduce.plan.labels import StepLabel
 from map_reduce.plan.plan import Deferral
 
@@ -68,11 +65,6 @@ SHORT_LIST_MAX = 200
 UNTIMED_ITEMS_MAX = 250
 """Maximum number of fast items between two timed ones. Timing an item takes about 0.3 µs."""
 
-STORED_BYTES_PER_S = 50 << 20
-"""Assumed rate of storing items. An item is not deferred if that takes longer than its steps."""
-
-_LISTS = frozenset((list, tuple, range))
-
 
 class DeferredItem(NamedTuple):
     """A pickled item whose remaining steps run in the next stage.
@@ -85,51 +77,6 @@ class DeferredItem(NamedTuple):
     def __repr__(self) -> str:
         key, _ = load(self.data, "an item of a group")
         return f"the group of {describe_key(key)}"
-
-
-class _ExpandedItem(Deferred):
-    """A deferred result of ``flat_map``. Errors locate its record, whose value is not stored."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return "<expanded by flat_map>"
-
-
-class _ExactPickler(pickler.Pickler):
-    """Rejects iterators and resources, whose copies would behave differently."""
-
-    def reducer_override(self, value: Any) -> Any:
-        if hasattr(type(value), "__next__") or hasattr(type(value), "__del__"):
-            raise pickle.PicklingError("an iterator or a resource cannot be copied")
-        return super().reducer_override(value)
-
-
-class _ItemPickler(_ExactPickler):
-    """Also rejects the values that an earlier step can share with a later one by identity.
-
-    A copy of a marker or of NaN does not equal the original, a copy of a function has its own
-    variables, and a copy of a frozenset can have another order.
-    """
-
-    def persistent_id(self, value: Any) -> None:
-        is_nan = isinstance(value, float) and math.isnan(value)
-        is_function = callable(value) and not isinstance(value, type)
-        if is_nan or is_function or type(value) in (object, frozenset):
-            raise pickle.PicklingError("a copy would behave differently")
-
-
-class _BoundedBuffer(io.BytesIO):
-    """Rejects data beyond a size, so that a large group is not pickled in vain."""
-
-    def __init__(self, bytes_max: float) -> None:
-        super().__init__()
-        self._bytes_max = bytes_max
-
-    def write(self, data: Any, /) -> int:
-        if self.tell() + memoryview(data).nbytes > self._bytes_max:
-            raise pickle.PicklingError("the item is too large")
-        return super().write(data)
 
 
 class Deferrer:
@@ -190,7 +137,7 @@ class Deferrer:
 
         def watched(item: Any) -> Any:
             results = function(item)
-            if type(results) in _LISTS:
+            if type(results) in exact_copies.LISTS:
                 unchecked[number] = self._latest = results
             else:
                 self._has_generator = True
@@ -278,7 +225,7 @@ class Deferrer:
         is_wanted = self._task.has_idle_slots() and len(self._latest) * item_s > SHARED_S_MIN
         is_slow = self._spare_s < 0 and (self._is_eager or is_wanted) and self._can_defer
         if is_slow:
-            self._start_deferring(STORED_BYTES_PER_S * item_s)
+            self._start_deferring(exact_copies.STORED_BYTES_PER_S * item_s)
             # Perhaps only the first calls are slow, and storing an item takes about 25 µs. So time
             # the steps again once storing has taken twice as long as another check would.
             self._slow_until_s = time.thread_time() + 2 * check_s
@@ -301,15 +248,9 @@ class Deferrer:
         if not can_copy:
             return None
         owner = self._key if self._task.input is None else self._task.locate()
-        try:
-            with _BoundedBuffer(self._bytes_max) as buffer:
-                kind = _ItemPickler if self.position else _ExactPickler
-                pickler.dump((owner, holder[0]), kind, buffer)
-                data = buffer.getvalue()
-            pickle.loads(data)
-        except Exception:  # noqa: BLE001  user classes can raise anything
-            return None
-        return DeferredItem(data)
+        kind = exact_copies.ItemPickler if self.position else exact_copies.ExactPickler
+        data = exact_copies.try_to_pickle((owner, holder[0]), kind, self._bytes_max)
+        return None if data is None else DeferredItem(data)
 
     def _is_independent(self, holder: list[Any]) -> bool:
         """Return whether the list's item is plain data that shares nothing with other items."""
@@ -322,9 +263,7 @@ class Deferrer:
         # A generator can overwrite a file that its item names.
         if self._has_generator and self._obstacles.find(holder):
             return False
-        # A copy of a set can have another order, and an array can be a view.
-        parts = find_mutable_objects(holder).values()
-        return all(isinstance(part, dict | list) or is_dataclass(part) for part in parts)
+        return exact_copies.has_plain_parts(holder)
 
 
 def _are_separate(items: Iterable[Any]) -> bool:
@@ -349,7 +288,7 @@ def restore_origins(batches: Iterator[Batch]) -> Iterator[Batch]:
             origin, item = ("", NO_ORIGIN_UNIT, number), value
             if type(value) is DeferredItem:
                 origin, loaded = load(value.data, "an item of flat_map")
-                item = _ExpandedItem(loaded)
+                item = ExpandedItem(loaded)
             origins.append(origin)
             items.append(item)
         yield from batch_with_origins(batch.positions, origins, items, batch.bytes_in)

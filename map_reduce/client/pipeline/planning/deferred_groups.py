@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import astuple, replace
 
+from map_reduce.analysis.bytecode import has_loop
 from map_reduce.analysis.harmless import HarmlessValues, find_stateless_codes
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.pipeline.planning.small_start import can_start_with_few_tasks
@@ -57,10 +58,10 @@ def find_deferrals(
                 deferrals[number] = plan.Deferral(position, is_eager=True)
         elif positions:
             deferrals[number] = plan.Deferral(0, is_eager=True)
-        elif _calls_other_code(operations):
-            position = _count_expanding_steps(operations)
-            is_eager = has_groups and all(map(_is_small, inputs))
-            if is_eager or (position and is_free):
+        else:
+            position = count_expanding_steps(operations)
+            is_eager = has_groups and all(map(is_small, inputs)) and _calls_other_code(operations)
+            if is_eager or (position and is_free and can_be_slow(operations[position:])):
                 deferrals[number] = plan.Deferral(position, is_eager)
     return deferrals
 
@@ -88,7 +89,7 @@ def _is_plain_map(
     return stores_all and len(stage.feeds) == 1 and not resumes
 
 
-def _count_expanding_steps(operations: Sequence[plan.ItemOperation]) -> int:
+def count_expanding_steps(operations: Sequence[plan.ItemOperation]) -> int:
     """Count the steps up to the last ``flat_map`` whose items other workers could take, if any."""
     count = 0
     for at, operation in enumerate(operations[:-1], 1):
@@ -121,13 +122,20 @@ def _counts_records(output: plan.StageOutput) -> bool:
     return isinstance(output, plan.StoreItems) and (output.with_origins or output.limit is not None)
 
 
-def _is_small(data: AnyInput) -> bool:
+def is_small(data: AnyInput) -> bool:
+    """Return whether storing an input's items takes little time."""
     if isinstance(data, ItemInput):
         return data.length is not None and data.length <= SMALL_INPUT_ITEMS_MAX
     if isinstance(data, RingInput):
         return sum(map(get_split_bytes, data.splits)) <= SMALL_INPUT_BYTES_MAX
     is_file = isinstance(data, FileInput) and not data.pipes
     return is_file and data.size_bytes <= SMALL_INPUT_BYTES_MAX
+
+
+def can_be_slow(operations: Sequence[plan.ItemOperation]) -> bool:
+    """Return whether the steps call more than built-in functions, or have a loop of their own."""
+    found = HarmlessValues(_open_plan_function, None).find_reachable(_list_functions(operations))
+    return found is None or any(map(has_loop, found.codes))
 
 
 def _calls_other_code(operations: Sequence[plan.ItemOperation]) -> bool:
