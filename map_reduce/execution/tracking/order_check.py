@@ -44,10 +44,11 @@ FREE_CPU_S, CPU_FRACTION = 0.25, 0.02
 A trial makes four calls for each item, so a short job tests calls of up to about 60 ms.
 """
 
-SNAPSHOT_GROWTH, FREE_SNAPSHOTS_S = 1.25, 0.005
+SNAPSHOT_GROWTH, FREE_SNAPSHOTS_S = 1.25, 0.02
 """Growth of the number of calls between comparisons, until these have used this much CPU time.
 
-A comparison of a few variables takes 0.04 ms, so that is enough for any number of calls.
+On a busy machine, a comparison of a few variables takes 0.2 ms, so that is enough for any number of
+calls.
 """
 
 SNAPSHOT_FRACTION = 0.005
