@@ -69,6 +69,9 @@ class FixedSeeds:
         """Return whether the explicit seed that this worker has set is the same in all workers."""
         has_source = not _SEED_SOURCES.isdisjoint(latest.names)
         if has_source or not all(map(generators.has_fixed_seed, self._used)):
+            # With ``advance``, each worker can choose its own part of one seed's numbers.
+            if "advance" in latest.names:
+                return False
             is_constant = generators.has_seed_among(generator, self._first.constants)
             return is_constant or _is_shared(generators.identify_seed(generator))
         return True

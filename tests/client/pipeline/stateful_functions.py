@@ -433,6 +433,15 @@ def fixed_entropy_with_a_spawn_key_from_the_clock():
 
 
 @varying
+def fixed_seed_with_a_random_offset():
+    @per_worker
+    def generator():
+        return np.random.Generator(np.random.PCG64(42).advance(random.getrandbits(100)))
+
+    return lambda word: (word, generator().random())
+
+
+@varying
 def rare_random_event():
     return with_progress(lambda word: (word, np.random.random() < 0.02))
 
