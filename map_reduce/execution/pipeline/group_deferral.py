@@ -38,7 +38,7 @@ from map_reduce.execution.pipeline.later_steps import (
     CHECK_S,
     SLOW_ITEM_S,
     TIME_CREDIT_S_MAX,
-    ExpandedItem,
+    Deferred,
 )
 from map_reduce.execution.pipeline.staged_functions import StageTask
 from map_reduce.execution.shuffle.serialization import load
@@ -77,6 +77,15 @@ class DeferredItem(NamedTuple):
     def __repr__(self) -> str:
         key, _ = load(self.data, "an item of a group")
         return f"the group of {describe_key(key)}"
+
+
+class _ExpandedItem(Deferred):
+    """A deferred result of ``flat_map``. Errors locate its record, whose value is not stored."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<expanded by flat_map>"
 
 
 class Deferrer:
@@ -288,7 +297,7 @@ def restore_origins(batches: Iterator[Batch]) -> Iterator[Batch]:
             origin, item = ("", NO_ORIGIN_UNIT, number), value
             if type(value) is DeferredItem:
                 origin, loaded = load(value.data, "an item of flat_map")
-                item = ExpandedItem(loaded)
+                item = _ExpandedItem(loaded)
             origins.append(origin)
             items.append(item)
         yield from batch_with_origins(batch.positions, origins, items, batch.bytes_in)

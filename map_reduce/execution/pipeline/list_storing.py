@@ -11,22 +11,32 @@ import pickle
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, groupby, starmap
+from itertools import chain, groupby, repeat, starmap
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from map_reduce.execution.batches import Batch
 from map_reduce.execution.current_step import with_step_label
+from map_reduce.execution.diagnostics.error_text import format_value
 from map_reduce.execution.operations.fusion import ItemChain, ItemFunction
 from map_reduce.execution.operations.record_steps import StepCount
 from map_reduce.execution.pipeline import exact_copies
-from map_reduce.execution.pipeline.later_steps import Deferred, ExpandedItem
+from map_reduce.execution.pipeline.later_steps import Deferred
 from map_reduce.execution.shuffle.values_in_use import has_repeated_objects
 from map_reduce.pickling import pickler
 from map_reduce.plan import plan
 
 STORED_ITEM_S = 5e-6
 """Time for checking, storing and loading an item, measured for dicts of two numbers."""
+
+
+class ListItem(NamedTuple):
+    """A stored item. Errors show its record, as they do if the steps run in one stage."""
+
+    item: Any
+    record_text: str
+
+    def __repr__(self) -> str:
+        return self.record_text
 
 
 class _Step(NamedTuple):
@@ -54,6 +64,7 @@ def prepend_list_storing(
             return [Deferred(record)]
         # The steps can change their argument.
         original = pickler.dump_bytes(record, pickler.Pickler)
+        text = format_value(record)
         start_s = time.thread_time()
         try:
             passed, items = _run_steps(steps, record)
@@ -66,7 +77,7 @@ def prepend_list_storing(
         for count in counts[:passed]:
             count.items_out += 1
         counts[-1].items_out += len(items)
-        return items
+        return map(ListItem, items, repeat(text))
 
     def many(records: Iterable[Any]) -> Any:
         return rest.many(chain.from_iterable(map(expand, records)))
@@ -74,15 +85,8 @@ def prepend_list_storing(
     return ItemChain(many, rest.end, counts=counts)
 
 
-def mark_items(batches: Iterator[Batch]) -> Iterator[Batch]:
-    """Wrap the stored items, so that an error does not present one as its record."""
-    for batch in batches:
-        values = [one if type(one) is Deferred else ExpandedItem(one) for one in batch.values]
-        yield batch._replace(values=values)
-
-
 def resume(steps: ItemChain, rest: ItemChain) -> ItemChain:
-    """Return a chain that sends deferred records to ``steps``, and marked items to ``rest``."""
+    """Return a chain that sends deferred records to ``steps``, and stored items to ``rest``."""
 
     def run(kind: type, values: Iterable[Any]) -> Any:
         return (steps if kind is Deferred else rest).many(map(itemgetter(0), values))

@@ -135,8 +135,14 @@ def test_records_keep_sharing_an_object(read):
 
 def test_item_that_a_copy_would_change_stays_with_its_record(read):
     rows = read([1]).flat_map(lambda _: [{"score": math.nan}, {"words": iter("ab")}])
-    kept = rows.filter(lambda row: touch(row).get("score") is math.nan or next(row["words"]))
+    kept = rows.filter(lambda row: math.nan in touch(row).values() or next(row["words"]))
     assert kept.count() == 2
+
+
+def test_marker_is_still_recognized_by_its_identity(read):
+    end = "<end>"
+    words = read(["a b"]).flat_map(lambda text: [*text.split(), end])
+    assert words.filter(lambda word: touch(word) is not end).count() == 2
 
 
 def test_long_list_is_not_stored(read):
@@ -150,7 +156,7 @@ def test_long_list_is_not_stored(read):
     [
         (["2", "x"], r"step 1, map\(int\).* item 1 .*: 'x'"),
         (["2", "-1"], r"step 2, flat_map.* item 1 .*: '-1'; the step got -1"),
-        (["2", "5"], r"step 3, map.* item 1 .*: <expanded by flat_map>; the step got 3"),
+        (["2", "5"], r"step 3, map.* item 1 .*: '5'; the step got 3"),
     ],
 )
 def test_failure_names_its_step(read, records, message):

@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import astuple, replace
 
-from map_reduce.analysis.bytecode import has_loop
+from map_reduce.analysis.bytecode import has_identity_test, has_loop, inner_code
 from map_reduce.analysis.harmless import HarmlessValues, find_stateless_codes
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.pipeline.planning.small_start import can_start_with_few_tasks
@@ -20,6 +20,7 @@ from map_reduce.job import Options
 from map_reduce.messages import get_split_bytes
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 from map_reduce.plan import plan
+from map_reduce.shipping.function_state import list_user_code
 
 SMALL_INPUT_BYTES_MAX, SMALL_INPUT_ITEMS_MAX = 2 << 20, 50_000
 """Maximum size of an input whose groups are stored before their steps are known to be slow."""
@@ -99,7 +100,10 @@ def count_expanding_steps(operations: Sequence[plan.ItemOperation]) -> int:
             ):
                 break
             count = at
-    return count
+    # A copy of a string or a tuple would no longer be the marker with which a step compares it.
+    codes = list_user_code(_list_functions(operations))[0] if count else []
+    parts = (part for code in codes for part in inner_code(code))
+    return 0 if any(map(has_identity_test, parts)) else count
 
 
 def _can_resume(pipeline: plan.PipelinePlan, number: int, options: Options) -> bool:
