@@ -7,8 +7,8 @@ program contained it before the function's first call, or if another worker of t
 
 from __future__ import annotations
 
-import hashlib
 import os
+import zlib
 from typing import Any
 
 from map_reduce.execution.tracking.state_watch import Snapshot
@@ -81,7 +81,7 @@ def _is_shared(seed: str) -> bool:
     """Record this worker's seed, and return whether another worker of the job has recorded it."""
     if not seed or (folder := DOWNLOADS.get()) is None:
         return False
-    name = f"seed-{hashlib.sha256(seed.encode()).hexdigest()}"
+    name = f"seed-{zlib.crc32(seed.encode())}"
     try:
         folder.mkdir(exist_ok=True)
         (folder / f"{name}-{os.getpid()}").touch()
