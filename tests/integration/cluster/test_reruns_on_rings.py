@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import signal
 import subprocess
 import sys
@@ -33,7 +34,7 @@ from map_reduce.execution.files.file_log import paused
 
 def ask(text):
     with open(FOLDER + "/calls", "a") as bill:
-        bill.write("x")
+        bill.write(MARK[0])
     # The result must not depend on the gate.
     with paused():
         while not os.path.exists(FOLDER + "/gate"):
@@ -75,7 +76,8 @@ class Lab:
         self.folder = folder
         self.server = cleanup.enter_context(cluster.server())
         self._cleanup = cleanup
-        source = f"FOLDER = {str(folder)!r}\n{PROGRAM}"
+        # With equal code, the ring would take this for an earlier test's project that has moved.
+        source = f"FOLDER = {str(folder)!r}\nMARK = {secrets.token_hex(8)!r}\n{PROGRAM}"
         (folder / "program.py").write_text(source)
         (folder / "calls").touch()
         self._names = {"__name__": "cell"}
@@ -131,7 +133,8 @@ class Lab:
 
     def run_and_kill_script(self, kind="calls"):
         script = self.run_script(kind)
-        eventually(lambda: self.calls)
+        eventually(lambda: self.calls or script.poll() is not None)
+        assert script.poll() is None, script.communicate()
         script.kill()
         script.wait()
 
