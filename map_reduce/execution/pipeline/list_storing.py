@@ -26,7 +26,7 @@ from map_reduce.pickling import pickler
 from map_reduce.plan import plan
 
 STORED_ITEM_S = 5e-6
-"""Time for checking, storing and loading an item, measured for dicts of two numbers."""
+"""Time for checking, storing and loading an item: 3 µs for an int, and 7 µs for a small dict."""
 
 
 class ListItem(NamedTuple):

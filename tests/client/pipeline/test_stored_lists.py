@@ -116,10 +116,13 @@ def yield_the_same_list(_):
     return ((seen, len(seen)) for _ in range(PAGES))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("expand", [share_a_list, take_and_share, yield_the_same_list])
 def test_items_keep_sharing_an_object(read, expand):
     def count_earlier(page):
-        touch(page[0]).append(page[1])
+        # Stored items would be divided among the workers.
+        take_time(0.03)
+        page[0].append(page[1])
         return len(page[0]) - 1, page[1]
 
     counts = read([[[]]]).flat_map(expand).map(count_earlier)
